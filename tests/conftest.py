@@ -6,15 +6,15 @@ import gc
 from dataclasses import replace
 
 import pytest
-from tiers import limit_examples, select_tier
+from tiers import TIERS, limit_examples, select_tier
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=("quick", "ci", "rest"), help="run only that tier; `make test` runs quick")
+    parser.addoption("--tier", choices=TIERS, default="full", help="run only that tier; `make test` runs quick")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("tier"):
+    if config.getoption("tier") == "full":
         return
     kept = select_tier(items, config.getoption("tier"))
     config.hook.pytest_deselected(items=[item for item in items if item not in kept])

@@ -1,32 +1,67 @@
-"""The tiers keep new tests, cover the values of parameters, and have no limits for tests that are gone."""
+"""The markers choose the tiers, few cases cover the values of parameters, and plain pytest collects the suite."""
 
 from __future__ import annotations
 
 import itertools
-import re
-from fnmatch import filter as matching
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tiers import QUICK_EXAMPLES, TESTS, case_limit, pick_cases, read_limits, select_tier
+from tiers import QUICK_EXAMPLES, pick_cases, select_tier
+
+pytest_plugins = ["pytester"]
+
+MARKED = """
+import pytest
+
+cases = pytest.mark.parametrize("number", [0, 1, 2, 3, pytest.param(4, marks=pytest.mark.full)])
+
+@cases
+def test_new(number): ...
+
+@pytest.mark.slow
+@cases
+def test_slow(number): ...
+
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=2)
+@cases
+def test_both(number): ...
+
+@pytest.mark.full
+@cases
+def test_full(number): ...
+"""
 
 
-@pytest.mark.parametrize("tier", ["ci", "quick"])
-def test_every_pattern_matches_a_test(tier: str) -> None:
-    names = [
-        f"{path.relative_to(TESTS).as_posix()}::{function}"
-        for path in TESTS.rglob("test_*.py")
-        for function in re.findall(r"^def (test_\w+)", path.read_text(), re.MULTILINE)
-    ]
-    stale = [pattern for pattern in read_limits(tier) if pattern not in names and not matching(names, pattern)]
-    assert not stale, f"rename or remove these in tests/{tier}.toml"
+@pytest.mark.parametrize(
+    ("tier", "expected"),
+    [
+        ("quick", {"new": "0123", "both": "3"}),
+        ("rest", {"slow": "0123", "both": "0"}),
+        ("ci", {"new": "0123", "slow": "0123", "both": "03"}),
+        ("full", dict.fromkeys(["new", "slow", "both", "full"], "01234")),
+    ],
+)
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnknownMarkWarning")
+def test_the_markers_choose_the_cases(pytester: pytest.Pytester, tier: str, expected: dict[str, str]) -> None:
+    names = {item.name for item in select_tier(pytester.getitems(MARKED), tier)}
+    assert names == {f"test_{name}[{number}]" for name, numbers in expected.items() for number in numbers}
 
 
-def test_the_last_pattern_holds_and_other_tests_have_no_limit() -> None:
-    limits = {"mpi/*": 3, "mpi/test_a.py::test_long": 0}
-    names = ["mpi/test_a.py::test_long", "mpi/test_a.py::test_new", "unit/test_a.py::test_long"]
-    assert [case_limit(name, limits) for name in names] == [0, 3, None]
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnknownMarkWarning")
+def test_the_marker_of_a_function_goes_before_that_of_its_module(pytester: pytest.Pytester) -> None:
+    items = pytester.getitems(MARKED + "pytestmark = pytest.mark.full(ci=1)")
+    names = {item.name for item in select_tier(items, "ci")}
+    assert names == {"test_new[3]", "test_slow[3]", "test_both[0]", "test_both[3]"}
+
+
+@pytest.mark.parametrize("marker", ["slow(2)", "slow(ci=2)", "full(ci=-1)", "full(ci='2')"])
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnknownMarkWarning")
+def test_a_wrong_argument_of_a_marker_is_refused(pytester: pytest.Pytester, marker: str) -> None:
+    items = pytester.getitems(f"import pytest\n@pytest.mark.{marker}\ndef test_it(): ...")
+    with pytest.raises(pytest.UsageError, match=r"test_it: write \w+ or \w+\(\w+=NUMBER_OF_CASES\)"):
+        select_tier(items, "quick")
 
 
 def test_few_cases_cover_every_value() -> None:
@@ -53,4 +88,4 @@ def test_the_quick_tier_and_the_rest_make_up_the_ci_tier(request: pytest.Fixture
 @given(st.integers())
 def test_only_a_tier_has_fewer_examples(pytestconfig: pytest.Config, _number: int) -> None:
     """The limit is set by a private attribute of hypothesis, which a new version may rename."""
-    assert settings().max_examples == QUICK_EXAMPLES + (not pytestconfig.getoption("tier"))
+    assert settings().max_examples == QUICK_EXAMPLES + (pytestconfig.getoption("tier") == "full")

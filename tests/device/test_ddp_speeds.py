@@ -16,6 +16,7 @@ FULL = ("plain", "item", "scaler", "accumulation", "SyncBatchNorm", "future", "b
 WAIT_ON_THE_HOST = {"item", "scaler", "SyncBatchNorm", "barrier", "exchange"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize("case", [*QUICK, *(pytest.param(each, marks=pytest.mark.full) for each in FULL)])
 def test_sizes_follow_the_true_speeds(case: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:

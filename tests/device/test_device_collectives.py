@@ -30,6 +30,8 @@ def gpu_aware(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Channel, "reduces_on_device", lambda self, enter: True)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.usefixtures("gpu_aware")
 @pytest.mark.parametrize("place", ["workers", "servers"])
 @pytest.mark.parametrize("is_aware", [False, True])

@@ -53,6 +53,8 @@ def hosts_sum_in_rank_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Channel, "sum", in_rank_order)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("num_workers", [2, 3])
 def test_script_variants_give_the_same_result(name: str, num_workers: int, caplog: pytest.LogCaptureFixture) -> None:
@@ -62,6 +64,8 @@ def test_script_variants_give_the_same_result(name: str, num_workers: int, caplo
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("rule", ["fp16", "int8", "topk:0.1"])
 @pytest.mark.parametrize("where", ["device", "host"])
 def test_codecs(rule: str, where: str) -> None:
@@ -70,6 +74,8 @@ def test_codecs(rule: str, where: str) -> None:
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("case", covering({**HABITS, **TOGETHER}), ids=text)
 def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]) -> None:
     check(case, device="standin")
@@ -126,6 +132,7 @@ def test_a_sum_that_one_member_skips_is_an_error(skipped: int) -> None:
     collectives.end_processes()
 
 
+@pytest.mark.slow
 def test_groups_that_change(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     """Of a loss that is linear in the parameters they have the sum of all gradients, whoever summed them."""
     x = torch.randn(9 * 30, 4, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
@@ -172,6 +179,8 @@ def test_host_device_transfers_per_step() -> None:
     assert num_waits <= 3 * 2
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("what", ["gradients", "sums"])
@@ -201,6 +210,7 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, what: str, 
     assert all(map(torch.equal, got[0], expected[0])) == waits
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("on_servers")
 def test_a_different_summation_order_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     begin = IntraNodeAllReduce.begin
@@ -213,6 +223,7 @@ def test_a_different_summation_order_is_detected(monkeypatch: pytest.MonkeyPatch
     assert not all(map(torch.equal, got[0], expected[0]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["available", "NcclCommunicator", "NCCL_SUM"])
 def test_a_failure_of_one_member_makes_all_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, trouble: str, both_places: str
@@ -240,6 +251,7 @@ def test_a_failure_of_one_member_makes_all_fall_back_to_the_host(
     assert said == [f"the host sums gradients: {each}" for each in sorted((why, "out of order"))]
 
 
+@pytest.mark.slow
 def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -256,6 +268,7 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
     assert sum("invalid device ordinal; " in text and "--gpu-bind=none" in text for text in caplog.messages) == 2
 
 
+@pytest.mark.slow
 def test_members_that_share_a_gpu_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -265,6 +278,7 @@ def test_members_that_share_a_gpu_fall_back_to_the_host(
     assert caplog.messages.count("the host sums gradients: members share a GPU") == 2
 
 
+@pytest.mark.slow
 def test_it_can_be_switched_off(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO"):
         both(RunConfig(comm=CommConfig(shard_bytes=1024, sums="host")), CHANGES["nothing"])

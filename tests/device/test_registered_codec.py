@@ -21,6 +21,7 @@ def config_of(place: str) -> RunConfig:
     return RunConfig(comm=SMALL.comm, compression=compression, optimizer_on=place)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["workers", "servers"])
 def test_workers_on_devices(place: str) -> None:
     with registered():
@@ -28,6 +29,7 @@ def test_workers_on_devices(place: str) -> None:
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
 
+@pytest.mark.slow
 def test_a_server_on_a_device() -> None:
     with registered():
         expected, got = (

@@ -49,6 +49,8 @@ def both(config: RunConfig, *, num_workers: int = 2, num_servers: int = 1, **opt
     return on("cpu"), on(DEVICE)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("rule", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("mode", ["sync", "hybrid"])
 def test_every_kind_of_push_gives_the_cpu_result(rule: str, mode: str) -> None:
@@ -57,6 +59,7 @@ def test_every_kind_of_push_gives_the_cpu_result(rule: str, mode: str) -> None:
     torch.testing.assert_close(got, expected, rtol=CLOSE, atol=CLOSE)
 
 
+@pytest.mark.slow
 def test_shards_migrate_and_a_job_resumes(tmp_path: Path) -> None:
     """Values, moments and sums go to another server, and into checkpoints, as the CPU has them."""
 

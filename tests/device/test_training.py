@@ -105,6 +105,8 @@ def both(config: RunConfig, change: Change, *, num_workers: int = 2, **options: 
 SMALL = RunConfig(comm=CommConfig(shard_bytes=1024))
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.usefixtures("both_places")
@@ -113,6 +115,8 @@ def test_script_variants_give_the_cpu_result(name: str, num_workers: int) -> Non
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize(
     ("config", "options"),
     [
@@ -134,6 +138,8 @@ def test_all_settings_give_the_cpu_result(config: RunConfig, options: dict[str, 
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize(
     "options",
     [{}, {"dtype": torch.bfloat16}, {"gradients": "owned"}, {"loss": "sum"}],
@@ -150,6 +156,7 @@ def test_one_process_trains_on_the_device(options: dict[str, Any]) -> None:
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_the_script_has_a_default_device(num_workers: int, both_places: str) -> None:
     """It is the script's alone: what hpcps keeps on the host stays there, and a server in the same process too."""
@@ -173,6 +180,7 @@ def test_the_script_has_a_default_device(num_workers: int, both_places: str) -> 
     torch.testing.assert_close(run(worker), run(plain), rtol=rounding, atol=rounding)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_a_resumed_job_restores_the_device_rng(tmp_path: Path, num_workers: int) -> None:
     generator = None if KIND == "cuda" else accelerator().generator
@@ -206,6 +214,7 @@ def test_a_resumed_job_restores_the_device_rng(tmp_path: Path, num_workers: int)
     assert later == whole[-len(later) :]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("missing", ["for the gradient to be whole", "for the copy"])
 @pytest.mark.usefixtures("on_servers")
@@ -228,6 +237,7 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, missing: st
     assert not all(map(torch.equal, got[0], expected[0]))
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.usefixtures("simulated")
 @pytest.mark.parametrize(("mode", "sums"), [("sync", "mock_device"), ("sync", "nccl"), ("async", "mock_device")])
 @pytest.mark.parametrize("habit", ["", "reads the gradient", "accumulates"])
@@ -287,6 +297,7 @@ def test_the_wait_of_sync_batch_norm_is_not_compute_time(monkeypatch: pytest.Mon
     assert [each["compute_s"] for each in steps] == pytest.approx([BUSY_S] * len(steps), rel=1e-2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("both_places")
 def test_a_device_that_lags_more_than_the_host_waited_gives_no_negative_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     catch_up = StepMetrics.sync_device
@@ -330,6 +341,8 @@ def crossed(
     return num_elems, found[-1]
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @mock_device
 @pytest.mark.parametrize(("num_workers", "num_layers", "overlap"), [(1, 6, 0), (1, 60, 1), (2, 6, 1), (2, 60, 0)])
 @pytest.mark.usefixtures("on_servers")
@@ -357,6 +370,8 @@ def test_the_host_may_overwrite_data_that_has_been_sent(monkeypatch: pytest.Monk
         assert (bridge.values if what == "values" else bridge.gradient.local).unique().tolist() == [number]
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("options", [{}, {"amsgrad": True}, {"foreach": False}], ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.usefixtures("both_places")
@@ -409,6 +424,8 @@ def test_one_process_makes_no_host_device_transfers() -> None:
     ht.run(worker)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("name", ["nothing", "clamps weights", "scales p.grad.data"])
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_local_steps(name: str, group_size: int) -> None:

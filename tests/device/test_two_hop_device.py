@@ -55,6 +55,8 @@ def on_host(config: RunConfig, **options: Any) -> list[Any]:
     return run(KIND, dataclasses.replace(config, compression=compression), **options)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("sums", ["host", "nccl"])
 def test_each_host_sums_by_itself_first(
@@ -82,6 +84,7 @@ def on_two_hosts(self: Any) -> list[float]:
     return [TWO_NODES[rank], 1, rank] if has_nccl else [0, 0, 0]
 
 
+@pytest.mark.slow
 @mock_device
 def test_workers_with_and_without_a_device_train_together() -> None:
     def worker(job: Any) -> list[Any]:
@@ -91,6 +94,7 @@ def test_workers_with_and_without_a_device_train_together() -> None:
     torch.testing.assert_close(got, run("cpu", config_of("int8"), hosts=TWO_NODES), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
     config = config_of("topk:0.1", checkpoint=CheckpointConfig(dir=str(tmp_path), every="5", keep=9))
     whole = run(KIND, config)
@@ -99,6 +103,7 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
     torch.testing.assert_close(run(KIND, config), whole, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @mock_device
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.252)])
 def test_only_payloads_are_copied_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,6 +116,7 @@ def test_only_payloads_are_copied_and_no_parameters(codec: str, frac: float, mon
     assert num_waits <= 2
 
 
+@pytest.mark.slow
 @mock_device
 def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
     """The server is beside a worker and sums nothing: two more parts go in, and one response comes out."""
@@ -157,6 +163,8 @@ def activity() -> int:
     return torch.cuda.memory_stats(SPARE).get("allocation.all.allocated", 0) if KIND == "cuda" else counts()[1]
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("codec", ["fp16", "int8", "onebit", "topk:0.1"])
 @pytest.mark.parametrize("checksum", [False, True])
 def test_a_server_responds_from_its_device(codec: str, checksum: bool) -> None:
@@ -192,6 +200,7 @@ def test_auto_refuses_a_device_with_other_payloads(
     assert f"payloads of {KIND}:0 differ" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["int8", "topk:0.1"])
 def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every seventh allocation for a response fails, so each place is hit; no bit changes."""
@@ -217,6 +226,7 @@ def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: p
     assert next(numbers) > 70
 
 
+@pytest.mark.slow
 def test_a_push_that_the_full_device_cannot_encode_is_encoded_by_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers, start = itertools.count(), DeviceEncoder.start
 
@@ -252,6 +262,7 @@ def test_nothing_is_copied_when_nccl_sums_over_all_workers() -> None:
     assert crossed(RunConfig(), width=100, num_workers=3, num_steps=5)[1][:2] == [0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("late")
 def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tests above can fail."""
@@ -259,6 +270,7 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not all(map(torch.equal, run(KIND, SMALL)[0], run("cpu", SMALL)[0]))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize(
     "missing", ["", "torch.device.responses.is_event_done", "torch.reduce.chunk_transfers.ChunkTransfers.publish_sums"]

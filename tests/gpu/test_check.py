@@ -74,6 +74,7 @@ def built(monkeypatch) -> Rig:
     return make_rig("built")
 
 
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", list(Codec))
 def test_codecs_run_through_the_extension(built, codec):
     numel = 2500
@@ -86,6 +87,7 @@ def test_codecs_run_through_the_extension(built, codec):
     assert same_bits(built.to_host(acc), expected)
 
 
+@pytest.mark.slow
 def test_every_kernel_is_timed_and_reported(built, capsys, monkeypatch):
     monkeypatch.setattr(check, "TURNS", 1)
     monkeypatch.setattr(check, "REPEATS", 1)
@@ -146,6 +148,7 @@ def test_a_ddp_script_runs(monkeypatch):
     assert check.DDP_SCRIPT.exists()
 
 
+@pytest.mark.slow
 def test_pytest_without_plugins_is_enough(monkeypatch):
     commands = []
     monkeypatch.setattr(check, "run", lambda what, words, until_s: commands.append(words))

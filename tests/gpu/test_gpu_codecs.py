@@ -99,6 +99,7 @@ def check_encode(rig: Rig, codec: Codec, x: np.ndarray, residual: np.ndarray | N
     return expected
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("numel", SIZES)
 @pytest.mark.parametrize("codec", CODECS)
 def test_encode_has_the_bits_of_the_cpu(rig, codec, numel):
@@ -108,6 +109,8 @@ def test_encode_has_the_bits_of_the_cpu(rig, codec, numel):
             check_encode(rig, codec, x, given_residual, keep=keep_of(codec, numel))
 
 
+@pytest.mark.slow(quick=3)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("codec", CODECS)
 def test_encode_of_special_values(rig, codec):
     for numel in (23, 700, 5000):
@@ -119,6 +122,7 @@ def test_encode_of_special_values(rig, codec):
         check_encode(rig, codec, np.zeros(numel, np.float32), np.zeros(numel, np.float32), keep=keep)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("offset", [1, 2, 3])
 @pytest.mark.parametrize("codec", CODECS)
 def test_payloads_may_have_any_alignment(rig, codec, offset):
@@ -134,6 +138,7 @@ def test_payloads_may_have_any_alignment(rig, codec, offset):
     assert same_bits(rig.to_host(device), expected)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("keep", [1, 2, 49, 50, 51, 200, 999, 1000])
 def test_topk_of_ties_takes_the_first(rig, keep):
     rng = np.random.default_rng(keep)
@@ -143,6 +148,7 @@ def test_topk_of_ties_takes_the_first(rig, keep):
     check_encode(rig, Codec.TOPK, np.full(1000, np.nan, np.float32), np.ones(1000, np.float32), keep=keep)
 
 
+@pytest.mark.slow
 def test_topk_gaps_of_every_length(rig):
     numel = 1 << 20 if rig.name == "shim" else (1 << 28) + 20_500  # gaps of up to 3 bytes, of up to 5
     x = np.zeros(numel, np.float32)
@@ -171,6 +177,7 @@ MIXES = [
 ]
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("assign", [False, True])
 @pytest.mark.parametrize("codecs", MIXES, ids=lambda codecs: "-".join(codec.name.lower() for codec in codecs))
 def test_sums_have_the_bits_of_the_cpu(rig, codecs, assign):
@@ -186,6 +193,7 @@ def test_sums_have_the_bits_of_the_cpu(rig, codecs, assign):
             assert same_bits(rig.to_host(acc), expected)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("codec", CODECS)
 def test_decode_gives_the_values(rig, codec):
     for numel in (0, 1, 300, 4097):
@@ -197,6 +205,8 @@ def test_decode_gives_the_values(rig, codec):
         assert same_bits(rig.to_host(out), expected)
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("codec", CODECS)
 def test_random_bytes_are_refused_or_decoded_as_on_the_cpu(rig, codec):
     rng = np.random.default_rng(11)
@@ -246,6 +256,7 @@ TOPK_FAULTS = [
 ]
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(("payload", "message"), TOPK_FAULTS)
 def test_damaged_topk_payloads_are_refused_before_any_effect(rig, payload, message):
     damaged, start = np.frombuffer(payload, np.uint8), np.arange(10, dtype=np.float32)

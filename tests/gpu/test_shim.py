@@ -33,6 +33,8 @@ def test_only_one_file_has_barriers():
     assert len(SYNCS) >= 4
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("line", [-1, *SYNCS])
 def test_a_missing_barrier_is_noticed(shim_rig, line):
     """In a process of its own, since a wrong kernel may write anywhere."""
@@ -80,6 +82,7 @@ WRONG = [
 ]
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(("args", "message"), WRONG)
 def test_wrong_arguments_are_refused(shim_rig, args, message):
     with pytest.raises(TypeError, match=message):

@@ -37,6 +37,7 @@ def compare(run_mpi, *words):
     return job.output
 
 
+@pytest.mark.slow
 def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
     output = compare(
         run_mpi, "--capacity-prior=3:1", "--batches=12", run_mpi.script(HEAD + LOOP.format(line="", loss=MSE))

@@ -90,6 +90,7 @@ def test_a_rank_that_has_finished_lets_another_save(run_mpi, case):
     expect_files(job, "saved-0")
 
 
+@pytest.mark.slow
 @cases(
     "ddp SIGTERM one-handler handler-saves", "ddp SIGTERM handlers sums saves", "module SIGINT handlers handler-saves",
     "adapter SIGHUP handlers sums saves", "native SIGTERM handlers sums saves", "native SIGINT handlers handler-saves",

@@ -47,6 +47,7 @@ def torchrun(tmp_path_factory):
     return reference
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
 @pytest.mark.parametrize(("name", "way", "speeds"), CASES)
 def test_parameters_equal_those_of_torchrun(run_mpi, torchrun, name, way, speeds):
@@ -70,6 +71,7 @@ def test_parameters_equal_those_of_torchrun(run_mpi, torchrun, name, way, speeds
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
 @pytest.mark.parametrize("speeds", ["3:1", pytest.param("3:2:1", marks=pytest.mark.full)])
 def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun(run_mpi, torchrun, speeds):
@@ -89,6 +91,7 @@ def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, torchrun):
     flags = ["--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.warmup_steps=1000"]

@@ -87,6 +87,7 @@ def check_training(job):
     return ranks
 
 
+@pytest.mark.slow
 def test_a_console_script_trains_with_torchruns_flags(run_mpi):
     tool = run_mpi.folder / "bin" / "trainer"
     tool.parent.mkdir()

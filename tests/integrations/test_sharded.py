@@ -43,6 +43,7 @@ def compare(folder, script, *arguments):
     return output, sizes
 
 
+@pytest.mark.slow
 def test_fsdp_by_hand_and_through_accelerate_and_the_trainer(tmp_path):
     output, sizes = compare(tmp_path, "train_fsdp.py")
     assert "hpcps.ddp.notices" not in output and "the model is sharded" in output, output

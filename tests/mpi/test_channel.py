@@ -93,6 +93,7 @@ def test_ranks_of_a_host_read_each_others_memory_or_none_does(ranks: Ranks, monk
 # --- control messages ------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_control_messages_of_all_sizes_arrive_in_order_both_ways(ranks: Ranks, mode: str) -> None:
@@ -195,6 +196,8 @@ def serve_slowly(channel: Channel, workers: tuple[int, ...]) -> None:
             push.release()
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.mpi(min_size=2)
 @MODES
 @HOSTS
@@ -211,6 +214,7 @@ def test_slow_server_loses_nothing_and_sees_no_payload_change(ranks: Ranks, mode
     ranks.play(mode, servers, body, hosts=hosts)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("is_built", "interface"), [(False, ""), (True, "eth0"), (True, "")])
 def test_payloads_for_other_hosts_are_sent_from_a_device(
@@ -249,6 +253,7 @@ class Hang:
         return time.sleep, (60,)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi
 @pytest.mark.parametrize(
     ("enter", "reason"),
@@ -302,6 +307,7 @@ def test_messages_wait_at_their_sender_while_the_server_is_full(ranks: Ranks) ->
 # --- responses -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.mpi(min_size=2)
 @MODES
 @HOSTS
@@ -343,6 +349,8 @@ def test_a_response_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, 
 # --- sums ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow(quick=3)
+@pytest.mark.full(ci=4)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("all_members", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
@@ -480,6 +488,7 @@ def bulk_message_of(source: int, number: int) -> tuple[bytes, Bytes]:
     return struct.pack("<iIq", number, zlib.crc32(body), size) * (number % 3), body
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.mpi(min_size=3)
 @MODES
 def test_bulk_messages_of_all_sizes_arrive_intact_and_in_order_both_ways(ranks: Ranks, mode: str) -> None:

@@ -69,6 +69,8 @@ def train(folder: Path, *, epochs: int, **settings: object) -> Outcome | None:
         return None
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("rule", ["*=fp16", "*=int8", "*=onebit", "*=topk:0.05", "*=auto"])
 @MODES
@@ -110,6 +112,7 @@ def test_nothing_is_lost_and_the_reported_volume_is_correct(
     ranks.check(check)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_an_emulated_link_delays_transfers(ranks: Ranks, tmp_path: Path, mode: str) -> None:

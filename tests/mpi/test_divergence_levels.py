@@ -60,6 +60,8 @@ def events(folder: Path, name: str) -> list[dict[str, object]]:
     return [line for line in lines if line["event"] == name]
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize(("mode", "sync_mode"), [("messages", "async"), ("auto", "hybrid")])
 def test_a_diverging_run_switches_to_sync_and_back(ranks: Ranks, tmp_path: Path, mode: str, sync_mode: str) -> None:

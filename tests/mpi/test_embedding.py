@@ -59,6 +59,7 @@ def train(folder: Path, *, num_epochs: int, **settings: object) -> torch.Tensor 
         return None
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 def test_tables_train_as_in_one_process(
@@ -75,6 +76,7 @@ def test_tables_train_as_in_one_process(
     ranks.check(check)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 def test_rows_migrate_from_a_server_that_becomes_slow(ranks: Ranks, tmp_path: Path) -> None:
     """From its 20th step on it takes a second for a megabyte."""

@@ -89,6 +89,7 @@ def train(folder: Path, *, owned: bool = False, epochs: int = 1, **settings: Any
         return None
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize(
     ("settings", "num_groups", "collective"),
@@ -132,6 +133,8 @@ def test_workers_that_run_the_optimizer_use_the_collective_or_put_their_first_ho
         assert (each["Rput"] > 0) == (reduce == "servers")
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("place", ["workers", "servers"])
 @pytest.mark.parametrize("reduce", ["mpi", "servers"])
@@ -191,6 +194,7 @@ def choose(ranks: Ranks, channel: Channel) -> list[Any]:
     return [*events, choose_shard_sums(client, 1 << 20, all_members=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=3)
 def test_both_rates_are_measured_and_all_workers_choose_alike(ranks: Ranks) -> None:
     first, *others = ranks.gather(ranks.play("auto", 1, lambda channel: choose(ranks, channel), hosts=ranks.size))[1:]
@@ -202,6 +206,7 @@ def test_both_rates_are_measured_and_all_workers_choose_alike(ranks: Ranks) -> N
         assert (event.chosen == preferred) == (theirs <= 1.05 * own and "blocks" not in event.reason)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=3)
 def test_without_windows_auto_falls_back_and_rma_is_refused(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:

@@ -95,6 +95,8 @@ def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages.Messenger, "_may_start", later)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize(
     ("mode", "overlap", "rules", "num_servers"),

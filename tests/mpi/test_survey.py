@@ -13,6 +13,7 @@ from hpcps.transport.survey import HostSurvey, survey_hosts
 from hpcps.transport.world import open_world
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=1)
 @pytest.mark.parametrize("ranks_a_host", [1, 2])
 def test_each_pair_of_hosts_is_measured(ranks: Ranks, ranks_a_host: int) -> None:
@@ -33,6 +34,7 @@ def test_each_pair_of_hosts_is_measured(ranks: Ranks, ranks_a_host: int) -> None
     ranks.check(check)
 
 
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("num_hosts", [0, 1, 8, 9, 10, 251])
 def test_every_host_is_probed_once_and_few_take_turns(num_hosts: int) -> None:
     pairs = probe_pairs(range(1, num_hosts + 1), 0)

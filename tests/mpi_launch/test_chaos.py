@@ -78,6 +78,7 @@ def result(job: Job) -> list[object]:
     return values
 
 
+@pytest.mark.full
 @pytest.mark.timeout(400)  # each death costs a start of all ranks
 @pytest.mark.parametrize("number", range(-(-KILLS // KILLS_A_JOB)))
 def test_killed_ranks_change_nothing(run_mpi: RunMpi, number: int) -> None:

@@ -40,6 +40,8 @@ def wait_for_script(run_mpi: RunMpi) -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "how",
     [
@@ -91,6 +93,7 @@ with ht.init() as job:
 """
 
 
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("epochs", ["job.epochs(1)", "range(1)"])
 def test_a_signal_ends_what_cannot_be_saved(run_mpi: RunMpi, epochs: str) -> None:
     """No step follows at which it could be acted on."""
@@ -123,6 +126,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.full
 def test_a_job_that_saved_itself_does_not_wait_for_its_dataloader_workers(run_mpi: RunMpi) -> None:
     words = [sys.executable, "-m", "hpcps", "run", "--checkpoint-dir", "saved", run_mpi.script(WITH_READERS)]
     job = run_mpi.finish(*run_mpi.start(words))
@@ -153,6 +157,7 @@ for name in ("one", "two"):
 """
 
 
+@pytest.mark.slow
 def test_paths_follow_the_script_and_flags_follow_the_shell(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(2, "--log-dir=logs", run_mpi.script(SWEEP))
     assert job.rc == 0, job.output

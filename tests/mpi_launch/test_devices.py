@@ -34,6 +34,7 @@ runpy.run_path({str(ROOT / "examples" / "digits.py")!r}, run_name="__main__")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="there is no g++ to build the devices")
 def test_ranks_that_see_different_devices_divide_them(run_mpi: RunMpi, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(DEVICES))

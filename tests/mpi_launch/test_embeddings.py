@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from launching import ROOT, RunMpi
 
 CTR = str(ROOT / "examples" / "ctr.py")
 
 
+@pytest.mark.full
 def test_it_beats_a_logistic_regression(run_mpi: RunMpi) -> None:
     """The clicks are drawn so that words act in pairs."""
     found = []

@@ -1,5 +1,6 @@
 """A job raises its limit of open files, or is refused at start with the number that it needs."""
 
+import pytest
 from launching import mpirun_words
 
 SCRIPT = """
@@ -11,6 +12,7 @@ with ht.init():
 """
 
 
+@pytest.mark.slow
 def test_a_low_hard_limit_is_refused_and_the_named_one_suffices(run_mpi):
     def run(hard):
         return run_mpi.finish(*run_mpi.start(mpirun_words(3, run_mpi.script(SCRIPT), str(hard))))

@@ -20,6 +20,8 @@ with hpcps.init() as job:
 """
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "environ",
     [
@@ -53,6 +55,8 @@ def test_a_script_without_a_launcher_is_a_world_of_one(run_mpi: RunMpi) -> None:
     assert not (run_mpi.folder / "hpcps-run").exists()
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("mode", "said"), [("auto", "shared memory"), ("messages", "messages")])
 def test_digits_finishes_with_both_launch_methods(run_mpi: RunMpi, mode: str, said: str) -> None:
     job = run_mpi.launch(3, "--comm-mode", mode, "--log-dir", "logs", DIGITS, "--epochs", "4")
@@ -90,6 +94,7 @@ if job.is_first:
 """
 
 
+@pytest.mark.slow
 def test_jobs_one_after_the_other(run_mpi: RunMpi) -> None:
     """By a function as often as wished; after a job whose servers have left there is no other, which is said."""
     job = run_mpi.launch(3, run_mpi.script(AGAIN))
@@ -127,6 +132,7 @@ def test_typo_is_refused_before_anything_starts(run_mpi: RunMpi) -> None:
     assert "--sync-mode" in job.output and "Traceback" not in job.output
 
 
+@pytest.mark.full
 def test_speeds_that_do_not_fit_the_workers_end_every_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(3, "--emulate-speeds", "3:2:1", DIGITS)
     assert job.rc != 0

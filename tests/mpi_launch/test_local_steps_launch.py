@@ -35,6 +35,7 @@ FLAGS = "--sync-mode=hybrid --local-steps=4 --sync-group-size=2 --capacity-prior
 EXACT = "--set=staleness.decay=none --set=comm.shard_bytes=1024 --set=capacity.rebalance=false"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)  # two starts of five ranks
 def test_every_change_is_applied_once_although_a_rank_is_killed(run_mpi):
     flags = [*FLAGS.split(), *EXACT.split(), "--comm-mode=rma", "--restarts=1"]

@@ -52,6 +52,8 @@ with hpcps.init(log={"progress_s": 0.2}) as job:
 """
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "start",
     [
@@ -105,6 +107,7 @@ def check_order(path: Path, *, error_us: float) -> None:
         assert any(since_us <= each["ts"] <= until_us for each in applies)
 
 
+@pytest.mark.slow
 def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -132,6 +135,7 @@ def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     assert "need one that hpcps probe saved" in capsys.readouterr().err
 
 
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("script", "epochs", "said"),
     [

@@ -35,6 +35,7 @@ def run_program(program: str, env: dict[str, str]) -> str:
     return done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_every_set_of_kernels_gives_the_same_bits():
     name, used, want = run_program(DIGEST_PROGRAM, {"HPCPS_NATIVE": "off"}).split()
     assert (name, used) == ("numpy", "False")
@@ -56,6 +57,7 @@ def test_a_wrong_instruction_set_falls_back_to_numpy_and_says_so():
     )
 
 
+@pytest.mark.slow
 def test_switching_off_is_explained_and_a_wrong_setting_is_an_error():
     program = "from hpcps import kernels as native; print(native.fallback_reason())"
     assert run_program(program, {"HPCPS_NATIVE": "off"}) == (

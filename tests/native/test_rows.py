@@ -95,6 +95,7 @@ def torch_optimizer(rule: str, weight: torch.nn.Parameter) -> torch.optim.Optimi
     return torch.optim.SparseAdam([weight], lr=0.01)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("rule", NUMBERS)
 def test_twenty_steps_are_those_of_torch(make, rule):
     table, rng = make(rule=rule), np.random.default_rng(2)
@@ -162,6 +163,7 @@ def test_threads_may_read_while_one_steps():
     assert (look_up(table, ids, 4) == -1).all()
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("rule", NUMBERS)
 def test_a_table_resumes_from_saved_rows(make, rule):
     first, second, rng = make(rule=rule), make(rule=rule), np.random.default_rng(5)
@@ -251,6 +253,7 @@ def resident_bytes() -> int:
     return int(found[1]) * 1024 if found else 0
 
 
+@pytest.mark.slow
 @needs_built
 def test_a_table_of_four_times_its_memory_is_the_same(tmp_path):
     num_rows, dim, bound, rng = 1 << 18, 64, 32 << 20, np.random.default_rng(7)
@@ -362,6 +365,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("case", REFUSED)
 def test_wrong_arguments_are_refused_before_any_effect(make, case):
     method, arguments, kind, message = REFUSED[case]
@@ -375,6 +379,7 @@ def test_wrong_arguments_are_refused_before_any_effect(make, case):
     assert (ROWS == 1).all()
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("wrong", [{"num_rows": 0}, {"dim": 0}, {"scale": np.inf}, {"rule": "adam"}])
 def test_an_invalid_table_is_refused(make, wrong):
     got = {"num_rows": 50, "dim": 3, "scale": 0.5, "rule": "adagrad"} | wrong
@@ -386,6 +391,7 @@ def test_an_invalid_table_is_refused(make, wrong):
     )
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(("num_gradients", "num_each"), [(40, 1), (12, 5), (0, 0)])
 def test_rows_of_a_batch_get_the_sum_of_their_gradients(codecs, num_gradients: int, num_each: int) -> None:
     rng = np.random.default_rng(0)
@@ -399,6 +405,7 @@ def test_rows_of_a_batch_get_the_sum_of_their_gradients(codecs, num_gradients: i
     assert np.array_equal(out.reshape(-1, DIM), expected)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(
     ("places", "num_gradients", "dim", "message"),
     [
@@ -415,6 +422,7 @@ def test_invalid_positions_are_refused(codecs, places, num_gradients: int, dim: 
     assert (out == 1).all()
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(("low", "high"), [(7, 8), (0, 50), (-3, 5000), (0, 10**8), (-(2**63), 2**63 - 1)])
 @pytest.mark.parametrize("size", [0, 1, 3000])
 def test_each_id_of_a_batch_is_found_once(codecs, low: int, high: int, size: int) -> None:
@@ -433,6 +441,7 @@ def test_too_small_an_output_for_unique_ids_is_refused(codecs) -> None:
         codecs.unique_ids(ids, other, other)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("num_known", [0, 1, 9, 400])
 def test_ids_are_found_among_others(codecs, num_known: int) -> None:
     rng = np.random.default_rng(0)

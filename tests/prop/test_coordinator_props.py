@@ -145,6 +145,7 @@ def regroup_at_random(
     return cluster
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),
@@ -170,6 +171,7 @@ def test_samples_are_handed_out_once_over_any_number_of_regroupings(
     check(cluster, num_samples)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ssp", [0, 2])
 def test_a_run_may_regroup_very_often(ssp: int) -> None:
     cluster = regroup_at_random(5, num_workers=4, num_samples=4000, batch=8, ahead=2, ssp=ssp, barrier=False)
@@ -177,6 +179,7 @@ def test_a_run_may_regroup_very_often(ssp: int) -> None:
     assert cluster.num_regroupings > 50
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),

@@ -112,6 +112,7 @@ def expected_gradients(terms, batches):
     return [torch.autograd.grad(loss, model[0].weight, retain_graph=True)[0] for loss in (of_torchrun, pooled)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [0, *(pytest.param(job, marks=pytest.mark.full) for job in range(1, 100))])
 def test_no_gradient_differs_silently(job):
     seeds = range(job * CASES_PER_JOB, (job + 1) * CASES_PER_JOB)

@@ -6,6 +6,7 @@ import math
 import random
 from collections.abc import Mapping
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -55,6 +56,7 @@ def changes(
     return count, decision
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=6, derandomize=True)
 @given(seed=st.integers(0, 2**32), sizes=st.lists(st.integers(2, 4), min_size=1, max_size=4))
 def test_speeds_that_jump_by_ten_percent_move_nobody(seed: int, sizes: list[int]) -> None:
@@ -66,6 +68,7 @@ def test_speeds_that_jump_by_ten_percent_move_nobody(seed: int, sizes: list[int]
     assert count == 0
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=12, derandomize=True)
 @given(seed=st.integers(0, 2**32), num_workers=st.integers(1, 8))
 def test_workers_of_any_speed_stay_where_they_are(seed: int, num_workers: int) -> None:
@@ -79,6 +82,7 @@ def test_workers_of_any_speed_stay_where_they_are(seed: int, num_workers: int) -
     assert len(last.grouping.groups) <= len(last.classes)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=6, derandomize=True)
 @given(seed=st.integers(0, 2**32), num_workers=st.integers(2, 8))
 def test_equal_workers_in_groups_of_a_given_size_stay(seed: int, num_workers: int) -> None:
@@ -90,6 +94,7 @@ def test_equal_workers_in_groups_of_a_given_size_stay(seed: int, num_workers: in
     assert count == 0
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=25, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),

@@ -6,6 +6,7 @@ import math
 import random
 import statistics
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -134,6 +135,7 @@ def test_the_deadline_lies_in_sane_bounds(config: WindowConfig, offsets_s: list[
     assert wait == wait_s(sorted(offsets_s)) == wait_s(offsets_s[::-1])
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=100, derandomize=True)
 @given(
     before_s=st.floats(0.001, 1.0),

@@ -83,6 +83,7 @@ def test_a_checkpoint_exports_the_state_of_plain_pytorch(release: Path, case: st
         torch.testing.assert_close(both["optimizer"]["state"][index], optimizer.state_dict()["state"][index])
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.parametrize("case", ["adam", "table"])
 def test_a_job_resumes_to_the_result_of_plain_pytorch(
@@ -92,6 +93,7 @@ def test_a_job_resumes_to_the_result_of_plain_pytorch(
     torch.testing.assert_close(weights, plain(release, case, NUM_STEPS)[0].state_dict())
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("num_workers", [2, 3])
 def test_saved_residuals_reach_the_weights(release: Path, num_workers: int, tmp_path: Path) -> None:
     """int8 leaves small residuals, so the result is right only if the large ones of the checkpoint are applied."""
@@ -181,6 +183,7 @@ def test_files_that_a_larger_run_of_format_2_left_behind_are_ignored(tmp_path: P
     assert sorted(each.rank for each in read_run(folder).runs) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_report_compares_formats_2_and_4(release: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     old = unpack("eb7048c-programs", tmp_path) / "events"
     assert main(["report", str(old), str(release / "events")]) == 0

@@ -108,6 +108,7 @@ def test_every_setting_takes_its_released_default(release: str) -> None:
     assert json.loads(json.dumps({name: operator.attrgetter(name)(config) for name in pinned})) == pinned
 
 
+@pytest.mark.slow(quick=16)
 @pytest.mark.parametrize(
     ("release", "line"), [(name, line) for name in PINNED for line in PINNED[name]["command_lines"]]
 )

@@ -80,11 +80,13 @@ def run(code: str, folder: Path, *arguments: object) -> subprocess.CompletedProc
     )
 
 
+@pytest.mark.slow
 def test_every_old_path_leads_to_its_new_one(tmp_path: Path) -> None:
     done = run(RESOLVE_ALL, tmp_path)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_every_released_module_has_its_names(tmp_path: Path) -> None:
     """``modules.json`` has the ``__all__`` of every module of 8d0fb8c and 7f8bbc2."""
     done = run(MISSING, tmp_path, Path(__file__).with_name("modules.json").resolve())
@@ -98,6 +100,7 @@ def test_no_old_path_hides_a_module() -> None:
     assert [path for path in paths if path.with_suffix(".py").exists() or (path / "__init__.py").exists()] == []
 
 
+@pytest.mark.slow
 def test_a_program_with_old_imports_runs_and_is_warned(tmp_path: Path) -> None:
     done = run(PROGRAM, tmp_path)
     assert done.returncode == 0, done.stderr

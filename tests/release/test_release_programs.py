@@ -48,6 +48,7 @@ def test_the_program_of_the_readme_saves_the_same_model(programs: Path) -> None:
     torch.testing.assert_close(saved, released, rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "needs", "least"),
     [
@@ -87,6 +88,7 @@ def train(job: Job, num_epochs: int, *, stop_at: int = 0) -> list[tuple[int, int
     return seen
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("place", ["workers", "servers"])
 def test_a_job_counts_steps_epochs_and_samples_and_stops_by_its_clock(place: str) -> None:
     outcome = run_ranks(lambda job: train(job, 3, stop_at=25), num_workers=2, config=RunConfig(optimizer_on=place))
@@ -160,6 +162,7 @@ def test_a_setting_of_the_mad_deadline_turns_it_on(name: str, value: float) -> N
     assert config_of({}).window.deadline == "none"
 
 
+@pytest.mark.slow
 def test_the_command_line_shows_the_warning_by_default_and_once(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("import hpcps; hpcps.init().close()")
     words = [sys.executable, "-m", "hpcps", "run", "--set", "comm.num_slots=3", str(tmp_path / "train.py")]

@@ -108,6 +108,7 @@ def config_of(folder: Path, *, every: str = "4", keep: int = 100, **changes: Any
     return RunConfig(checkpoint=checkpoint, comm=CommConfig(shard_bytes=1024), **changes)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:'pin_memory' argument is set")
 @pytest.mark.parametrize(
     ("num_workers", "num_servers", "habit"), [(1, 1, ""), (1, 1, "looks"), (1, 1, "pins"), (2, 2, "")]
@@ -139,6 +140,7 @@ def test_a_resumed_job_equals_an_uninterrupted_one(
                 torch.testing.assert_close(after["state"][name], value, rtol=rounding, atol=rounding)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_workers", "num_servers"), [(1, 1), (2, 2), (2, 3)])
 def test_an_in_memory_checkpoint_is_newer_than_the_newest_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_workers: int, num_servers: int
@@ -169,6 +171,7 @@ def test_an_in_memory_checkpoint_is_newer_than_the_newest_on_disk(
     assert list(memory.iterdir()) == [], "nobody needs them any more"
 
 
+@pytest.mark.slow
 def test_with_full_memory_only_disk_checkpoints_are_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -208,6 +211,8 @@ def test_weights_that_a_script_changes_right_after_a_checkpoint_count(tmp_path: 
     assert results == [[4.0] * 11] * num_workers
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize(("before", "after"), [((2, 2), (3, 1)), ((3, 1), (1, 1)), ((1, 1), (2, 3)), ((4, 2), (2, 2))])
 def test_a_job_resumes_with_other_workers_and_servers(
@@ -251,6 +256,8 @@ def made(job: Job) -> tuple[ht.DistributedLoader, ht.DistributedOptimizer, nn.Mo
     return ht.DistributedLoader(Points(0.0), BATCH, job), optimizer, model
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("habit", ["plain", "leaves", "looks", "looks alone", "accumulates"])
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("every", ["1", "3"])
@@ -278,6 +285,7 @@ def test_no_script_pattern_blocks_on_a_checkpoint(tmp_path: Path, habit: str, mo
     assert not list(tmp_path.glob("*.partial"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_nothing_is_saved_during_gradient_accumulation(tmp_path: Path, num_workers: int) -> None:
     """Not after a batch that all workers skip, either."""
@@ -297,6 +305,7 @@ def test_nothing_is_saved_during_gradient_accumulation(tmp_path: Path, num_worke
     assert not any(number % 4 for number in saved)
 
 
+@pytest.mark.slow
 def test_checkpoints_continue_after_one_worker_peeked_at_data(tmp_path: Path) -> None:
     """It was to save before a batch that is made anew for all."""
 
@@ -331,6 +340,8 @@ def batches_of(habit: str, loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
                 break
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize(
     "habit",
@@ -389,6 +400,7 @@ def test_every_script_variant_stops_and_resumes(
     assert ("is saved between two epochs only" in caplog.text) == (habit == "own loader")
 
 
+@pytest.mark.slow
 def test_checkpoints_continue_while_workers_are_in_two_loaders(tmp_path: Path) -> None:
     """The fast worker reads the second one while the other is in the first: these are no two in turns."""
 
@@ -408,6 +420,7 @@ def test_checkpoints_continue_while_workers_are_in_two_loaders(tmp_path: Path) -
     assert any(30 <= number < 44 for number in numbers)
 
 
+@pytest.mark.slow
 def test_a_postponed_checkpoint_is_made_soon(tmp_path: Path) -> None:
     """One an epoch is wanted, where each epoch begins with a peek at its first batch."""
 
@@ -441,6 +454,7 @@ def test_a_script_without_a_distributed_loader_resumes(tmp_path: Path) -> None:
     assert run(partial(worker, num_epochs=4)).results == [[2, 3]]
 
 
+@pytest.mark.slow
 def test_no_server_resumes_if_another_one_cannot(tmp_path: Path) -> None:
     """One of two files is damaged, and there is no checkpoint before: all begin anew."""
 
@@ -475,6 +489,7 @@ def test_a_checkpoint_that_one_host_cannot_read_is_not_marked_as_damaged(
     assert sorted(tmp_path.iterdir()) == before
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts a small disk")
 @pytest.mark.parametrize("trouble", ["full", "read-only", "gone"])
 def test_a_disk_error_does_not_end_the_job(
@@ -599,6 +614,7 @@ def test_an_unsaved_schedule_is_reported(
     assert "checkpoints lack the learning-rate schedule" in caplog.text
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(
     ("habit", "num_reported"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)]
 )

@@ -66,6 +66,7 @@ def pooled(results: list[Any]) -> list[torch.Tensor]:
     return [torch.cat(parts) for parts in zip(*(result[0] for result in results), strict=True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["native", "ddp"])
 def test_at_most_four_graphs_while_speeds_change_twice(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, data = simulate_time(monkeypatch), TensorDataset(*DATA.tensors, torch.arange(len(DATA)))
@@ -102,6 +103,7 @@ def test_at_most_four_graphs_while_speeds_change_twice(way: str, monkeypatch: py
         torch.testing.assert_close(flat(model), expected, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["wrapper", "wrapped"])
 def test_a_compiled_optimizer_step(which: str) -> None:
     data, graphs = TensorDataset(*DATA[: 4 * BATCH], torch.arange(4 * BATCH)), []
@@ -131,6 +133,7 @@ def test_a_compiled_optimizer_step(which: str) -> None:
         torch.testing.assert_close(weights, one_process(pooled(results), torch.optim.Adam), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_graphs_of_this_process_are_counted() -> None:
     torch.compiler.disable(torch.sin)(torch.ones(1))
     assert count_graphs() is None

@@ -112,6 +112,7 @@ def assert_all(outcome, expected, tolerance=1e-12):
 # --- what equals sync mode -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_one_group_has_the_bits_of_sync_mode():
     worker = partial(train, data=make_data(100), make_optimizer=adam)
     hybrid = run_ranks(worker, num_workers=4, config=settings(sync_group_size=None, local_steps=None))
@@ -127,6 +128,8 @@ LOSSES = {
 }
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(("loss", "tail"), [("mean", 0), ("mean", 1), ("mean", 7), ("sum", 0), ("class weights", 7)])
 def test_a_period_of_one_without_delay_equals_sync_mode_under_plain_sgd(loss, tail):
     data = make_data(5 * BATCH + tail)
@@ -172,6 +175,7 @@ def simulate(data, make_optimizer, *, period, rate=1.0, momentum=0.0):
     return merged
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(("make_optimizer", "rate", "momentum"), [(adam, 1, 0), (SignDescent, 1, 0), (adam, 0.7, 0.9)])
 def test_groups_step_their_own_optimizers_and_servers_the_outer_one(make_optimizer, rate, momentum):
     data = make_data(11 * BATCH)
@@ -206,6 +210,7 @@ def test_an_optimizer_that_calls_its_closure_uses_the_loss_of_its_group():
     assert losses[2][0] == pytest.approx(nn.functional.cross_entropy(make_model()(x[8:]), y[8:]).item())
 
 
+@pytest.mark.slow
 def test_shards_take_turns_members_stay_equal_and_parameters_keep_their_storage():
     def worker(job):
         model = make_model()
@@ -269,12 +274,14 @@ def test_weights_that_all_workers_load_before_the_end_are_the_final_ones():
     assert_all(run_ranks(worker, num_workers=4, config=settings()), flat(make_model()), 0)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_mode(group_size):
     worker = partial(load_initial_weights_at_the_end, on_all=False)
     assert_all(run_ranks(worker, num_workers=4, config=settings(sync_group_size=group_size)), flat(make_model()), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [WithMasterWeights, DualAveraging])
 def test_an_optimizer_that_computes_the_parameters_from_its_state_keeps_the_merges(kind):
     data = make_data(20 * BATCH)
@@ -325,6 +332,8 @@ def changing_groups(monkeypatch):
     monkeypatch.setattr(ChooseLocalGroups, "decide", decide)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("window", [{}, {"deadline": "fixed", "fixed_s": 0.0001}], ids=["grace", "hasty"])
 def test_every_change_is_applied_once_across_migration_and_lost_messages(codec, window):
@@ -341,6 +350,7 @@ def test_every_change_is_applied_once_across_migration_and_lost_messages(codec, 
     assert_all(outcome, torch.full((600,), 60.0), 1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("changing_groups")
 def test_every_change_is_applied_once_across_regroupings():
     config = settings(grouping={"hold_steps": 1}, staleness={"decay": "none"}, compression={"rules": ["*=none"]})
@@ -349,6 +359,7 @@ def test_every_change_is_applied_once_across_regroupings():
     assert_all(outcome, torch.full((600,), 120.0), 1e-3)
 
 
+@pytest.mark.slow
 def test_across_racks_assignments_are_requested_far_ahead_and_every_change_is_applied_once(folder):
     depths = set()
 
@@ -365,6 +376,7 @@ def test_across_racks_assignments_are_requested_far_ahead_and_every_change_is_ap
     assert max(depths) == 7
 
 
+@pytest.mark.slow
 def test_steps_outside_a_loader_count_once():
     config = settings(staleness={"decay": "none"}, capacity={"prior": [1] * 4, "rebalance": False})
     outcome = run_ranks(partial(count_steps, num_replays=20), num_workers=4, config=config)
@@ -389,6 +401,7 @@ def keep_first(folder):
     return first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prior", [True, False], ids=["given groups", "the checkpoint's groups"])
 def test_a_resume_gives_each_group_its_optimizer_state_and_the_servers_their_momentum(folder, prior):
     merge = AT_ONCE | {"outer_momentum": 0.5}
@@ -409,6 +422,8 @@ RESUMES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("direction", ["from", "to"])
 @pytest.mark.parametrize("other", RESUMES)
 def test_every_change_is_applied_once_across_a_resume_with_other_groups_or_modes(folder, other, direction):
@@ -421,6 +436,7 @@ def test_every_change_is_applied_once_across_a_resume_with_other_groups_or_modes
         assert_all(outcome, torch.full((600,), 60.0), 1e-3)
 
 
+@pytest.mark.slow
 def test_a_resume_counts_its_checkpoint_once_if_a_peek_at_a_batch_has_formed_the_groups(folder):
     worker = partial(count_steps, folder=folder, peeks=True)
     run_ranks(worker, num_workers=4, config=settings(staleness={"decay": "none"}))
@@ -429,6 +445,7 @@ def test_a_resume_counts_its_checkpoint_once_if_a_peek_at_a_batch_has_formed_the
     assert_all(outcome, torch.full((600,), 60.0), 1e-3)
 
 
+@pytest.mark.slow
 def test_the_final_model_is_exact_although_all_groups_hold_the_same_compressed_response(folder):
     compression = {"rules": ["*=int8"], "responses": "on"}
     config = settings(compression=compression, merge=AT_ONCE, staleness={"decay": "none"})
@@ -436,6 +453,7 @@ def test_the_final_model_is_exact_although_all_groups_hold_the_same_compressed_r
     assert_all(outcome, torch.full((600,), 60.0), 1e-3)
 
 
+@pytest.mark.slow
 def test_an_export_is_the_merged_model(folder, tmp_path):
     outcome = run_ranks(partial(train, data=make_data(90), folder=folder), num_workers=4, config=settings())
     assert main(["ckpt", "export", str(folder), str(tmp_path / "model.pt")]) == 0
@@ -459,6 +477,7 @@ def test_embedding_tables_are_refused_by_name_and_auto_pushes_gradients_for_them
     assert all(run_ranks(with_table, num_workers=4, config=settings(local_steps="auto")).results)
 
 
+@pytest.mark.slow
 def test_auto_pushes_gradients_once_the_optimizer_state_turns_out_not_to_fit(monkeypatch):
     monkeypatch.setattr(UpdateSite, "_state_fits", lambda self, beside_batch: not beside_batch)
     data = make_data(20 * BATCH)

@@ -19,6 +19,8 @@ NUM_BATCHES = 120
 BATCH = 16
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("step_s", [(0.002, 0.002), (0.001, 0.005)], ids=["equal", "uneven"])
 @pytest.mark.parametrize("make", [torch.optim.SGD, torch.optim.Adam])

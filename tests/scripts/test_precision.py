@@ -58,6 +58,8 @@ def precision_of(job: Job) -> str:
     return chosen[job.worker_index] if chosen else "fp32"
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_workers_of_three_precisions_train_as_those_of_one(mode: str) -> None:
     found = {}
@@ -172,6 +174,7 @@ def test_a_loss_that_nobody_scales_is_an_error_on_every_device(precision: str) -
         run_ranks(worker, num_workers=1, config=RunConfig(precision=(precision,)))
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(
     ("device", "capability", "hip", "expected"),
     [

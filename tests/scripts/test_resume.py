@@ -84,6 +84,7 @@ def interrupt(folder: Path, num_workers: int = 1, config: RunConfig | None = Non
 # --- code that runs again ------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_the_top_of_an_epoch_acts_once_and_batches_keep_their_numbers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: str
@@ -99,6 +100,7 @@ def test_the_top_of_an_epoch_acts_once_and_batches_keep_their_numbers(
     assert "other samples" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_weights_can_change_between_the_checkpoint_and_the_first_step(tmp_path: Path, num_workers: int) -> None:
     """The first attempt is saved between two epochs."""
@@ -146,12 +148,14 @@ def test_data_may_differ_in_its_last_bits(tmp_path: Path, caplog: pytest.LogCapt
     assert "other samples" not in caplog.text
 
 
+@pytest.mark.slow
 def test_state_on_the_servers_is_restored_after_a_pass_without_steps(tmp_path: Path) -> None:
     case = Case(habits=frozenset({"resets the optimizer", "statistics first"}), intervals=(8,))
     config = RunConfig(optimizer_on="servers")
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1, config=config).results)
 
 
+@pytest.mark.slow
 def test_a_peek_before_a_skipped_pass_draws_the_order_of_that_pass(tmp_path: Path) -> None:
     case = Case(habits=frozenset({"peeks", "two passes"}), loader="kept generator", intervals=(9,))
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1).results)
@@ -177,6 +181,7 @@ def with_schedule(optimizer: Any, steps: int = 100) -> dict[str, Any]:
     return {"schedule": torch.optim.lr_scheduler.StepLR(optimizer, steps)}
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
@@ -210,6 +215,7 @@ def split_loader(kind: str, seed: int, job: Job) -> Any:
     return ht.DistributedLoader(part if kind == "subset" else data.TensorDataset(POINTS.tensors[0] + seed), 8, job)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["subset", "sampler", "values"])
 def test_other_samples_are_refused_in_mid_epoch_and_reported_between_epochs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
@@ -282,6 +288,7 @@ def compiled(make_model: Callable[[], nn.Module]) -> nn.Module:
     return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ByExtraState, ByHooks, ByOverride, ByLateBuffer])
 def test_all_of_a_state_dict_is_restored_and_exported(tmp_path: Path, kind: type[nn.Module]) -> None:
     whole = interrupt(tmp_path / "saved", make_model=kind)
@@ -328,6 +335,7 @@ class Averaging(torch.optim.Optimizer):
             param -= state["decay"] / state["count"] / max(state["norms"]) * param.grad
 
 
+@pytest.mark.slow
 def test_plain_numbers_of_an_optimizer_are_restored(tmp_path: Path, both_places: str) -> None:
     if both_places == "servers":
         pytest.skip("servers cannot hold a list")
@@ -357,6 +365,7 @@ class Caching(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("persistent", [False, True])
 def test_buffers_of_other_shapes_and_non_persistent_ones_stay_local(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, persistent: bool
@@ -371,6 +380,7 @@ def test_buffers_of_other_shapes_and_non_persistent_ones_stay_local(
     assert caplog.text.count("each worker keeps its own buffer cache") == persistent
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("has_names", [True, False])
 def test_a_non_persistent_buffer_is_neither_restored_nor_compared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_names: bool

@@ -116,6 +116,8 @@ def assert_like_one_process(results: list[tuple[torch.Tensor, dict]], kind: str)
         torch.testing.assert_close(params, expected[0])
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("kind", OPTIONS)
 def test_training_equals_one_process(kind: str) -> None:
     def worker(job: Job) -> Any:
@@ -126,6 +128,7 @@ def test_training_equals_one_process(kind: str) -> None:
     assert len(results[0][1][0]) > len(results[2][1][0])
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("kind", ["weighted", "buckets"])
 def test_costs_change_no_update(kind: str) -> None:
     def worker(job: Job) -> Any:
@@ -134,6 +137,7 @@ def test_costs_change_no_update(kind: str) -> None:
     assert_like_one_process(run_ranks(worker, num_workers=3, config=RunConfig(**UNEVEN)).results, kind)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("kind", ["unsized", "buckets"])
 def test_several_groups_train_on_the_same_samples(kind: str, mode: str) -> None:
@@ -200,6 +204,8 @@ RESUMED = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("kind", RESUMED)
 def test_a_resumed_job_continues_with_the_same_samples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -263,6 +269,7 @@ def test_different_orders_are_an_error(sampler: Callable[[int], Any]) -> None:
 REPLICATED = data.DistributedSampler(DATASET, num_replicas=2, rank=0)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [
@@ -331,6 +338,7 @@ MISUSES: dict[str, Callable[[Any, Any], Iterable[Any]]] = {
 }
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("text", MISUSES)
 def test_a_use_that_would_give_wrong_weights_is_refused(text: str) -> None:
     def worker(job: Job) -> None:

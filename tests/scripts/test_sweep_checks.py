@@ -26,6 +26,7 @@ SEVERAL_GROUPS = [name for name in MODES if name != "sync"]
 WRONG = r"the loss fell|the distance to plain PyTorch"
 
 
+@pytest.mark.slow
 def test_an_untrained_model_fails() -> None:
     for case in covering(HABITS):
         untrained = as_vector(make_model(case["model"]))
@@ -35,6 +36,8 @@ def test_an_untrained_model_fails() -> None:
             check_equal(untrained, case)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("lost", LOSSES)
 @pytest.mark.parametrize("mode", SEVERAL_GROUPS)
 def test_dropped_pushes_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -50,6 +53,8 @@ def test_dropped_pushes_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPat
         check(CASE | {"mode": mode})
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("lost", LOSSES)
 @pytest.mark.parametrize("mode", SEVERAL_GROUPS)
 def test_pushes_that_are_counted_but_not_added_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -117,6 +117,7 @@ def test_a_step_without_its_last_backward_is_the_mean_of_what_was_accumulated() 
         torch.testing.assert_close(weight, torch.full((3, 256), -0.2))
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("skipped", range(4))
 def test_all_may_skip_a_batch_of_those_that_they_accumulate(skipped: int, num_workers: int) -> None:
@@ -140,6 +141,7 @@ def test_all_may_skip_a_batch_of_those_that_they_accumulate(skipped: int, num_wo
         assert found == pytest.approx(-0.7)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("skipped", [(0,), (1,), (1, 2), (3,)])
 def test_a_step_without_no_sync_keeps_the_weight_from_before_a_skipped_batch(
@@ -198,6 +200,7 @@ def test_the_first_accumulated_batch_does_not_announce_later_ones() -> None:
         skip_alone(skipped=0, num_batches=4)
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(
     ("skipped", "num_batches", "options"),
     [(1, 4, {}), (3, 4, {}), (3, 6, {}), (3, 4, {"mode": "hybrid"}), (4, 5, {"first": 0, "every": 4})],
@@ -339,6 +342,8 @@ class Fails(torch.autograd.Function):
         return gradient, None
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("gradients", ["whole", "owned"])
 @pytest.mark.parametrize("place", [0, 1, 2, 3], ids=["at once", "halfway", "late", "at the end"])
 @pytest.mark.parametrize("forgets", [False, True])
@@ -399,6 +404,7 @@ def test_a_schedule_that_follows_each_workers_own_loss_is_an_error(mode: str) ->
         run_ranks(worker, num_workers=3, config=RunConfig(sync_mode=mode), timeout_s=10)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_worker_that_ends_early_is_named(mode: str) -> None:
     """Its own validation loss was good enough; the others would wait for it."""
@@ -420,6 +426,7 @@ def test_a_worker_that_ends_early_is_named(mode: str) -> None:
         run_ranks(worker, num_workers=3, config=RunConfig(sync_mode=mode), timeout_s=10)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_pushes_arrive_even_if_the_script_just_exits(mode: str) -> None:
     def worker(job: Job) -> None:

@@ -132,12 +132,14 @@ def growing(job: Job | None, epochs: int = 4, *, again: bool = False) -> list[to
     return train(job, model, torch.optim.Adam(model[2:].parameters(), lr=0.01), epochs=epochs, each_epoch=each_epoch)
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("num_workers", [0, 3])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_any_optimizer(name: str, num_workers: int) -> None:
     check(with_optimizer(name), num_workers)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("num_workers", [0, 3])
 def test_parameters_are_unfrozen_and_added(num_workers: int) -> None:
     check(growing, num_workers)
@@ -227,6 +229,8 @@ def test_workers_that_train_different_parameters_get_an_error() -> None:
 # --- checkpoints ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=10)
 @pytest.mark.parametrize(("first", "second"), [(3, 2), (1, 3)])
 @pytest.mark.parametrize("name", [*OPTIMIZERS, "growing", "growing again"])
 def test_any_job_resumes(tmp_path: Path, name: str, first: int, second: int) -> None:
@@ -236,6 +240,7 @@ def test_any_job_resumes(tmp_path: Path, name: str, first: int, second: int) -> 
     check(lambda job: script(job, 4), second, checkpoint=saving)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [("workers", "servers"), ("servers", "workers")])
 @pytest.mark.parametrize("name", ["fused", "adafactor"])
 def test_a_job_resumes_with_the_optimizer_on_the_other_side(tmp_path: Path, name: str, before: str, after: str) -> None:
@@ -244,6 +249,7 @@ def test_a_job_resumes_with_the_optimizer_on_the_other_side(tmp_path: Path, name
     check(script, checkpoint=saving, optimizer_on=after)
 
 
+@pytest.mark.slow
 def test_residuals_of_added_parameters_resume_to_the_bit(tmp_path: Path) -> None:
     def run(folder: Path) -> list[torch.Tensor]:
         compression, saving = (
@@ -294,6 +300,7 @@ def test_the_servers_take_a_state_that_does_not_fit(monkeypatch: pytest.MonkeyPa
     torch.testing.assert_close(outcome.results, [script(None)] * 2, rtol=1e-7, atol=1e-9)
 
 
+@pytest.mark.slow
 def test_the_state_follows_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Adam counts each batch once, whoever makes the step."""
 
@@ -349,6 +356,7 @@ def equal_steps(by: float) -> list[int]:
     return [step for step, pair in enumerate(zip(first, second, strict=True), 1) if all(map(torch.equal, *pair))]
 
 
+@pytest.mark.slow
 def test_rounding_drift_is_repaired_periodically_and_at_the_end(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -357,6 +365,7 @@ def test_rounding_drift_is_repaired_periodically_and_at_the_end(
     assert "more than rounding" not in caplog.text
 
 
+@pytest.mark.slow
 def test_any_other_difference_is_reported_and_repaired_in_every_step(caplog: pytest.LogCaptureFixture) -> None:
     assert equal_steps(0.01) == list(range(1, 52))
     assert caplog.text.count("parameters differ by more than rounding") == 1
@@ -461,6 +470,7 @@ def test_a_backward_that_reaches_only_unfrozen_parameters_is_summed() -> None:
     check(script)
 
 
+@pytest.mark.slow
 def test_state_of_another_shape_is_saved_beside_the_shards(tmp_path: Path) -> None:
     def script(job: Job | None, epochs: int = 3) -> list[torch.Tensor]:
         model = make_model()
@@ -479,6 +489,7 @@ class RowScaled(torch.optim.SGD):
         return super().step(closure)
 
 
+@pytest.mark.slow
 def test_a_job_that_lacked_memory_resumes_on_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script, config = with_optimizer("fused"), RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path)))
     monkeypatch.setattr(update_site, "available_memory", lambda *_, at_peak: 100 if at_peak else None)

@@ -69,6 +69,7 @@ def gpus_of_workers(slurm: Slurm, job: str) -> list[str]:
     return [gpu for _, _, gpu in found]
 
 
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize(
     "flags",
     [

@@ -123,6 +123,7 @@ def test_a_user_error_gives_one_message(slurm: Slurm, line: str, message: str) -
     assert (said, code != 0) == ([f"hpcps: {message}"], True), output
 
 
+@pytest.mark.full(ci=5)
 @pytest.mark.parametrize("script", [DIGITS, FLIGHTS], ids=["digits", "flights"])
 @pytest.mark.parametrize("way", ["srun", "sbatch", "hetjob", "launch", "mpirun"])
 def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script: list[str]) -> None:

@@ -1,51 +1,30 @@
-"""The tiers of the tests, which ``pytest --tier`` selects. Without that option everything runs.
+"""The tiers of the tests, which ``pytest --tier`` selects by two markers. Without that option everything runs.
 
-    ci      all tests but those with the marker ``full``, and no more cases than ``ci.toml`` allows
-    quick   of those, no more cases than ``quick.toml`` allows: what `make test` runs
-    rest    the ci tier without the quick one
+    marker             quick (make test)   ci (.ci/run)   full (make test-full)
+    none               all cases           all            all
+    slow(quick=2)      2                   all            all
+    slow               none                all            all
+    full(ci=3)         3                   3              all
+    full               none                none           all
 
-The selection depends only on the collected tests, so MPI ranks and xdist workers agree on it. A new test is in every
-tier. ``python tiers.py`` rewrites ``quick.toml`` from the durations that ``.ci/run`` left in build/reports.
+A function may have both: ``slow`` then chooses among the cases of CI. Of two markers with one name, that of a case goes
+before that of its function, and that before the module's. The tier ``rest`` is ``ci`` without ``quick``.
+
+The selection depends only on the collected tests, so MPI ranks and xdist workers agree on it.
 """
 
 from __future__ import annotations
 
-import statistics
-import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from fnmatch import fnmatchcase
-from pathlib import Path
-from xml.etree import ElementTree
 
 import pytest
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+__all__ = ["TIERS", "limit_examples", "pick_cases", "select_tier"]
 
-__all__ = ["case_limit", "limit_examples", "pick_cases", "read_limits", "select_tier"]
-
-TESTS = Path(__file__).resolve().parents[1]
+TIERS = ("quick", "rest", "ci", "full")
 QUICK_EXAMPLES = 15
-"""Most examples of a hypothesis test in any tier."""
-QUICK_BUDGET_S = {"device": 2.5, "mpi_launch": 5.0, "integrations": 12.5, "scripts": 0.7, "mpi": 0.9}
-"""By folder: the time that all cases of one function may take in the quick tier."""
-OTHER_BUDGET_S = 0.5
-
-
-def read_limits(tier: str) -> dict[str, int]:
-    """The patterns of a tier's file in order, each with its number of cases."""
-    return tomllib.loads((TESTS / f"{tier}.toml").read_text())
-
-
-def case_limit(name: str, limits: Mapping[str, int]) -> int | None:
-    """The limit of the last pattern that matches ``folder/file.py::function``; None where there is none."""
-    matches = (
-        limit for key, limit in reversed(limits.items()) if key == name or ("*" in key and fnmatchcase(name, key))
-    )
-    return next(matches, None)
+"""Most examples of a hypothesis test in any tier but the full one."""
 
 
 def pick_cases(cases: Sequence[Mapping[str, object]], limit: int) -> list[int]:
@@ -72,28 +51,38 @@ def pick_cases(cases: Sequence[Mapping[str, object]], limit: int) -> list[int]:
 
 def select_tier(items: Sequence[pytest.Item], tier: str) -> set[pytest.Item]:
     """The items of a tier."""
-    in_ci = _within(items, read_limits("ci"))
-    quick = _within(
-        [item for item in items if item in in_ci and not item.get_closest_marker("slow")], read_limits("quick")
-    )
-    return {"ci": in_ci, "quick": quick, "rest": in_ci - quick}[tier]
+    in_ci = _within(items, marker="full", keyword="ci")
+    quick = _within([item for item in items if item in in_ci], marker="slow", keyword="quick")
+    return {"full": set(items), "ci": in_ci, "quick": quick, "rest": in_ci - quick}[tier]
 
 
-def _within(items: Sequence[pytest.Item], limits: Mapping[str, int]) -> set[pytest.Item]:
-    by_function: dict[str, list[pytest.Item]] = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("full") is None:
-            path = item.path.resolve().relative_to(TESTS).as_posix()
-            by_function[f"{path}::{item.nodeid.partition('::')[2].partition('[')[0]}"].append(item)
+def _within(items: Sequence[pytest.Item], *, marker: str, keyword: str) -> set[pytest.Item]:
+    """The items without the marker, and of each function with it as many as its keyword argument says."""
     kept: set[pytest.Item] = set()
-    for name, cases in by_function.items():
-        limit = case_limit(name, limits)
-        if limit is None or limit >= len(cases):
-            kept.update(cases)
+    limited: dict[tuple[str, int], list[pytest.Item]] = defaultdict(list)
+    for item in items:
+        limit = _case_limit(item, marker=marker, keyword=keyword)
+        if limit is None:
+            kept.add(item)
         else:
-            params = [case.callspec.params if hasattr(case, "callspec") else {} for case in cases]
-            kept.update(cases[index] for index in pick_cases(params, limit))
+            limited[item.nodeid.partition("[")[0], limit].append(item)
+    for (_, limit), cases in limited.items():
+        params = [case.callspec.params if hasattr(case, "callspec") else {} for case in cases]
+        kept.update(cases[index] for index in pick_cases(params, limit))
     return kept
+
+
+def _case_limit(item: pytest.Item, *, marker: str, keyword: str) -> int | None:
+    of_case = item.callspec.marks if hasattr(item, "callspec") else []
+    mark = next((each for each in [*of_case, *item.iter_markers()] if each.name == marker), None)
+    if mark is None:
+        return None
+    limit = mark.kwargs.get(keyword, 0)
+    if mark.args or set(mark.kwargs) - {keyword} or not isinstance(limit, int) or limit < 0:
+        raise pytest.UsageError(
+            f"cannot read the marker {marker} of {item.nodeid}: write {marker} or {marker}({keyword}=NUMBER_OF_CASES)"
+        )
+    return limit
 
 
 def limit_examples(item: pytest.Item) -> None:
@@ -104,26 +93,3 @@ def limit_examples(item: pytest.Item) -> None:
     settings = getattr(owner, attribute, None)
     if settings is not None and settings.max_examples > QUICK_EXAMPLES:
         setattr(owner, attribute, type(settings)(settings, max_examples=QUICK_EXAMPLES))
-
-
-def quick_limits(reports: Path) -> dict[str, int]:
-    """The number of cases that fit the budget, for each function with more. MPI tests count with their longest run."""
-    durations: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
-    for report in reports.rglob("*.xml"):
-        for case in ElementTree.parse(report).iter("testcase") if "-net" not in str(report) else ():
-            path = case.attrib["classname"].removeprefix("tests.").replace(".", "/") + ".py"
-            if (TESTS / path).exists() and not path.startswith(("slurm/", "package/")):
-                cases = durations[f"{path}::{case.attrib['name'].partition('[')[0]}"]
-                cases[case.attrib["name"]] = max(cases[case.attrib["name"]], float(case.attrib["time"]))
-    limits = {}
-    for name, cases in sorted(durations.items()):
-        budget_s = QUICK_BUDGET_S.get(name.partition("/")[0], OTHER_BUDGET_S)
-        if sum(cases.values()) > budget_s and not name.startswith(("arch/", "docs/")):
-            limits[name] = int(budget_s / statistics.fmean(cases.values()))
-    return limits
-
-
-if __name__ == "__main__":
-    found = quick_limits(Path(sys.argv[1] if len(sys.argv) > 1 else TESTS.parent / "build" / "reports"))
-    head = "# Most cases of each slow test function in `make test`; CI runs the others. tiers.py writes this file.\n"
-    (TESTS / "quick.toml").write_text(head + "".join(f'"{name}" = {limit}\n' for name, limit in found.items()))

@@ -61,6 +61,7 @@ def test_other_tools_read_the_files(tmp_path: Path) -> None:
         np.testing.assert_array_equal(file["shards/0/values"][()], ARRAYS["shards/0/values"])
 
 
+@pytest.mark.slow
 def test_a_thousand_corruptions_are_found_and_the_previous_checkpoint_is_used(tmp_path: Path) -> None:
     """A byte or a cut, anywhere in any file of the newest."""
     written(tmp_path, 1, 2)

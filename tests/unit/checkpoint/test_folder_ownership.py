@@ -132,6 +132,7 @@ def test_logs_that_are_set_aside_overwrite_nothing(tmp_path: Path) -> None:
     assert sorted(path.read_text() for path in tmp_path.glob("run-*/*")) == ["first", "second"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "name"), [("trace", "trace.json"), ("report", "report.html")])
 def test_a_default_output_replaces_only_earlier_output(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], command: str, name: str

@@ -92,6 +92,7 @@ def test_advice_is_found_in_its_usual_forms() -> None:
     assert choices_in("need 0 or more; raise it") == ["0"]
 
 
+@pytest.mark.slow(quick=50)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("name", [*(row.name for row in reference()), *DEPRECATED])
 def test_what_a_refusal_suggests_is_accepted(name: str) -> None:
@@ -128,6 +129,7 @@ def test_what_help_suggests_is_accepted() -> None:
     assert [text for each in sorted(advice) if (text := flag_refusal(*each))] == []
 
 
+@pytest.mark.slow
 def test_assignments_in_messages_are_accepted(messages: list[str]) -> None:
     patterns = (rf"\b((?:{SECTIONS})\.\w+)={VALUE}", rf"\bset ((?:{SECTIONS})\.\w+) to {VALUE}")
     patterns += (rf"\bset ((?:{SECTIONS})\.\w+) (\w+)$",)
@@ -136,6 +138,7 @@ def test_assignments_in_messages_are_accepted(messages: list[str]) -> None:
     assert [text for name, value in sorted(advice) if "{}" not in value and (text := refusal(name, value))] == []
 
 
+@pytest.mark.slow
 def test_settings_that_messages_name_exist(messages: list[str]) -> None:
     pattern = rf"\b(?:set|raise|lower|change|turn off|or|and) ((?:{SECTIONS})\.\w+)(?![\w(])"
     named = {name for text in messages for name in re.findall(pattern, text)}

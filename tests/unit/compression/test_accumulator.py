@@ -109,6 +109,7 @@ def test_settling_twice_or_with_nothing_changes_nothing():
     assert accumulator.mean(2.0).tobytes() == x.tobytes()
 
 
+@pytest.mark.slow
 @settings(deadline=None, derandomize=True)
 @given(
     weights=st.lists(st.integers(1, 1000), min_size=1, max_size=6),

@@ -76,6 +76,7 @@ def test_the_error_stays_that_of_one_response(codec: Codec, frac: float) -> None
     assert np.abs(held_after(sent) - MASTERS[199]).max() <= (frac < 1) * 2**-5
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("takes_each", [False, True])
 def test_any_order_of_arrival_gives_the_same_values_also_across_a_migration(takes_each: bool) -> None:
     first, second = server_of(), server_of()
@@ -151,6 +152,7 @@ def config_of(setting: str, **settings: Any) -> RunConfig:
     return RunConfig(compression=compression, comm=CommConfig(shard_bytes=2048), optimizer_on="servers", **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("moves", [False, True])
 def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,6 +173,7 @@ def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, m
     assert any(stats.num_moves for stats in got.stats) == moves
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 def test_several_groups_end_with_the_master_weights(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WHERE, RandomRebalance)
@@ -189,6 +192,7 @@ def test_several_groups_end_with_the_master_weights(mode: str, monkeypatch: pyte
     )
 
 
+@pytest.mark.slow
 def test_a_resumed_run_starts_from_the_master_weights(tmp_path: Path) -> None:
     config = config_of("on", checkpoint=CheckpointConfig(dir=str(tmp_path), every="20", keep=9))
     whole = run_ranks(train, num_workers=2, config=config).results

@@ -65,6 +65,8 @@ def check_all_arrived(outcome: Outcome, x: torch.Tensor, epochs: int) -> None:
     assert np.abs(residual).max() > 0
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("codec", CODECS)
 def test_unsent_values_stay_in_the_residual_in_every_mode(mode: str, codec: str) -> None:
@@ -87,6 +89,7 @@ def test_unsent_values_stay_in_the_residual_in_every_mode(mode: str, codec: str)
     check_all_arrived(outcome, x, epochs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
 def test_the_residual_survives_a_regrouping(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Speeds are measured in one group, which has a residual by the time it is split in two."""
@@ -125,6 +128,7 @@ def test_the_residual_survives_a_regrouping(codec: str, monkeypatch: pytest.Monk
         assert all(np.array_equal(each, residual) for each in now)
 
 
+@pytest.mark.slow
 def test_codec_switches_at_run_time_keep_the_residual() -> None:
     pins = ("topk:0.01", "int8", "onebit", "fp16", "topk:0.05", "none", "bf16")
     x = constant_gradients(4, 32)
@@ -259,6 +263,8 @@ def test_one_process_has_no_link_and_does_not_compress(monkeypatch: pytest.Monke
 # --- what is not finite ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow(quick=3)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("codec", CODECS)
 def test_non_finite_values_are_reported_and_sent_but_never_enter_the_residual(codec: str) -> None:
     x = constant_gradients(7, 16)
@@ -297,6 +303,7 @@ def with_link(monkeypatch: pytest.MonkeyPatch, bytes_per_s: float) -> None:
     monkeypatch.setattr(Compression, "end_step", end_step)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(("bytes_per_s", "expected_codecs"), [(1e6, {"topk:0.01"}), (1e13, {"none"})])
 def test_auto_follows_the_link(
     bytes_per_s: float, expected_codecs: set[str], monkeypatch: pytest.MonkeyPatch, arrivals: list
@@ -320,6 +327,7 @@ def test_auto_follows_the_link(
         assert switch["link_bytes_per_s"] == pytest.approx(bytes_per_s, rel=0.3)
 
 
+@pytest.mark.slow
 def test_a_link_that_becomes_fast_is_noticed(monkeypatch: pytest.MonkeyPatch, arrivals: list) -> None:
     """Small frames cannot reveal a faster link, so an uncompressed step is sent at growing intervals."""
     x = constant_gradients(9, 800)

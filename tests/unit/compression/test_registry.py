@@ -143,6 +143,7 @@ def config_of(*, responses: str = "off", feedback: bool = True, **settings: Any)
     )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("codec")
 @pytest.mark.parametrize(
     ("mode", "place"), [("sync", "workers"), ("sync", "servers"), ("hybrid", "servers"), ("async", "servers")]
@@ -158,6 +159,7 @@ def test_a_job_trains_with_error_feedback(mode: str, place: str) -> None:
     assert 0 < errors[0] < 0.5 * errors[1] < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("response", ["int8", "nibbles"])
 def test_responses_are_compressed(response: str) -> None:
     with registered(response_codec=codec_names().get(response, ENTRY.number)):
@@ -170,6 +172,7 @@ def test_responses_are_compressed(response: str) -> None:
     assert pulled[0] / pulled[1] < {"int8": 0.33, "nibbles": 0.21}[response]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("codec")
 @pytest.mark.parametrize("place", ["workers", "servers"])
 def test_a_resumed_job_gives_the_same_bits(place: str, tmp_path: Path) -> None:

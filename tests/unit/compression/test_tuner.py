@@ -105,6 +105,7 @@ def test_a_codec_beyond_the_error_bound_is_left_within_the_hold() -> None:
 times_ms = st.floats(0, 1e3)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(st.lists(st.tuples(times_ms, times_ms, times_ms, times_ms, times_ms), max_size=12))
 def test_the_choice_is_never_predicted_to_be_slower_than_none(rounds) -> None:

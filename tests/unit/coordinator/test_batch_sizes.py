@@ -111,6 +111,7 @@ def test_a_throttled_worker_is_relieved_within_ten_steps_and_trusted_again_after
     assert [fields["ratio"] for fields in changes] == pytest.approx([3.0, 1 / 3], rel=0.05)
 
 
+@pytest.mark.slow
 def test_equal_noisy_workers_keep_their_batch_sizes() -> None:
     rng = random.Random(8)
     job, moved = Job(config()), 0
@@ -222,6 +223,8 @@ def noisy(job: Job, speeds: tuple[float, ...], rng: random.Random, *, fixed_s: f
         job.ask(rank, timed=[float(count), seconds])
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("seed", range(10))
 def test_equal_workers_stay_equal_where_steps_hardly_depend_on_their_size(seed: int) -> None:
     """Of 2.5 ms all but a fifth is fixed, so the noise hides what a sample costs."""
@@ -233,6 +236,7 @@ def test_equal_workers_stay_equal_where_steps_hardly_depend_on_their_size(seed: 
     assert off <= 13, "5 %"
 
 
+@pytest.mark.slow(quick=7)
 @pytest.mark.parametrize("seed", range(10))
 def test_the_same_noise_hides_no_real_difference(seed: int) -> None:
     job, rng, speeds = Job(config(), batch=1024), random.Random(seed), (3, 2, 1, 1)

@@ -145,6 +145,8 @@ def check_used(results: list[Any]) -> None:
 # --- the promise -------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("tokens", [False, True], ids=["samples", "tokens"])
 @pytest.mark.parametrize("cost", [1, LENGTHS.tolist(), ht.LearnedCost(features=1)], ids=["place", "numbers", "learned"])
 @pytest.mark.parametrize("num_workers", [1, 2, 4])
@@ -174,6 +176,7 @@ def test_members_end_together_by_cost_not_by_count() -> None:
     assert np.mean(by_count) > 1.2
 
 
+@pytest.mark.slow
 def test_a_member_without_samples_takes_part_in_the_step() -> None:
     """One worker is so fast that, without a minimum batch size, the others get no samples except in a tail."""
     costs = [1.0 + number % 2 for number in range(NUM_SAMPLES)]
@@ -188,6 +191,7 @@ def test_a_member_without_samples_takes_part_in_the_step() -> None:
         torch.testing.assert_close(got, want, rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("cost", [1, ht.LearnedCost(features=1)], ids=["given", "learned"])
 def test_a_worker_reports_the_work_of_each_step(cost: Any) -> None:
     """Given: the cost of its samples. Learned: their count, as long as nothing is learned, and sums of features."""
@@ -220,6 +224,7 @@ def test_a_worker_reports_the_work_of_each_step(cost: Any) -> None:
             assert sums == pytest.approx(np.array(rows)[: len(work)].reshape(-1))
 
 
+@pytest.mark.slow
 def test_dataloader_workers_get_the_same_samples() -> None:
     outcomes = [
         run_ranks(trains(1, epochs=1, loading=loading), num_workers=2, config=config_of(2)) for loading in (0, 1)
@@ -255,6 +260,7 @@ def test_workers_with_other_costs_are_refused() -> None:
         run_ranks(worker, num_workers=2)
 
 
+@pytest.mark.slow
 def test_costs_are_learned_in_a_job_that_also_trains_on_other_data() -> None:
     """A second loader comes later and its steps have no features; what a step takes is emulated by the samples' cost.
 
@@ -280,6 +286,8 @@ def test_costs_are_learned_in_a_job_that_also_trains_on_other_data() -> None:
 # --- whoever is late -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("cost", [1, ht.LearnedCost(features=1)], ids=["given", "learned"])
 @pytest.mark.parametrize("seed", range(3))
@@ -295,6 +303,7 @@ def test_every_sample_is_used_once_in_every_mode(mode: str, cost: Any, seed: int
         assert stats.pushed_weight == stats.applied_weight + stats.refused_weight
 
 
+@pytest.mark.slow
 def test_no_decay_falls_on_costly_samples_in_a_balanced_hybrid_job() -> None:
     """Groups of 3 : 3 and 1 : 1; every batch is balanced by cost, so that lateness has nothing to do with it."""
     config = config_of(4, "hybrid")
@@ -346,6 +355,7 @@ METER = [
 ]
 
 
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize(("name", "pushes", "bias"), METER)
 def test_the_cost_bias_meter(name: str, pushes: list[tuple[float, float, float | None]], bias: float) -> None:
     stats = ServerStats()

@@ -81,6 +81,7 @@ def descend(mode: str, *, guard: bool, num_epochs: int = 12, lookahead: bool = F
     return outcome.results[0], outcome
 
 
+@pytest.mark.full
 def test_a_diverging_async_run_is_caught_and_returns_to_async_when_stable() -> None:
     in_sync, outcome = descend("sync", guard=True)
     assert in_sync < 1.05 * BEST
@@ -198,6 +199,8 @@ def check(outcome: Outcome, *, num_samples: int, config: RunConfig) -> None:
         assert applied == 4.0 * num_samples * 4, "four shards"
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,6 +222,7 @@ def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch
     assert bool(together) == (level == 3)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seeds", [range(begin, begin + 6) for begin in range(0, 18, 6)])
 def test_levels_may_change_at_any_moment(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
     """Random jobs whose level changes at nearly every check; nothing is lost, repeated or timed out."""
@@ -273,6 +277,7 @@ def capped(cap: int, over_cap: str) -> list[dict[str, Any]]:
     return outcome.of_event("server")
 
 
+@pytest.mark.slow
 def test_a_worker_whose_pushes_are_always_dropped_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         (event,) = capped(1, "drop")
@@ -290,6 +295,7 @@ def test_a_worker_whose_pushes_are_always_dropped_is_warned_of(caplog: pytest.Lo
     assert len(warnings) < event["num_refused"] / 4, "and not at every push"
 
 
+@pytest.mark.slow
 def test_a_clamp_keeps_every_push() -> None:
     (event,) = capped(1, "clamp")
     assert event["num_refused"] == sum(event["num_dropped"]) == 0

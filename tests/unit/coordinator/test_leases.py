@@ -48,6 +48,7 @@ def train(job: Job, *, stop: int | None = None, **loading: Any) -> tuple[torch.T
     return model[0].detach(), batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop", [None, 19, 26])
 @pytest.mark.parametrize("prefetch_steps", [1, 2, 5])
 def test_a_lease_changes_only_the_number_of_requests(
@@ -67,6 +68,7 @@ def test_a_lease_changes_only_the_number_of_requests(
     assert found[1][2] < (0.5 if prefetch_steps < 5 else 1) * found[0][2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_every_sample_is_used_once_while_sizes_and_groups_change(mode: str) -> None:
     config = config_of(sync_mode=mode, sync_group_size=2 * (mode == "hybrid"), heterogeneous=True)
@@ -77,6 +79,7 @@ def test_every_sample_is_used_once_while_sizes_and_groups_change(mode: str) -> N
     assert mode != "sync" or results[0][0].tolist() == [-2.0] * NUM_SAMPLES
 
 
+@pytest.mark.slow
 def test_a_samplers_end_is_not_passed() -> None:
     def worker(job: Job) -> torch.Tensor:
         return train(job, sampler=list(range(NUM_SAMPLES))[::-1])[0]
@@ -89,6 +92,7 @@ def test_a_worker_that_leaves_alone_is_named_although_the_others_do_not_ask() ->
         run_ranks(lambda job: train(job, stop=20 if job.is_first else None), num_workers=3, config=config_of(32))
 
 
+@pytest.mark.slow
 def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
     config = config_of(32, checkpoint=CheckpointConfig(dir=str(tmp_path), every="27", keep=9))
     whole = run_ranks(train, num_workers=3, config=config).results
@@ -101,6 +105,7 @@ def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
     assert resumed[0][0].tolist() == [-2.0] * NUM_SAMPLES
 
 
+@pytest.mark.slow
 def test_a_bound_on_leads_that_begins_during_a_lease_does_not_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
     def level(_: object, request: AssignmentRequest, **__: object) -> int | None:
         return 2 if request.index > 12 else None
@@ -110,6 +115,7 @@ def test_a_bound_on_leads_that_begins_during_a_lease_does_not_deadlock(monkeypat
     assert [len(batches) for _, batches in results] == [82] * 4
 
 
+@pytest.mark.slow
 def test_a_worker_that_runs_out_of_memory_loses_at_most_one_lease() -> None:
     def lose(job: Job) -> int:
         model, num_failed = torch.nn.ParameterList([torch.zeros(60 * 200)]), 0

@@ -101,6 +101,7 @@ def test_a_period_that_a_slow_first_step_suggested_is_corrected_within_the_same_
     assert (job.coordinator.grouping.generation, job.coordinator.grouping.period) == (1, 16)
 
 
+@pytest.mark.slow
 def test_a_period_doubles_without_a_regrouping_while_the_groups_wait_for_responses():
     job = Job()
     job.run(100, merge_wait_s=0.002)

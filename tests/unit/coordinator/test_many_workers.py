@@ -12,6 +12,7 @@ from hpcps.checkpoint.schedule import Schedule
 from hpcps.core.config import DataConfig, RunConfig, StalenessConfig
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_many_workers_are_balanced_with_few_requests(mode: str) -> None:
     config = RunConfig(sync_mode=mode, heterogeneous=True)

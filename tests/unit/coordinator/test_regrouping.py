@@ -181,6 +181,7 @@ def test_wrong_priors_are_corrected() -> None:
     assert found[1][0] <= 50 + CONFIRM_STEPS + 5, "one hold after the start"
 
 
+@pytest.mark.slow
 def test_a_worker_that_changes_class_is_moved_soon() -> None:
     units = {1: 0.001, 2: 0.001, 3: 0.001, 4: 0.002, 5: 0.002}
     _, found = simulate(units, {200: {1: 0.002}}, num_steps=300)
@@ -188,6 +189,7 @@ def test_a_worker_that_changes_class_is_moved_soon() -> None:
     assert 180 < found[1][0] <= 200 + 20 + CONFIRM_STEPS + 5
 
 
+@pytest.mark.slow
 def test_steady_workers_stay_in_their_groups() -> None:
     """Ten percent of noise, one class on the edge between two."""
     units = {1: 0.001, 2: 0.001, 3: 0.00125, 4: 0.00125, 5: 0.0016, 6: 0.0016}
@@ -196,6 +198,7 @@ def test_steady_workers_stay_in_their_groups() -> None:
         assert len(found) == 1
 
 
+@pytest.mark.slow
 def test_initial_groups_stay_if_regrouping_is_off() -> None:
     units = {1: 0.001, 2: 0.001, 3: 0.002, 4: 0.002}
     _, found = simulate(units, {100: {1: 0.004, 2: 0.004}}, num_steps=200, grouping=GroupingConfig(regroup=False))

@@ -98,6 +98,8 @@ def check_samples(outcome: Outcome, num_samples: int, epochs: int) -> None:
     assert all(torch.equal(result[1], outcome.results[0][1]) for result in outcome.results)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("ssp", [0, 2])
 @pytest.mark.parametrize("faults", [None, FAULTS], ids=["clean", "faulty"])
@@ -123,6 +125,8 @@ def test_the_sum_of_all_gradients_arrives_over_many_regroupings(
     torch.testing.assert_close(outcome.results[0][1], expected, rtol=0, atol=1e-11)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("quorum", [0.5, 1.0])
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.usefixtures("both_places")
@@ -157,6 +161,8 @@ def test_any_groups_lose_and_repeat_nothing(script: Script, seed: int, quorum: f
     assert outcome.applied_weight == 3 * num_samples * num_shards
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
 def test_residuals_survive_many_regroupings(script: Script, codec: str) -> None:
     script(cycle(PAIRS[1:] + PAIRS[:1]))
@@ -176,6 +182,7 @@ def test_residuals_survive_many_regroupings(script: Script, codec: str) -> None:
         assert np.abs(values.double().numpy() - RATE * residuals - want).max() < 2e-4 * np.abs(want).max()
 
 
+@pytest.mark.slow
 def test_members_of_a_new_group_begin_from_the_same_parameters(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     script(cycle(PAIRS[1:] + PAIRS[:1]))
     seen: dict[int, list[tuple[int, tuple[int, ...]]]] = {}
@@ -222,6 +229,7 @@ def test_a_group_that_waits_for_the_others_blocks_no_window() -> None:
     assert outcome.stats[0].num_refused == 0
 
 
+@pytest.mark.slow
 def test_accumulated_steps_are_never_split(script: Script) -> None:
     """Three batches a step: groups change only where all groups have finished a step."""
     script(cycle(PAIRS[1:] + PAIRS[:1]), every=2)
@@ -296,6 +304,8 @@ def order(generation: int, *, groups: Sequence[Sequence[int]] = ((1,),)) -> Batc
     )
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("meet", [False, True])
 @pytest.mark.parametrize("after", [False, True], ids=["before a step", "after a step"])
 def test_workers_may_leave_a_loop_early_together(script: Script, meet: bool, after: bool) -> None:
@@ -326,6 +336,7 @@ def test_workers_may_leave_a_loop_early_together(script: Script, meet: bool, aft
     assert all(torch.equal(weight, outcome.results[0]) for weight in outcome.results)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("on_servers")
 def test_a_loop_whose_iterator_lives_on_ends_with_the_job(script: Script) -> None:
     script(cycle(PAIRS), every=3)
@@ -348,6 +359,7 @@ def test_a_loop_whose_iterator_lives_on_ends_with_the_job(script: Script) -> Non
     assert max(clock for *_, clock in outcome.results) >= 60
 
 
+@pytest.mark.slow
 def test_one_group_whenever_the_divergence_monitor_asks_for_it(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     script(cycle(PAIRS), every=1000)
     x = inputs(7, 800)
@@ -370,6 +382,7 @@ def test_one_group_whenever_the_divergence_monitor_asks_for_it(script: Script, m
     assert outcome.applied_weight == 2 * len(x) * num_shards
 
 
+@pytest.mark.slow
 def test_dataloader_workers_with_a_bound_on_leads() -> None:
     """Processes load more batches ahead than a worker may be ahead of the others."""
     x = inputs(8, 160)

@@ -366,6 +366,7 @@ def test_show_prints_value_and_source_of_each_setting() -> None:
     assert parts["comm.mode"] == ('"auto"', "default")
 
 
+@pytest.mark.slow
 @settings(deadline=None, derandomize=True)
 @given(
     seed=st.integers(0, 2**62),

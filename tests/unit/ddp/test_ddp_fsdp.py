@@ -191,6 +191,8 @@ CASES = {
 }
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("case", CASES)
 def test_uneven_batches_give_the_parameters_of_torchrun(case):
     run = run_both(functools.partial(train, **CASES[case]))
@@ -198,18 +200,21 @@ def test_uneven_batches_give_the_parameters_of_torchrun(case):
     assert run.reductions == ["torch"]
 
 
+@pytest.mark.slow
 def test_a_gradient_of_the_inputs_is_no_training_step():
     run = run_both(functools.partial(train, body=adversarial), loss="mean")
     assert run.is_uneven and not run.warnings
     assert len(run.outcome.of_event("step")) == 2 * NUM_BATCHES
 
 
+@pytest.mark.slow
 def test_mixed_precision_differs_only_by_its_rounding():
     policy = MixedPrecisionPolicy(param_dtype=torch.float32, reduce_dtype=torch.float64, output_dtype=torch.float64)
     run = run_both(functools.partial(train, mp_policy=policy), 3, atol=1e-6)
     assert run.is_uneven and not run.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defers_all_reduce", [False, True])
 def test_hsdp_gives_the_parameters_of_torchrun(defers_all_reduce):
     def body(step):
@@ -224,6 +229,7 @@ def test_hsdp_gives_the_parameters_of_torchrun(defers_all_reduce):
     assert run.is_uneven and not run.warnings
 
 
+@pytest.mark.slow
 def test_a_frozen_teacher_is_not_a_trained_model():
     def script(rank):
         teacher = shard(rank).requires_grad_(False)
@@ -244,6 +250,7 @@ def test_whole_micro_batches_do_not_move_beside_a_sharded_model():
     assert with_hpcps(on_threads(script)).results == [(True, False)] * 2
 
 
+@pytest.mark.slow
 def test_a_mesh_with_another_dimension_stays_even():
     def script(rank):
         return train(rank, mesh=dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))["data"])
@@ -253,11 +260,13 @@ def test_a_mesh_with_another_dimension_stays_even():
     assert "the mesh of fully_shard has 2 of the 4 workers, as with tensor, pipeline" in run.warnings
 
 
+@pytest.mark.slow
 def test_a_parameter_that_is_not_reduced_keeps_the_batches_even():
     run = run_both(functools.partial(train, ignores_head=True))
     assert not run.is_uneven and "fully_shard ignores the parameter head.weight" in run.warnings
 
 
+@pytest.mark.slow
 def test_a_loss_that_couples_samples_stays_even():
     def body(step):
         outputs = step.model(step.x)
@@ -283,6 +292,7 @@ def unweighted(step):
     step.rank.backward(loss) if len(step.x) == BATCH else loss.backward()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "message"),
     [
@@ -296,6 +306,7 @@ def test_an_update_that_would_be_wrong_ends_the_job(body, message):
         with_hpcps(on_threads(functools.partial(train, body=body)))
 
 
+@pytest.mark.slow
 def test_a_model_that_the_script_drops_is_freed():
     def script(rank):
         model = shard(rank)

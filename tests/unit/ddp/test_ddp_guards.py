@@ -26,6 +26,7 @@ def train(step, *, size=200, **options):
     return script
 
 
+@pytest.mark.slow(quick=3)
 @pytest.mark.parametrize("size", [128, 400], ids=["short run", "long run"])
 @pytest.mark.parametrize("skips", [lambda n: n != BATCH, lambda n: n < BATCH], ids=["all workers", "one worker"])
 def test_skipped_uneven_batches_end_the_job(skips, size):
@@ -66,6 +67,7 @@ def test_replicas_that_differ_on_even_batches_are_not_blamed_on_balancing():
     assert with_hpcps(train(step)).is_uneven
 
 
+@pytest.mark.slow
 def test_a_script_that_cuts_its_own_micro_batches_stays_even():
     def step(rank, model, optimizer, x, y):
         for inputs, targets in zip(x.split(4), y.split(4), strict=True):
@@ -95,6 +97,7 @@ def test_a_short_lead_of_one_worker_is_tolerated():
             guard.note(np.array([1, 0]))
 
 
+@pytest.mark.slow
 def test_two_passes_per_batch_with_a_loader_worker_and_a_short_last_batch():
     def step(rank, model, optimizer, x, y):
         rank.backward(F.cross_entropy(model(x), y))

@@ -88,6 +88,7 @@ COUPLED = {
 }
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.filterwarnings("ignore:Using a target size")
 @pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
 @pytest.mark.parametrize("name", COUPLED)
@@ -116,6 +117,7 @@ SAFE = {
 }
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
 @pytest.mark.parametrize("name", SAFE)
 def test_a_similar_safe_loss_is_balanced(name, is_inside):
@@ -131,6 +133,7 @@ def test_a_constant_that_follows_the_batch_size_ends_the_job():
         with_hpcps(train(loss))
 
 
+@pytest.mark.slow
 def test_a_change_that_no_graph_shows_is_found_by_the_next_trial(monkeypatch):
     def loss(out, y, context):
         values = each(out, y)
@@ -141,6 +144,7 @@ def test_a_change_that_no_graph_shows_is_found_by_the_next_trial(monkeypatch):
     assert run.is_uneven and run.ranks[0].sizes[-1] == 8 and "earlier gradients may differ" in run.warnings
 
 
+@pytest.mark.slow
 def test_a_term_that_is_too_rare_to_be_traced_is_named():
     def loss(out, y, context):
         return each(out, y).mean() + ((out @ out.T).logsumexp(1).mean() if context.step == 7 else 0)
@@ -176,6 +180,7 @@ class OverTokens(nn.Module):
         return self.head(tokens.mean(0 if self.is_time_major else 1))
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("is_time_major", [False, True], ids=["batch-major", "time-major"])
 @pytest.mark.parametrize("batch_first", [False, True])
 @pytest.mark.parametrize("kind", ["attention", "lstm"])

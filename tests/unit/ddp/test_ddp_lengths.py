@@ -111,6 +111,7 @@ def cost(results, speeds):
     return sum(max(elems / speed for elems, speed in zip(step, speeds, strict=True)) for step in steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("speeds", "gain"), [([1, 1], 1.3), ([3, 1], 2.6), ([3, 1, 2], 2.6)])
 def test_a_masked_model_gets_torchruns_result_with_less_padding(speeds, gain):
     """Sizes alone halve the rows of the slowest worker."""
@@ -123,6 +124,7 @@ def test_a_masked_model_gets_torchruns_result_with_less_padding(speeds, gain):
     assert cost(expected, speeds) > gain * cost(run.results, speeds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pooling", list(POOLINGS)[1:])
 def test_a_loss_that_depends_on_the_padding_keeps_the_order(pooling):
     run = with_hpcps(train(pooling))
@@ -130,11 +132,13 @@ def test_a_loss_that_depends_on_the_padding_keeps_the_order(pooling):
     assert "not shown to ignore the padding" in run.notes
 
 
+@pytest.mark.slow
 def test_padding_on_the_left_keeps_the_order():
     run = with_hpcps(train(batches=lambda rank: rank.loader(texts(), collate_fn=lambda each: collate(each, "left"))))
     assert "not shown to ignore the padding" in run.notes
 
 
+@pytest.mark.slow
 def test_a_fixed_width_is_cut_by_speed_alone():
     def fixed(samples):
         ids, y = collate(samples)
@@ -171,6 +175,7 @@ EFFECTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EFFECTS)
 def test_a_read_with_a_side_effect_is_found_and_leaves_no_trace(name):
     data = Texts(EFFECTS[name])
@@ -183,6 +188,7 @@ def test_a_plain_read_gives_the_lengths():
     assert probe_lengths(data, range(8)).lengths == [len(each["ids"]) for each in data.samples[:8]]
 
 
+@pytest.mark.slow
 def test_a_slow_dataset_is_not_read_for_its_lengths():
     def batches(rank):
         return itertools.islice(rank.loader(Texts(lambda *_: sum(range(300_000))), collate_fn=collate), 5)
@@ -190,6 +196,7 @@ def test_a_slow_dataset_is_not_read_for_its_lengths():
     assert "would take too long" in with_hpcps(train(batches=batches)).notes
 
 
+@pytest.mark.slow
 def test_lengths_that_begin_to_differ_between_workers_end_the_job():
     def batches(rank):
         data = texts()
@@ -219,6 +226,7 @@ class TokenBudget:
         yield from self.all[: len(self.all) // 2 * 2][self.rank :: 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_lengths", [True, False])
 def test_batches_that_fill_a_token_budget_stay_within_it(has_lengths):
     def batches(rank):

@@ -86,6 +86,7 @@ class Endless(DataLoader):
         return itertools.islice(self.batches, len(self.batch_sampler.epoch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "num_workers"), [(OwnIter, 0), (Endless, 0), (Endless, 1)])
 def test_a_subclass_with_its_own_iterator(kind, num_workers):
     def script(rank):
@@ -128,6 +129,7 @@ class Tasks:
             yield from batches
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [0, 1])
 @pytest.mark.parametrize("make", [lambda data, rank: Shuffled(len(data), rank), Tasks], ids=["own epochs", "tasks"])
 def test_an_own_batch_sampler(make, num_workers):
@@ -292,6 +294,7 @@ def sharded(kind, data, world_size, rank):
     return pytest.importorskip("accelerate.data_loader").BatchSamplerShard(batches, world_size, rank)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "accelerate"])
 def test_the_memory_of_a_replay_does_not_grow_with_the_workers(kind):
     def peak_bytes(world_size):
@@ -307,6 +310,7 @@ def test_the_memory_of_a_replay_does_not_grow_with_the_workers(kind):
     assert peak_bytes(16) < 1.5 * peak_bytes(2)
 
 
+@pytest.mark.slow(quick=4)
 @pytest.mark.parametrize("kind", ["own", "accelerate"])
 @pytest.mark.parametrize("size", [5, 100, 107])
 def test_a_replay_yields_the_batches_of_every_rank(kind, size):

@@ -48,6 +48,7 @@ def ignoring(outputs, targets):
     return functional.cross_entropy(outputs, targets.where(targets > 0, -100), reduction="sum") / 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [functional.cross_entropy, ignoring], ids=["mean", "sum"])
 def test_a_period_of_one_without_delay_equals_torchrun_under_plain_sgd(loss):
     found = run(lambda rank: flat(train(rank, loss=loss, num_steps=40)), **AT_ONCE)
@@ -61,6 +62,7 @@ def test_a_period_of_one_without_delay_equals_torchrun_under_plain_sgd(loss):
         torch.testing.assert_close(params, expected, rtol=0, atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [WithMasterWeights, DualAveraging])
 def test_an_optimizer_that_computes_the_parameters_from_its_state_keeps_the_merges(kind):
     def script(rank):
@@ -87,6 +89,7 @@ class ByHand:
             param.data.sub_(param.grad, alpha=0.05)
 
 
+@pytest.mark.slow
 def test_an_update_by_hand_gets_the_gradients_that_an_optimizer_gets():
     in_step = partial(run, merge={"max_delay_frac": 0})
     by_hand = in_step(lambda rank: flat(train(rank, optimizer=ByHand, num_steps=40)))
@@ -95,6 +98,7 @@ def test_an_update_by_hand_gets_the_gradients_that_an_optimizer_gets():
     torch.testing.assert_close(by_hand.results[0], by_optimizer.results[0], rtol=0, atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", ["end", "wait at a collective"])
 def test_the_model_that_only_the_first_rank_reads_after_its_loop_is_the_merged_one(others):
     def script(rank):
@@ -117,6 +121,7 @@ def test_the_model_that_only_the_first_rank_reads_after_its_loop_is_the_merged_o
     assert "the groups wait for each other in every step, because the script calls a collective at" in found.notes
 
 
+@pytest.mark.slow
 def test_the_end_of_a_loader_merges():
     def script(rank):
         model = rank.wrap(make_model())
@@ -147,6 +152,7 @@ def accumulate(rank, *, num_batches, skips_sync):
     return unwatched(model), torch.stack(norms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skips_sync", [True, False], ids=["no_sync", "every backward reduces"])
 def test_accumulated_gradients_have_the_scale_of_torchrun(skips_sync):
     script = partial(accumulate, num_batches=40, skips_sync=skips_sync)
@@ -157,11 +163,13 @@ def test_accumulated_gradients_have_the_scale_of_torchrun(skips_sync):
     assert (found.results[0][1] / expected_norms).median() == pytest.approx(1, abs=0.3)
 
 
+@pytest.mark.slow
 def test_a_loader_that_ends_between_two_steps_merges():
     found = run(partial(accumulate, num_batches=42, skips_sync=True), local_steps=8)
     assert all(torch.equal(params, found.results[0][0]) for params, _ in found.results)
 
 
+@pytest.mark.slow
 def test_a_read_after_a_collective_of_some_ranks_merges():
     def script(rank):
         alone = _rank(torch.distributed.HashStore(), 0, 1)
@@ -174,6 +182,7 @@ def test_a_read_after_a_collective_of_some_ranks_merges():
     assert all(torch.equal(each, found.results[0]) for each in found.results)
 
 
+@pytest.mark.slow
 def test_a_read_between_forward_and_backward_warns_that_it_does_not_merge():
     def script(rank):
         model = train(rank, num_steps=22)
@@ -183,6 +192,7 @@ def test_a_read_between_forward_and_backward_warns_that_it_does_not_merge():
     assert "has saved its group's parameters, not the merged model" in run(script).warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_weights_that_one_rank_swaps_in_to_save_them_are_not_merged(group_size):
     saved = []
@@ -204,6 +214,7 @@ def test_weights_that_one_rank_swaps_in_to_save_them_are_not_merged(group_size):
     assert found.results[0].abs().max() < 2
 
 
+@pytest.mark.slow
 def test_groups_that_become_one_continue_with_one_optimizer_state_and_loss_scale():
     def script(rank):
         module = make_model().float()
@@ -224,6 +235,7 @@ def test_groups_that_become_one_continue_with_one_optimizer_state_and_loss_scale
     assert all(torch.equal(each, found.results[0]) for each in found.results)
 
 
+@pytest.mark.slow
 def test_an_optimizer_that_steps_copies_of_the_parameters_keeps_one_group():
     def script(rank):
         model = rank.wrap(make_model())
@@ -252,6 +264,7 @@ def test_a_sharded_optimizer_prevents_local_steps():
     assert "divides one update among all workers" in optimizers.objection
 
 
+@pytest.mark.slow
 def test_groups_do_not_wait_for_each_other_and_routine_reads_do_not_merge():
     is_ahead = threading.Event()
 
@@ -267,6 +280,7 @@ def test_groups_do_not_wait_for_each_other_and_routine_reads_do_not_merge():
     assert "wait for each other" not in found.notes
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_the_first_rank_in_mid_training_warns_that_it_holds_one_group():
     found = run(
         lambda rank: train(rank, after_step=lambda rank, model, n: n == 15 and rank.index == 0 and model.state_dict())
@@ -274,6 +288,7 @@ def test_a_checkpoint_of_the_first_rank_in_mid_training_warns_that_it_holds_one_
     assert "it gets the parameters of its own group" in found.notes
 
 
+@pytest.mark.slow
 def test_a_reader_does_not_wait_forever_for_ranks_that_wait_for_it(monkeypatch):
     monkeypatch.setattr(pauses, "_MERGE_WAIT_S", 0.1)
     is_saved = threading.Event()
@@ -288,6 +303,7 @@ def test_a_reader_does_not_wait_forever_for_ranks_that_wait_for_it(monkeypatch):
     assert "the other workers have neither trained nor ended" in run(script).warnings
 
 
+@pytest.mark.slow
 def test_weights_that_need_all_workers_warn_that_they_couple_the_groups():
     def tokens(outputs, targets):
         return functional.cross_entropy(outputs, targets.where(targets > 0, -100))
@@ -298,11 +314,13 @@ def test_weights_that_need_all_workers_warn_that_they_couple_the_groups():
     torch.testing.assert_close(found.results[0], expected, rtol=0, atol=1e-7)
 
 
+@pytest.mark.slow
 def test_the_broadcast_of_buffers_warns_that_it_couples_the_groups():
     found = run(lambda rank: train(rank, module=make_model(nn.BatchNorm1d(12))))
     assert "because a forward pass runs a collective, as for DDP's broadcast_buffers=True" in found.notes
 
 
+@pytest.mark.slow
 def test_a_second_model_merges_the_first_and_ends_the_local_steps():
     def script(rank):
         second = make_model()  # not between the two: it takes a lock that all threads share

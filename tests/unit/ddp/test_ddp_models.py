@@ -30,6 +30,7 @@ def make_batch(class_name, size):
     return {"input_ids": tokens, "attention_mask": mask.long(), "labels": tokens.masked_fill(~mask, -100)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_only_a_loss_over_the_batch_is_refused(name):
     class_name, options = MODELS[name]

@@ -79,6 +79,7 @@ def test_a_master_address_is_kept_if_it_is_the_first_workers(name, is_for_others
     assert torchrun_environment({}, hosts="ab", worker=1, port=7, address="a-ib")["MASTER_ADDR"] == "a-ib"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "method"), [({}, "fork"), ({"num_workers": 1, "multiprocessing_context": "spawn"}, "spawn")]
 )

@@ -72,6 +72,7 @@ LOOPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOOPS)
 def test_a_loop_trains_on_the_global_batches_of_torchrun(name):
     run = like_torchrun(lambda rank: fit(rank, rank.wrap(make_model()), LOOPS[name](rank)))
@@ -79,6 +80,7 @@ def test_a_loop_trains_on_the_global_batches_of_torchrun(name):
     assert set(run.ranks[0].sizes[len(run.ranks[0].sizes) // 2 :]) - {BATCH, 4}
 
 
+@pytest.mark.slow
 def test_samplers_that_drift_apart_are_found_in_a_later_epoch():
     def script(rank):
         model, loader = rank.wrap(make_model()), rank.loader()
@@ -99,6 +101,7 @@ def test_a_backward_pass_of_one_rank_before_the_model_is_wrapped():
     like_torchrun(script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("speeds", "sizes"), [([3, 1], [12, 4]), ([3, 2, 1], [12, 8, 4])])
 def test_local_batch_sizes_follow_the_speeds(speeds, sizes):
     run = like_torchrun(
@@ -109,6 +112,7 @@ def test_local_batch_sizes_follow_the_speeds(speeds, sizes):
     assert [rank.sizes[4] for rank in run.ranks] == sizes
 
 
+@pytest.mark.slow
 def test_evaluation_stays_even_also_on_the_training_loader():
     def script(rank):
         model, train, other, seen = rank.wrap(make_model()), rank.loader(), rank.loader(make_dataset(64, seed=1)), []
@@ -123,6 +127,7 @@ def test_evaluation_stays_even_also_on_the_training_loader():
     assert not like_torchrun(script).warnings
 
 
+@pytest.mark.slow
 def test_a_batch_dimension_that_is_not_the_first():
     class Transposed(nn.Module):
         def __init__(self):
@@ -141,6 +146,7 @@ def test_a_batch_dimension_that_is_not_the_first():
     assert len(set(samples)) > 2
 
 
+@pytest.mark.slow
 def test_two_models_with_several_passes_per_batch():
     def script(rank):
         generator, critic = rank.wrap(make_model()), rank.wrap(nn.Linear(4, 1, dtype=torch.float64))
@@ -160,6 +166,7 @@ def test_two_models_with_several_passes_per_batch():
     assert like_torchrun(script).reductions == ["servers", "torch"]
 
 
+@pytest.mark.slow
 def test_two_forward_passes_per_backward():
     def script(rank):
         model = rank.wrap(make_model())
@@ -170,6 +177,7 @@ def test_two_forward_passes_per_backward():
     like_torchrun(script)
 
 
+@pytest.mark.slow
 def test_a_model_that_replaces_another_gets_the_exchange(monkeypatch):
     lock, barrier, collect = threading.Lock(), threading.Barrier(2), gc.collect
 
@@ -196,6 +204,7 @@ class Branches(nn.Module):
         return checkpoint(self.layers[1:], hidden, use_reentrant=True) if self.reentrant else self.layers[1:](hidden)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"gradient_as_bucket_view": True}], ids=str)
 @pytest.mark.parametrize("set_to_none", [True, False])
 def test_unused_parameters_keep_no_gradient_and_buffers_are_broadcast(options, set_to_none):
@@ -210,6 +219,7 @@ def test_unused_parameters_keep_no_gradient_and_buffers_are_broadcast(options, s
     like_torchrun(script)
 
 
+@pytest.mark.slow
 def test_reentrant_checkpointing():
     def script(rank):
         module = Branches(reentrant=True)
@@ -219,6 +229,7 @@ def test_reentrant_checkpointing():
     like_torchrun(script)
 
 
+@pytest.mark.slow
 def test_the_communication_hook_of_a_script_stays_in_use():
     def script(rank):
         def doubled(group, bucket):
@@ -232,11 +243,13 @@ def test_the_communication_hook_of_a_script_stays_in_use():
     assert run.reductions == ["torch"] and "--compression has no effect" in run.warnings
 
 
+@pytest.mark.slow
 def test_static_graph():
     run = like_torchrun(lambda rank: fit(rank, rank.wrap(make_model(), static_graph=True), epochs(rank.loader())))
     assert run.reductions == ["torch"]
 
 
+@pytest.mark.slow
 def test_compression_applies_and_keeps_the_replicas_equal():
     def script(rank):
         return fit(rank, rank.wrap(make_model().float()), ((x.float(), y) for x, y in epochs(rank.loader())))
@@ -284,6 +297,7 @@ EVEN = {
 }
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("name", EVEN)
 def test_a_loop_that_cannot_be_balanced_runs_as_under_torchrun_and_says_why(name):
     batches, reason = EVEN[name]
@@ -291,6 +305,7 @@ def test_a_loop_that_cannot_be_balanced_runs_as_under_torchrun_and_says_why(name
     assert reason in run.warnings and len(run.warnings.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_a_dataset_class_of_the_script_is_balanced():
     like_torchrun(lambda rank: fit(rank, rank.wrap(make_model()), rank.loader(Custom(0))))
 
@@ -300,6 +315,7 @@ def test_a_worker_that_ends_early_is_named():
         with_hpcps(lambda rank: fit(rank, rank.wrap(make_model()), itertools.islice(rank.loader(), 6 - rank.index)))
 
 
+@pytest.mark.slow
 def test_a_loss_without_its_weight_is_refused():
     def script(rank):
         model = rank.wrap(make_model())
@@ -329,6 +345,7 @@ def test_a_gather_into_the_loss_keeps_the_batches_even_or_is_refused(first_step,
         assert not run.is_uneven and "calls all_gather" in run.warnings
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("first_step", [0, 7])
 def test_a_gather_for_a_log_is_balanced_and_returns_the_global_batch(first_step):
     def script(rank):

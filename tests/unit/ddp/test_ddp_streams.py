@@ -52,6 +52,7 @@ def prefetching(rank, batches):
     return (batch for batch, _ in itertools.pairwise(itertools.chain(batches, [None])))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [2, 3])
 @pytest.mark.parametrize("script", [training(), training(wrap=prefetching)], ids=["plain", "prefetching"])
 def test_a_faster_worker_gets_more_rows(script, num_workers):
@@ -59,11 +60,13 @@ def test_a_faster_worker_gets_more_rows(script, num_workers):
     assert sum(run.ranks[0].sizes) > 1.7 * sum(run.ranks[1].sizes) and not run.warnings
 
 
+@pytest.mark.slow
 def test_short_last_batches_stay_as_they_are():
     run = compare(training(lambda rank: batches_of(rank, (*(8,) * 10, 5 - 2 * rank.index))))
     assert run.is_uneven and [rank.sizes[-1] for rank in run.ranks] == [5, 3]
 
 
+@pytest.mark.slow
 def test_a_script_may_agree_on_the_end_of_unequal_streams():
     def until_any_ends(rank, batches):
         while not rank.total(torch.tensor(int((batch := next(batches, None)) is None))):
@@ -83,6 +86,7 @@ def with_extra(make):
     return lambda rank: ({**batch, "extra": make(rank)} for batch in batches_of(rank))
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
@@ -100,6 +104,7 @@ def test_a_stream_stays_even_with_a_reason(script, reason):
     assert not run.is_uneven and reason in run.warnings
 
 
+@pytest.mark.slow
 def test_rows_stop_moving_if_that_costs_more_than_it_saves(monkeypatch):
     def slow_link(*args, original=streams.transfer, **kwargs):
         time.sleep(0.3)
@@ -119,12 +124,14 @@ def skipping(number, *, ranks=(0,), wrap=lambda rank, batches: batches):
     return training(lambda rank: batches_of(rank, (8,) * 24), wrap=skip, num_epochs=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [skipping(1), skipping(12, ranks=(0, 1))], ids=["before rows move", "on all"])
 def test_a_skipped_batch_keeps_the_result(script):
     run = compare(script)
     assert run.ranks[0].sizes[-1] > 8 and not run.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [skipping(8), skipping(15, ranks=(1,), wrap=prefetching)], ids=["plain", "ahead"])
 def test_a_worker_that_skips_a_cut_batch_alone_makes_the_stream_even(script):
     run = with_hpcps(script)
@@ -132,6 +139,7 @@ def test_a_worker_that_skips_a_cut_batch_alone_makes_the_stream_even(script):
     assert [rank.sizes[-1] for rank in run.ranks] == [8, 8] and torch.equal(*run.results)
 
 
+@pytest.mark.slow
 def test_one_worker_may_evaluate_on_the_stream_alone():
     def evaluating(rank, batches):
         for step in range(16):
@@ -157,6 +165,7 @@ class Recurrent(torch.nn.Module):
         return outputs
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("keep", [lambda state: state, torch.clone], ids=["detached", "copied"])
 def test_a_state_per_row_keeps_the_stream_even(keep):
     run = compare(training(middle=(lambda: Recurrent(keep),)))

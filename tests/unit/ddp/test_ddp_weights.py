@@ -102,6 +102,7 @@ def assert_same(run, expected):
         torch.testing.assert_close(result, expected, atol=1e-10, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LIKE_TORCHRUN)
 def test_a_loss_gives_the_parameters_of_torchrun(name):
     script = train(LIKE_TORCHRUN[name])
@@ -110,6 +111,7 @@ def test_a_loss_gives_the_parameters_of_torchrun(name):
     assert not run.warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reduce", ["servers", "mpi", "torch"], ids="by {}".format)
 def test_each_accumulated_batch_has_its_own_weight(reduce):
     script = train(LIKE_TORCHRUN["mean"], accumulate=3)
@@ -118,6 +120,7 @@ def test_each_accumulated_batch_has_its_own_weight(reduce):
     assert run.reductions == [reduce]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LIKE_ONE_PROCESS)
 def test_a_mean_over_a_count_is_that_of_one_process_and_says_so(name):
     loss_of = LIKE_ONE_PROCESS[name]
@@ -126,6 +129,7 @@ def test_a_mean_over_a_count_is_that_of_one_process_and_says_so(name):
     assert "weighted by that count" in run.warnings
 
 
+@pytest.mark.slow
 def test_without_balancing_a_mean_over_tokens_stays_that_of_torchrun():
     script = train(lambda out, y, *_: F.cross_entropy(out, y, ignore_index=0))
     run = with_hpcps(script, heterogeneous=False)
@@ -158,6 +162,7 @@ def test_an_unknown_loss_stays_even_with_one_warning():
     assert_even(opaque(lambda y: 1 / len(y)), "--loss sum")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("setting", "factor"), [("sum", lambda y: 0.1), ("mean", lambda y: 1 / len(y))])
 def test_the_setting_decides_for_an_unknown_loss(setting, factor):
     script = opaque(factor)
@@ -186,6 +191,7 @@ def test_a_multiplier_of_each_rank_is_kept():
     torch.testing.assert_close(*run.results[0])
 
 
+@pytest.mark.slow
 def test_a_term_that_only_some_workers_have_keeps_its_weight():
     def loss_of(out, y, model, rank):
         is_rare = y == 0
@@ -218,11 +224,13 @@ class SynchronizedNorm(nn.Module):
         return self.normalize(x)
 
 
+@pytest.mark.slow
 def test_gradients_that_cross_ranks_in_backward_carry_their_weight():
     script = train(LIKE_TORCHRUN["mean"], layers=lambda rank: [SynchronizedNorm(rank)])
     assert_same(with_hpcps(script), with_torch(script)[0])
 
 
+@pytest.mark.slow
 def test_batchnorm_and_dropout_are_named_and_every_worker_gets_two_samples():
     script = train(LIKE_TORCHRUN["mean"], layers=lambda rank: [nn.BatchNorm1d(12), nn.Dropout()])
     run = with_hpcps(script, capacity={"prior": [100, 1]})
@@ -253,6 +261,7 @@ NOT_SEPARABLE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NOT_SEPARABLE)
 def test_a_loss_that_is_no_sum_over_samples_stays_even(name):
     loss_of, reason = NOT_SEPARABLE[name]
@@ -283,6 +292,7 @@ def test_the_argument_of_backward_is_part_of_the_loss():
     assert_same(with_hpcps(script), with_torch(script)[0])
 
 
+@pytest.mark.slow
 def test_a_later_term_is_checked_and_ends_the_job_if_it_is_unsafe():
     def with_later(term):
         return train(lambda out, y, _, rank: F.cross_entropy(out, y) + (term(out) if len(rank.sizes) > 7 else 0))
@@ -302,6 +312,7 @@ def test_a_model_that_divides_by_its_batch_size_ends_at_the_first_uneven_batch()
         with_hpcps(train(LIKE_TORCHRUN["mean"], layers=lambda rank: [Scaled()]))
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("uses_count", [True, False])
 def test_an_opaque_loss_is_a_sum_if_it_is_divided_by_the_count_of_transformers(uses_count):
     class WithLoss(nn.Module):
@@ -334,6 +345,7 @@ def test_an_input_with_two_views_of_each_sample():
     assert_same(with_hpcps(script, loss="mean", capacity={"prior": [3, 1]}), with_torch(script)[0])
 
 
+@pytest.mark.slow
 def test_two_backward_passes_through_one_graph():
     def script(rank):
         model = rank.wrap(make_model())
@@ -348,6 +360,7 @@ def test_two_backward_passes_through_one_graph():
     assert_same(with_hpcps(script), with_torch(script)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("targets", [torch.arange, lambda n: torch.arange(n).roll(4), lambda n: torch.zeros(n).long()])
 def test_in_batch_negatives_stay_even(targets):
     script = train(lambda out, y, *_: F.cross_entropy(out @ out.T, targets(len(y))))
@@ -397,6 +410,7 @@ def test_a_checkpointed_loss_is_not_computed_once_more():
     assert "cannot tell how the loss" in run.warnings
 
 
+@pytest.mark.slow
 def test_steady_weights_need_no_wait_before_backward():
     """One worker reaches its loss only after the other has begun its backward pass."""
     began = threading.Event()
@@ -427,6 +441,7 @@ def test_a_target_that_is_first_ignored_late_is_reported_and_later_batches_are_e
     assert "one batch was weighted like the earlier ones" in run.warnings
 
 
+@pytest.mark.slow
 def test_the_loss_may_change_with_the_model_or_to_another_mean():
     phases = [train(LIKE_TORCHRUN[name]) for name in ("sum over a count of all ranks", "sum over the local size")]
     phases.append(train(lambda out, y, _, rank: F.mse_loss(out, hot(y)) if len(rank.sizes) > 70 else out.mean()))

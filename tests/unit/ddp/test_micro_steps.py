@@ -63,6 +63,7 @@ def compare(script, num_workers=2, **settings):
     return run, counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_workers", "reduce"), [(2, "servers"), (3, "torch")])
 def test_a_faster_worker_runs_more_batches_of_a_stream(num_workers, reduce):
     run, counts = compare(training(), num_workers, comm={"reduce": reduce})
@@ -85,6 +86,7 @@ def unused(rank, model, batch, state):
     return model(batch["x"])[:, batch["y"][0]].sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss_of", [pairs, own_count, unused])
 def test_any_loss_of_the_batch_alone_is_moved(loss_of):
     _, counts = compare(training(loss_of, find_unused_parameters=True), comm={"reduce": "torch"})
@@ -112,6 +114,7 @@ def logs_late(rank, model, batch, state):
     return (logs if state["step"] == 4 else plain)(rank, model, batch, state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "script", [training(logs), training(logs_first), training(after=logs_after)], ids=["before", "first", "after"]
 )
@@ -122,6 +125,7 @@ def test_metrics_do_not_force_equal_counts(script):
     assert len(run.results[0][2]) == counts[0]
 
 
+@pytest.mark.slow
 def test_a_local_metric_is_the_workers_own_mean():
     def check(rank, loss, state):
         assert state["step"] < 2 or state["log"][-1] == pytest.approx(state["own"]) or rank.session is None
@@ -196,6 +200,7 @@ def with_handle(rank):
     return ({**batch, "handle": object()} for batch in stream(rank))
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
@@ -250,6 +255,7 @@ def own_schedule(rank, loss, state):
     state["optimizer"].param_groups[0]["lr"] *= 0.9
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize(
     ("script", "cause"),
     [
@@ -279,12 +285,14 @@ def test_a_repeated_trial_that_passes_lets_batches_move_again(monkeypatch):
     assert counts == [3 * 4 + 4 * 6, 3 * 4 + 4 * 2]
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("settings", [{"heterogeneous": False}, {"partition": {"micro_batches": False}}])
 def test_a_setting_keeps_the_counts_equal(settings):
     _, counts = compare(training(), **settings)
     assert counts[0] == counts[1]
 
 
+@pytest.mark.slow
 def test_a_worker_gets_no_batch_beyond_its_memory(monkeypatch):
     def source(rank):
         return stream(rank, (2 + rank.index,))
@@ -297,12 +305,14 @@ def test_a_worker_gets_no_batch_beyond_its_memory(monkeypatch):
     assert counts[0] > counts[1]
 
 
+@pytest.mark.slow
 def test_measured_speeds_decide_without_a_prior():
     script = training(source=lambda rank: stream(rank, (2,)))
     _, counts = compare(script, emulate={"speeds": [1, 4], "sample_s": 0.03})
     assert counts[1] > 1.5 * counts[0]
 
 
+@pytest.mark.slow
 def test_equal_workers_with_unequal_lengths_are_balanced():
     def takes_its_time(rank, model, batch, state):
         loss = plain(rank, model, batch, state)
@@ -331,6 +341,7 @@ def test_one_worker_may_skip_the_first_backward_pass():
     torch.testing.assert_close(with_hpcps(script).results, with_torch(script), atol=1e-6, rtol=0)
 
 
+@pytest.mark.slow
 def test_a_loop_that_is_refused_is_still_cut():
     def script(rank):
         model = rank.wrap(make_model())

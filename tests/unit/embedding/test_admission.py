@@ -21,6 +21,7 @@ def value_of(table: kernels.RowTable) -> np.ndarray:
     return out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("admit_after", "expire_after"), [(3, 0), (1, 40), (3, 40), (1, 2048)])
 def test_frequent_ids_are_admitted_and_unused_ones_are_evicted(admit_after, expire_after):
     """Against a record of all steps, of three workers, one without ids; a row's value counts its steps."""

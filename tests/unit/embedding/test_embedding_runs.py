@@ -121,6 +121,8 @@ KINDS: dict[str, tuple[Make, Make, bool]] = {
 }
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("kind", ["SGD", "Adagrad"])
 @pytest.mark.parametrize(
@@ -144,6 +146,7 @@ def test_tables_train_like_sparse_torch_embeddings(
     assert all(torch.equal(mine, other) for values, _ in results for mine, other in zip(got, values[1:], strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bytes_per_s", "num_turns"), [(1e8, 1), (1e3, 4)])
 def test_over_links_the_rows_of_the_next_batch_are_updated_first(
     monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, num_turns: int
@@ -174,6 +177,8 @@ def test_over_links_the_rows_of_the_next_batch_are_updated_first(
     assert more - few == 2 * 8 * (2 * num_turns - 1), "to each server, in all steps but the last of an epoch"
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("habit", ["plain", "one does not announce", "accumulates", "drops", "announces late"])
 def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, habit: str) -> None:
     """The last batch has no sample for one of them."""
@@ -203,6 +208,7 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
     assert more > few + 2 * 10 * 4, "to each server, in most steps, four more turns"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "error"), [("fp16", 0.002), ("bf16", 0.02), ("int8", 0.02)])
 def test_rows_are_encoded_as_a_rule_says(codec: str, error: float) -> None:
     """They train as well with fewer digits, and a read returns the servers' values."""
@@ -218,6 +224,8 @@ def test_rows_are_encoded_as_a_rule_says(codec: str, error: float) -> None:
         assert 0 < (mine - other).abs().max() < error
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("mode", "memory_bytes"), [("sync", 0), ("sync", 16 << 20), ("async", 0)])
 def test_rows_migrate_from_a_server_that_becomes_slow(
     monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int
@@ -253,6 +261,7 @@ def test_rows_migrate_from_a_server_that_becomes_slow(
         torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 def test_groups_train_on_one_table(mode: str) -> None:
     """Nobody waits for rows of other groups, and the loss falls; at the end all see the same rows."""
@@ -322,6 +331,7 @@ def test_a_padded_row_stays_as_it_is() -> None:
     ht.run(worker)
 
 
+@pytest.mark.slow
 def test_admission_and_eviction_are_the_same_on_any_servers() -> None:
     """Also where the loader asks for them ahead."""
 
@@ -437,6 +447,7 @@ def resume_from(job: Job, *, num_epochs: int = 2, dies_at: int = -1) -> list[tor
     return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.parameters())]
 
 
+@pytest.mark.slow
 def test_a_job_resumes_with_its_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With too little memory, on another number of servers, to the bit. Steps continue between two rows of a copy."""
     monkeypatch.setattr(snapshot, "_CHUNK_BYTES", 80)
@@ -450,6 +461,7 @@ def test_a_job_resumes_with_its_tables(tmp_path: Path, monkeypatch: pytest.Monke
         torch.testing.assert_close(later, whole, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_a_job_that_died_resumes_with_the_tables_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     memory = tmp_path / "memory"
     memory.mkdir()
@@ -569,6 +581,7 @@ def test_waiting_for_rows_is_not_compute_time(monkeypatch: pytest.MonkeyPatch) -
     assert all(fields["rows_wait_s"] >= 100.0 for fields in fast)
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("habit", ["scales", "accumulates", "sets to zero"])
 def test_common_script_patterns(habit: str) -> None:
     """A loss that overflows at first; two backward calls a step; gradients that are set to zero, not to None."""
@@ -695,6 +708,7 @@ def test_a_table_that_was_frozen_at_first(has_optimizer: bool) -> None:
     ht.run(worker)
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("habit", ["skips a batch", "leaves an epoch", "looks up others"])
 def test_a_batch_may_have_no_use_for_the_rows_that_were_announced(habit: str) -> None:
     def worker(job: Job) -> int:
@@ -729,6 +743,7 @@ def check_moves(worker: Callable[[Job], list[torch.Tensor]]) -> None:
     torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_rows_move_while_gradients_are_accumulated() -> None:
     """Over the ends of epochs, so that no batch is a good moment for all."""
 
@@ -765,6 +780,7 @@ def test_a_rule_may_name_a_table_of_another_optimizer() -> None:
     run_ranks(worker, num_workers=1, config=RunConfig(compression=CompressionConfig(rules=("table.*=fp16",))))
 
 
+@pytest.mark.slow
 def test_rows_move_between_the_steps_of_two_optimizers() -> None:
     def worker(job: Job) -> list[torch.Tensor]:
         model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))

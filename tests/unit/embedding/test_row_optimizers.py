@@ -60,6 +60,7 @@ def train(job: Job, num_epochs: int = 2) -> torch.Tensor:
     return table.rows(torch.arange(NUM_ROWS))
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(("num_workers", "num_servers"), [(1, 1), (3, 2)])
 def test_it_trains_like_torch(num_workers: int, num_servers: int) -> None:
     """With one parameter per row, torch skips the rows without a gradient, as servers do."""
@@ -73,6 +74,7 @@ def test_it_trains_like_torch(num_workers: int, num_servers: int) -> None:
     torch.testing.assert_close(got, torch.stack(rows).detach(), rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_it_resumes_on_other_servers_with_bounded_memory(tmp_path: Path) -> None:
     config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path), every="3", keep=100))
     expected = run_ranks(train, num_workers=2, num_servers=2, config=config).results[0]
@@ -84,6 +86,7 @@ def test_it_resumes_on_other_servers_with_bounded_memory(tmp_path: Path) -> None
     assert torch.equal(resumed.results[0], expected)
 
 
+@pytest.mark.slow
 def test_its_state_migrates_with_the_rows() -> None:
     outcomes = [
         run_ranks(

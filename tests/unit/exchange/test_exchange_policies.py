@@ -51,6 +51,7 @@ def test_a_slow_cpu_sums_less() -> None:
     assert slow.fractions[4] == pytest.approx(0.25 * place_chunks(links(*[1] * 5), plain(4)).fractions[4], rel=0.1)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0.1, 100), min_size=3, max_size=8), st.integers(2, 3), st.data())
 def test_no_other_placement_is_faster(rates: list[float], n: int, data: st.DataObject) -> None:
     other = data.draw(st.lists(st.floats(0.01, 1), min_size=len(rates), max_size=len(rates)))

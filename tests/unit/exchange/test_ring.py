@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ from hpcps.exchange.ring import Ring
 HOSTS = st.dictionaries(st.integers(0, 40), st.sampled_from("abcd"), min_size=1, max_size=12)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(hosts=HOSTS)
 def test_every_member_is_reached_once_and_each_other_host_is_entered_once(hosts: dict[int, str]) -> None:
@@ -28,6 +30,7 @@ def test_every_member_is_reached_once_and_each_other_host_is_entered_once(hosts:
         assert +entered == Counter(set(hosts.values()) - {hosts[root]})
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(hosts=HOSTS)
 def test_every_part_is_in_the_sum_once(hosts: dict[int, str]) -> None:

@@ -77,6 +77,7 @@ def test_what_cannot_overlap_with_backward_adds_to_the_step(plan):
     assert step_s(plan(f"{words} --micro-batch 2")) == pytest.approx(STEP_S + sum_s - 15 / 16 * 2 / 3 * 0.01)
 
 
+@pytest.mark.slow
 def test_no_mode_is_faster_than_a_whole_sample_or_the_coordinator(plan):
     found = plan("--speeds 4x50:4x1 --links 1Tb/s --model-size 1MB --sample-time 200ms --global-batch 64")
     assert min(step_s(found, mode) for mode in found["modes"]) == 0.2 and found["recommended"] == "sync"
@@ -176,6 +177,7 @@ def test_the_forecast_of_a_recorded_run_is_its_step_time(plan, tmp_path):
     assert step_s(plan(str(folder))) == pytest.approx(np.median(steps.step_s[steps.step > 30]), rel=0.15)
 
 
+@pytest.mark.slow(quick=8)
 @pytest.mark.parametrize("flag", FLAGS)
 @pytest.mark.parametrize("value", ["", "fast", "-1", "nan", "inf", "1e400", "0x1", "3::1", "999999999x1"])
 def test_bad_input_names_the_flag_and_an_example_that_works(refused, plan, flag, value):

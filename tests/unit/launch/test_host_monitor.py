@@ -8,12 +8,14 @@ import queue
 import signal
 import sys
 
+import pytest
 from lab_hosts import wait_until
 
 from hpcps.launch.host_monitor import HostMonitor
 from hpcps.launch.mpirun import Command
 
 
+@pytest.mark.slow
 def test_a_host_is_lost_when_it_freezes_or_dies_and_may_return(tmp_path):
     def command(host):
         login = f"cd {tmp_path} && [ ! -e {host}.away ] && echo $$ >{host}.pid && echo hello"

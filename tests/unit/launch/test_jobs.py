@@ -81,6 +81,7 @@ def test_bash_accepts_it(name: str) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("more", "flags"),
     [
@@ -94,6 +95,7 @@ def test_ranks_are_what_slurm_gives(slurm: Path, more: dict[str, str], flags: st
     assert started(slurm, "train.sbatch", {**PART, **more}) == f"{ONE} {flags} RANK {SAVED} train.py --epochs 3"
 
 
+@pytest.mark.slow
 def test_components_form_one_world(slurm: Path) -> None:
     rank = f"RANK {SAVED} train.py --epochs 3"
     unbound = "--cpu-bind=none"  # srun forgets it between components
@@ -101,6 +103,7 @@ def test_components_form_one_world(slurm: Path) -> None:
     assert started(slurm, "train_het.sbatch", HET) == f"{ONE.removesuffix(unbound)}{words}"
 
 
+@pytest.mark.slow(quick=4)
 @pytest.mark.parametrize(
     ("code", "state", "flags", "requeued", "said"),
     [
@@ -398,6 +401,7 @@ def test_each_gpu_gets_a_worker_unless_the_command_counts_otherwise(slurm, monke
     assert line.startswith("env --unset=SLURM_GPUS_PER_TASK ") == (expected == PER_GPU)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     ("trains", "num_before", "said"),
     [(1, 0, "and requeued"), (0, 0, "without a training step"), (1, 10, "more than 10 times")],
@@ -414,6 +418,7 @@ def test_the_steps_of_a_ddp_script_count_as_progress_but_not_forever(
     assert said in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("trains", "num_attempts"), [(1, 4), (0, 2)])
 def test_a_ddp_script_is_restarted_while_it_trains(slurm, monkeypatch, capsys, trains, num_attempts):
     (slurm / "srun").write_text(f"#!{sys.executable}\n{REPORTING_JOB.format(trains=trains, code=1)}")

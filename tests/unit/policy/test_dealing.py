@@ -49,6 +49,7 @@ def test_a_batch_never_goes_where_it_cannot_run():
     assert deal(seconds, np.array([0, 0, 1, 1, 1]), max_counts=np.array([5, 5])).tolist() == [0, 0, 1, 0, 1]
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 12), min_size=2, max_size=4), st.integers(1, 3))
 def test_no_other_deal_of_equal_batches_is_clearly_shorter(speeds, count):
     total = count * len(speeds)
@@ -57,6 +58,7 @@ def test_no_other_deal_of_equal_batches_is_clearly_shorter(speeds, count):
     assert max(dealt(speeds, [[1] * count] * len(speeds))[2]) <= 1.021 * best
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 9), st.tuples(*[st.integers(1, 500)] * 3)), min_size=2, max_size=5))
 def test_a_deal_never_lengthens_the_step_or_idles_a_worker(workers):
     speeds, lengths = zip(*workers, strict=True)

@@ -210,6 +210,7 @@ def test_only_lone_long_steps_are_stalls() -> None:
     assert stalls.recent() == {}, "they are forgotten"
 
 
+@pytest.mark.slow
 def test_groups_split_when_stalls_begin_and_merge_when_they_are_over() -> None:
     config, events, workers = RunConfig(sync_mode="hybrid", heterogeneous=True), list[Event](), workers_of(SIX)
     policies = Policies.of(config)

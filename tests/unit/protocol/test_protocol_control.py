@@ -191,6 +191,7 @@ def test_random_bytes_give_only_protocol_errors(data: bytes) -> None:
         decode_control(data)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(message=st.sampled_from(MESSAGES), data=st.data())
 def test_one_changed_field_is_valid_or_a_protocol_error(message: ControlMessage, data: st.DataObject) -> None:

@@ -34,6 +34,7 @@ FINITE = st.floats(allow_nan=False, allow_infinity=False)
 FLAGS = st.dictionaries(NAMES, st.none() | st.booleans() | st.integers() | FINITE | st.text(max_size=5), max_size=3)
 
 
+@pytest.mark.slow
 @settings(deadline=None, derandomize=True)
 @given(data=st.data(), kind=NAMES, names=st.lists(NAMES, unique=True, max_size=4), num_groups=st.integers(1, 3))
 def test_any_spec_survives_the_wire(data, kind, names, num_groups):

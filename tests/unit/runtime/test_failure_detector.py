@@ -114,6 +114,7 @@ def test_a_clean_exit_logs_nothing(log: pytest.LogCaptureFixture) -> None:
     assert not any(end.is_set() for end in ranks.ends)
 
 
+@pytest.mark.slow
 def test_a_hang_is_reported_with_the_location_of_each_rank(
     log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -150,6 +151,7 @@ def test_a_position_keeps_no_local_variable_alive() -> None:
         gc.enable()
 
 
+@pytest.mark.slow
 def test_a_rank_that_gave_up_joining_is_not_reported_as_dead(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "a", "a"])
     place = json.loads(ranks.detectors[0].address)

@@ -118,6 +118,8 @@ def without_moves(kind: str, overlap: int) -> torch.Tensor:
     return result
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize("faults", [None, FAULTS])
 @pytest.mark.parametrize("overlap", [0, 1])
@@ -136,6 +138,8 @@ def test_one_group_computes_the_same_bits_as_without_moves(
     assert count_of(outcome, "moved_bytes") == sum(fields["num_bytes"] for fields in moved)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_sum_of_all_gradients_arrives_in_every_mode(
@@ -168,6 +172,7 @@ def test_the_sum_of_all_gradients_arrives_in_every_mode(
     torch.testing.assert_close(outcome.results[0], expected, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers learn of a new grouping by its first push, so a shard reaches servers that have not, or already have."""
     generations: list[int] = []
@@ -202,6 +207,7 @@ def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytes
     assert {1, -1} <= set(generations), "servers were never of different generations, so this says nothing"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, random_moves: None) -> None:
     x, batch, epochs, rate = constant_gradients(7, 96), 8, 4, 0.5
@@ -229,6 +235,7 @@ def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, random
     torch.testing.assert_close(got - rate * residual, exact, rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_codecs_are_chosen_while_shards_wander(random_moves: None) -> None:
     config = dataclasses.replace(CONFIG, compression=CompressionConfig(rules=("*=auto",)))
     job = mlp_job(OPTIMIZERS["adam"], epochs=4)
@@ -241,6 +248,7 @@ def servers_of(job: Job) -> set[int]:
     return {shard.server for shard in job.loop.client.route.shards}
 
 
+@pytest.mark.slow
 def test_a_script_takes_a_server_in_and_lets_another_go() -> None:
     """Servers 0 and 1, then 1 and 2, then 2 alone; the parameters are those of a run that never moved."""
     seen: list[set[int]] = []
@@ -278,6 +286,7 @@ def test_a_script_takes_a_server_in_and_lets_another_go() -> None:
     assert torch.equal(outcome.results[0], still.results[0])
 
 
+@pytest.mark.slow
 def test_a_job_ends_well_with_moves_under_way() -> None:
     """The script asks for moves just before it ends; nobody leaves before they are over."""
 
@@ -308,6 +317,7 @@ ASKED = [
 ]
 
 
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize(("servers", "routing", "message"), ASKED)
 def test_servers_that_cannot_hold_the_model_are_refused(
     servers: tuple[int, ...], routing: RoutingConfig, message: str

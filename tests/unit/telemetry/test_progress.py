@@ -119,6 +119,7 @@ def test_a_job_of_unknown_length_has_no_bar() -> None:
     assert fitted(line, 80) == "epoch 3, 200 samples/s; warming up"
 
 
+@pytest.mark.slow
 def test_the_launcher_draws_the_live_line_from_fields(tmp_path: Path) -> None:
     """Logged names may look like other fields, and the script's own lines like progress lines."""
     rank = """
@@ -159,6 +160,7 @@ def test_tensorboard_reads_the_scalars_while_it_trains(tmp_path: Path, num_worke
     assert curve(f"worker_compute_seconds/{slowest}") == [(400, 0.125)]
 
 
+@pytest.mark.slow
 def test_prometheus_reads_the_page_on_loopback_alone() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]

@@ -260,6 +260,7 @@ def test_efficiency_is_speed_up_over_s_star() -> None:
         efficiency(1.0, 0.9)
 
 
+@pytest.mark.slow
 def test_importing_the_package_loads_nothing_heavy() -> None:
     code = (
         "import sys, hpcps.telemetry.reader, hpcps.telemetry.summary;"

@@ -19,6 +19,7 @@ from hpcps.cli.main import main
 SPEEDS = (300, 200, 100, 100)
 
 
+@pytest.mark.slow
 def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, exchange_s=0.01), tmp_path / "<b>run")
     assert main(["report", str(folder)]) == 0
@@ -33,6 +34,7 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert not re.search(r'<script|<link|<img|@import|(href|src)="[^#]', page), "it loads something"
 
 
+@pytest.mark.slow
 def test_two_runs_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     on = save(made_run(SPEEDS), tmp_path / "on")
     off = save(made_run(SPEEDS, balanced=False), tmp_path / "off")
@@ -43,6 +45,7 @@ def test_two_runs_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert said in page and "Decisions of off" in page
 
 
+@pytest.mark.slow
 def test_rows_of_tables_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run = made_run(SPEEDS, exchange_s=0.5)
     run.steps.num_rows[:], run.steps.num_kept_rows[:], run.steps.rows_wait_s[:] = 1000, 600, 0.25
@@ -71,6 +74,7 @@ def test_without_matplotlib_the_diagnosis_and_an_install_hint_are_printed(
     )
 
 
+@pytest.mark.slow
 def test_the_reader_of_the_text_may_close_the_pipe(tmp_path: Path) -> None:
     folder = save(made_run(SPEEDS), tmp_path / "run")
     reading, writing = os.pipe()
@@ -87,6 +91,7 @@ def test_a_folder_without_a_run_is_an_error(tmp_path: Path, capsys: pytest.Captu
     assert "hpcps report: cannot read run" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_two_hundred_ranks_are_drawn_as_bands(tmp_path: Path) -> None:
     folder = save(made_run([100.0 + rank for rank in range(199)], num_steps=30), tmp_path / "run")
     assert main(["report", str(folder)]) == 0

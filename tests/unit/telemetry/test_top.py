@@ -17,6 +17,7 @@ from hpcps.core.events import RunEvent
 from hpcps.telemetry.event_log import EventLog
 
 
+@pytest.mark.slow
 def test_two_hundred_ranks_in_a_small_terminal_and_then_another_run(tmp_path: Path) -> None:
     speeds = [50.0 if rank == 137 else 100.0 for rank in range(1, 200)]
     folder = save(made_run(speeds, balanced=False, num_steps=30), tmp_path / "[red]run")
@@ -39,6 +40,7 @@ def test_two_hundred_ranks_in_a_small_terminal_and_then_another_run(tmp_path: Pa
         assert top.finish() == 0
 
 
+@pytest.mark.slow
 def test_without_a_terminal_it_is_printed_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["top", str(recorded("server", tmp_path / "run"))]) == 0
     title, diagnosis, *lines = capsys.readouterr().out.splitlines()

@@ -167,6 +167,8 @@ def check(job_draw: Draw, outcome: Outcome) -> None:
         assert all(stats.staleness_max == 0 for stats in outcome.stats)
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("seeds", [range(begin, begin + 20) for begin in range(0, NUM_JOBS, 20)] + [ONCE_HUNG])
 def test_random_jobs_lose_and_repeat_nothing(seeds: Sequence[int], monkeypatch: pytest.MonkeyPatch) -> None:
     policy = Rebalance
@@ -179,6 +181,8 @@ def test_random_jobs_lose_and_repeat_nothing(seeds: Sequence[int], monkeypatch: 
             raise AssertionError(f"seed {seed}: {error!r} with {job_draw}") from error
 
 
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_sum_of_all_gradients_arrives_in_every_mode(mode: str, seed: int) -> None:

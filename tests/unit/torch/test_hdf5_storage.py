@@ -73,6 +73,7 @@ def numbers(dataset: Any, **options: Any) -> list[int]:
     return [number for (batch,) in DataLoader(dataset, **options) for number in batch.tolist()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["concatenated", "virtual", "numbered", "linked"])
 def test_more_files_than_a_process_may_open(tmp_path: Path, file_limit: int, kind: str) -> None:
     paths = parts(tmp_path, file_limit + 10)
@@ -94,6 +95,7 @@ def test_more_files_than_a_process_may_open(tmp_path: Path, file_limit: int, kin
     assert num_open(tmp_path) == 0
 
 
+@pytest.mark.slow
 def test_threads_read_while_files_are_closed(tmp_path: Path, file_limit: int) -> None:
     dataset = ConcatDataset([HDF5Dataset(path, "x") for path in parts(tmp_path, file_limit // 2)])
     rows = np.random.default_rng(0).integers(len(dataset), size=400).tolist()
@@ -101,6 +103,7 @@ def test_threads_read_while_files_are_closed(tmp_path: Path, file_limit: int) ->
         assert [int(x) - 1 for (x,) in pool.map(dataset.__getitem__, rows)] == rows
 
 
+@pytest.mark.slow
 def test_a_row_of_more_sources_than_a_process_may_open_is_refused(tmp_path: Path, file_limit: int) -> None:
     layout = h5py.VirtualLayout((2, file_limit), "i8")
     for column, path in enumerate(parts(tmp_path, file_limit)):

@@ -113,6 +113,8 @@ LOSSES: dict[str, Callable[[nn.Module, torch.Tensor], torch.Tensor]] = {
 }
 
 
+@pytest.mark.slow(quick=3)
+@pytest.mark.full(ci=8)
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.usefixtures("both_places")
@@ -226,6 +228,8 @@ HABITS = [
 ]
 
 
+@pytest.mark.slow(quick=4)
+@pytest.mark.full(ci=8)
 @pytest.mark.parametrize("body", HABITS)
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.usefixtures("both_places")
@@ -233,6 +237,7 @@ def test_a_script_pattern_is_exact(body: Body, num_workers: int) -> None:
     assert_exact(body, UNEVEN if num_workers > 1 else RunConfig(), num_workers=num_workers)
 
 
+@pytest.mark.slow(quick=2)
 @pytest.mark.parametrize("weighs", [False, True])
 @pytest.mark.parametrize("skipped", [{0, 20}, {7, 11, 13}, {12, 13, 27}])
 @pytest.mark.usefixtures("both_places")
@@ -280,6 +285,7 @@ class Numbers(IterableDataset):
         return ((index,) for index in range(len(X)))
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize(
     "options",
     [
@@ -297,6 +303,7 @@ def test_an_option_is_exact(options: dict[str, Any]) -> None:
     torch.testing.assert_close(found, train(None, body), rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("mode", ["hybrid", "async"])
 def test_every_mode_applies_each_sample_once(mode: str) -> None:
     config = dataclasses.replace(UNEVEN, sync_mode=mode, sync_group_size=2 if mode == "hybrid" else 0)
@@ -326,6 +333,7 @@ def test_a_table_on_the_servers_gets_the_pooled_gradient(prefetches: bool) -> No
     torch.testing.assert_close(run_ranks(run, num_workers=3, config=UNEVEN).results[0], run(None))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("both_places")
 def test_a_job_resumes_between_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(job: Job, num_epochs: int, size: int) -> torch.Tensor:
@@ -385,6 +393,8 @@ def mistake(name: str) -> Body:
     return body
 
 
+@pytest.mark.slow(quick=7)
+@pytest.mark.full(ci=8)
 @pytest.mark.parametrize(
     ("name", "remedy"),
     [

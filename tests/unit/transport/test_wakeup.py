@@ -43,6 +43,7 @@ def test_a_wakeup_before_the_wait_is_not_lost() -> None:
     wakeup.close()
 
 
+@pytest.mark.slow
 def test_another_process_can_wake_and_a_dead_one_is_ignored() -> None:
     wakeup = WakeupPipe()
     if (child := os.fork()) == 0:

@@ -151,6 +151,7 @@ def test_the_memory_of_a_device(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [(device.type, device.index) for device in resets] == [("cuda", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("on_servers")
 def test_a_job_reports_its_memory_and_link_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
     """Memory of a mock device caps the first worker, whose emulated speed asks for more; links are reported too."""
