@@ -16,6 +16,7 @@ import hpcps.errors
 import hpcps.torch
 from hpcps.cli.help import HELP_FLAGS
 from hpcps.cli.main import COMMANDS
+from hpcps.core.patch_table import PATCHES, Use
 from hpcps.core.settings import reference
 from hpcps.integrations import ddp as adapter
 from hpcps.runtime.job import Job
@@ -37,7 +38,7 @@ _EVERYDAY = (
 
 def generate() -> dict[Path, str]:
     """The text of each generated file."""
-    pages = {"api": _api(), "commands": _commands(), "settings": _settings()}
+    pages = {"api": _api(), "commands": _commands(), "settings": _settings(), "patches": _patches()}
     files = {DOCS / "reference" / f"{name}.md": "\n\n".join([_NOTICE, *parts]) + "\n" for name, parts in pages.items()}
     return files | performance_files()
 
@@ -107,6 +108,36 @@ def _flags(parser: argparse.ArgumentParser) -> list[tuple[str, ...]]:
         words = f"{names} {value if action.nargs != 0 else ''}".strip()
         rows.append((f"`{words}`", (action.help or "").replace("%%", "%").replace("*", "\\*")))
     return rows
+
+
+def _patches() -> Iterator[str]:
+    yield "# Patches"
+    yield (
+        "hpcps replaces these attributes in the process of a worker, and no others. A library is patched when the"
+        " script imports it.\n`hpcps doctor` checks that the installed versions have each of them."
+    )
+    uses = {
+        Use.DDP: ("--ddp", "every job with `--ddp`"),
+        Use.BALANCING: ("balancing", "a DDP script, unless `--heterogeneous off` is given"),
+        Use.HYBRID: ("hybrid", "a DDP script in hybrid mode"),
+        Use.NATIVE: ("native", "a script that uses `hpcps.torch`"),
+    }
+    yield markdown_table(("Needed by", "Installed for"), list(uses.values()))
+    rows: list[tuple[str, ...]] = [
+        (
+            f"`{row.owner.replace(':', '.')}`",
+            ", ".join(f"`{name}{'*' if row.is_family else ''}`" for name in row.names),
+            ", ".join(label for use, (label, _) in uses.items() if use in row.use),
+            row.why,
+        )
+        for row in PATCHES
+    ]
+    yield markdown_table(("Module or class", "Attributes", "Needed by", "Purpose"), rows)
+    yield (
+        "An [adapter](../how-to/ddp.md) without `--ddp` uses subclasses and hooks for loaders, models and losses."
+        " It still patches\n`os._exit`, the loaders' `__next__`, the waits and collectives, the rows of hybrid mode and"
+        " those of unequal hosts.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks."
+    )
 
 
 # --- API -----------------------------------------------------------------------------------------------

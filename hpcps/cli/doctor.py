@@ -139,6 +139,7 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     from hpcps.core.host_memory import free_memory
     from hpcps.launch import probes
     from hpcps.launch.health import RankHealth
+    from hpcps.launch.patch_targets import missing_targets
 
     errors: list[tuple[str, str]] = []
 
@@ -158,6 +159,7 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     gpus, gpu_kinds = query("GPUs", "torch", "torch.device.info", "gpus", ((), ())) if torch else ((), ())
     missing = query("GPUs", "torch", "torch.device.info", "missing_kernels", []) if gpus else []
     errors += [("GPUs", sentence) for sentence in missing]
+    errors += [("software", sentence) for sentence in (missing_targets() if torch else ())]
     versions = {
         "Python": ".".join(map(str, sys.version_info[:2])),
         "hpcps": hpcps.__version__,

@@ -11,6 +11,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, cast
 
 import hpcps
+from hpcps.core.patching import leave_out, unused_patches
 from hpcps.ddp.environment import torchrun_environment
 from hpcps.runtime.failures import intercept_os_exit
 from hpcps.runtime.interpreter import unbuffer_output
@@ -34,6 +35,7 @@ def join(process: ProcessState) -> Session:
 
         job = hpcps.init(ddp=True)
         client = job.loop.client
+        leave_out(unused_patches(job.loop.worker.config))
         index = job.worker_index
         hosts = [process.hosts[rank] for rank in client.roles.workers]
         given = os.environ.get("MASTER_ADDR", "")

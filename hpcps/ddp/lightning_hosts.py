@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.imports import when_imported
 
 __all__ = ["allow_unequal_hosts"]
@@ -27,7 +28,7 @@ def allow_unequal_hosts(local_world_size: int) -> None:
             )
 
     def patch_environment(module: Any) -> None:
-        module.TorchElasticEnvironment.validate_settings = validate_settings
+        patch(module.TorchElasticEnvironment, "validate_settings", lambda _: validate_settings)
 
     for package in _FABRICS:
         when_imported(f"{package}.plugins.environments.torchelastic", patch_environment)
@@ -38,4 +39,5 @@ def allow_unequal_hosts(local_world_size: int) -> None:
 
 def _patch_sampler(strategy: Any) -> None:
     original = strategy.distributed_sampler_kwargs.fget
-    strategy.distributed_sampler_kwargs = property(lambda self: {**original(self), "num_replicas": self.world_size})
+    replacement = property(lambda self: {**original(self), "num_replicas": self.world_size})
+    patch(strategy, "distributed_sampler_kwargs", lambda _: replacement)

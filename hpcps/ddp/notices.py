@@ -12,7 +12,13 @@ __all__ = ["TESTED_VERSIONS", "Notices"]
 
 logger = logging.getLogger(__name__)
 
-TESTED_VERSIONS = {"accelerate": "1.16", "transformers": "5.27", "lightning": "2.6", "pytorch_lightning": "2.6"}
+TESTED_VERSIONS = {
+    "torch": "2.13",
+    "accelerate": "1.16",
+    "transformers": "5.27",
+    "lightning": "2.6",
+    "pytorch_lightning": "2.6",
+}
 
 
 class Notices:
@@ -76,7 +82,7 @@ class Notices:
         self.warn(text, key=f"even: {text}")
 
     def check_frameworks(self) -> None:
-        """Warn about the imported frameworks whose version is not tested."""
+        """Warn about torch and each imported framework if its version is not tested."""
         for name, tested in TESTED_VERSIONS.items():
             version = getattr(sys.modules.get(name), "__version__", tested)
             if str(version).split(".")[:2] != tested.split("."):

@@ -24,6 +24,7 @@ import torch.distributed.distributed_c10d as c10d
 import torch.distributed.launcher.api as elastic
 import torch.multiprocessing
 
+from hpcps.core.patching import patch
 from hpcps.ddp.micro.collectives import num_collectives
 from hpcps.ddp.takeover import Takeover, Task, call_with_rank, run_program
 from hpcps.errors import LaunchError
@@ -45,7 +46,7 @@ def watch_spawning(takeover: Takeover) -> None:
     _patch(elastic, "launch_agent", watcher.launch_agent)
     spawn: Any = sys.modules[_SPAWN]  # the package's attribute of that name is the function
     _patch(spawn, "start_processes", watcher.start_processes)
-    torch.multiprocessing.start_processes = spawn.start_processes  # type: ignore[attr-defined]
+    patch(torch.multiprocessing, "start_processes", lambda _: spawn.start_processes)
     _patch(multiprocessing.process.BaseProcess, "start", watcher.start_process)
     _patch(subprocess.Popen, "__init__", watcher.popen)
     _patch(os, "system", watcher.system)
@@ -60,7 +61,7 @@ def _patch(owner: object, name: str, replacement: Callable[..., Any]) -> None:
     def patched(*args: Any, **kwargs: Any) -> Any:
         return replacement(original, *args, **kwargs)
 
-    setattr(owner, name, patched)
+    patch(owner, name, lambda _: patched)
 
 
 class _Watcher:

@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import NoReturn, TypeGuard
 
 from hpcps.comm.channel import Channel
+from hpcps.core.patching import patch
 from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
 from hpcps.launch.environment import is_fault_tolerant, kill_launcher, launcher_hint, notify_launcher
 from hpcps.launch.signal_relay import GRACE_S
@@ -110,7 +111,7 @@ def intercept_os_exit(process: ProcessState) -> None:
                 abort_with_error(process, error)
         _OS_EXIT(status)
 
-    os._exit = exit_with_job
+    patch(os, "_exit", lambda _: exit_with_job)
 
 
 def abort_with_error(process: ProcessState, error: BaseException) -> None:

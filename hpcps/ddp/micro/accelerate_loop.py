@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from hpcps.core import patching
 from hpcps.ddp.micro.loop_source import read_loop
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough
 from hpcps.ddp.micro.trial import Objection
@@ -54,7 +55,7 @@ def patch(module: Any, *, session: Session) -> None:
         return iterate
 
     for kind in (module.DataLoaderShard, module.DataLoaderDispatcher):
-        kind.__iter__ = patched(kind.__iter__)
+        patching.patch(kind, "__iter__", patched)
 
 
 def new_steps(session: Session, loader: Any, accelerator: Any, *, may_cut: bool = True) -> WholeSteps:

@@ -16,8 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 import torch.distributed as dist
 
-from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.wait_patches import COLLECTIVES
+from hpcps.torch.intercept.wait_patches import route_collectives
 from hpcps.torch.trace.nested import tensors_in
 
 __all__ = ["Collective", "call_site", "intercept", "num_collectives", "unintercepted"]
@@ -91,7 +90,7 @@ _interceptors = _Interceptors()
 def intercept(interceptor: Interceptor | None) -> None:
     """Let a function handle this thread's collectives and return their handles; None ends that."""
     _interceptors.current = interceptor
-    _install()
+    route_collectives(_route)
 
 
 @contextmanager
@@ -113,24 +112,12 @@ def num_collectives(group: Any) -> int:
         return 0
 
 
-@functools.cache
-def _install() -> None:
-    for name in list(vars(dist.ProcessGroup)):
-        if name.lstrip("_").startswith(COLLECTIVES):
-            setattr(dist.ProcessGroup, name, _intercepted(getattr(dist.ProcessGroup, name), name))
-
-
-def _intercepted(original: Callable[..., Any], name: str) -> Callable[..., Any]:
-    def call(group: Any, *args: Any, **kwargs: Any) -> Any:
-        interceptor = _interceptors.current
-        if interceptor is None or torch._C._current_graph_task_id() != -1:
-            return original(group, *args, **kwargs)
-        run = functools.partial(original, group, *args, **kwargs)
-        return interceptor(Collective(name, group, (*args, *kwargs.values()), call_site(), run))
-
-    # For a Python subclass, pybind11 takes the patch for an override, and calls it again unless the frame has its name.
-    call.__code__ = call.__code__.replace(co_name=name)
-    return uncompiled(functools.wraps(original)(call))
+def _route(name: str, method: Callable[..., Any], group: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    interceptor = _interceptors.current
+    if interceptor is None or torch._C._current_graph_task_id() != -1:
+        return method(group, *args, **kwargs)
+    run = functools.partial(method, group, *args, **kwargs)
+    return interceptor(Collective(name, group, (*args, *kwargs.values()), call_site(), run))
 
 
 def call_site() -> str:

@@ -9,6 +9,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from hpcps.core import patching
 from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
 from hpcps.ddp.packing import snapshot
@@ -35,7 +36,7 @@ def patch(module: Any, *, session: Session) -> None:
         original(loop, *args, **kwargs)
         loop.run = DeferredRun(loop, session)
 
-    module._AutomaticOptimization.__init__ = init
+    patching.patch(module._AutomaticOptimization, "__init__", lambda _: init)
 
 
 class DeferredRun:

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from hpcps.core import patching
 from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
 from hpcps.ddp.session import Session
@@ -29,7 +30,7 @@ def patch(module: Any, *, session: Session) -> None:
         with deferred_steps(trainer, session):
             return original(trainer, *args, **kwargs)
 
-    module.Trainer.train = train
+    patching.patch(module.Trainer, "train", lambda _: train)
 
 
 @contextmanager

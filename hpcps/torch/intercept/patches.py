@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from hpcps.core.patching import is_patched, patch
 from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "watch_batch_samplers",
     "watch_clipping",
     "watch_ddp",
+    "watch_exhaustion",
     "watch_fetches",
     "watch_gathers",
     "watch_streams",
@@ -45,6 +47,7 @@ class _Watchers(threading.local):
     current: BackwardWatcher | None = None
     clipping: ClipWatcher | None = None
     is_fetching = False
+    on_exhausted: Callable[[], None] | None = None
 
 
 _watchers = _Watchers()
@@ -56,7 +59,7 @@ def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False
         _Watchers.current = None if watcher is None else staticmethod(uncompiled(watcher))
     else:
         _watchers.current = None if watcher is None else uncompiled(watcher)
-    if watcher is None or hasattr(torch.autograd.backward, "hpcps_patch"):
+    if watcher is None or is_patched(torch.autograd, "backward"):
         return
     original = torch.autograd.backward
 
@@ -71,8 +74,7 @@ def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False
             current([loss for loss, _ in pairs], [gradient for _, gradient in pairs])
         original(tensors, *args, **kwargs)
 
-    backward.hpcps_patch = True  # type: ignore[attr-defined]
-    torch.autograd.backward = uncompiled(backward) if all_threads else backward
+    patch(torch.autograd, "backward", lambda _: uncompiled(backward) if all_threads else backward)
 
 
 def watch_clipping(watcher: ClipWatcher | None) -> None:
@@ -83,7 +85,7 @@ def watch_clipping(watcher: ClipWatcher | None) -> None:
     _watchers.clipping = None if watcher is None else uncompiled(watcher)
     module: Any = torch.nn.utils.clip_grad
     original = module._group_tensors_by_device_and_dtype
-    if watcher is None or hasattr(original, "hpcps_patch"):
+    if watcher is None or is_patched(module, "_group_tensors_by_device_and_dtype"):
         return
 
     def group(lists: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
@@ -91,8 +93,7 @@ def watch_clipping(watcher: ClipWatcher | None) -> None:
             lists = [_watchers.clipping(lists[0]), *lists[1:]]
         return original(lists, *args, **kwargs)
 
-    group.hpcps_patch = True  # type: ignore[attr-defined]
-    module._group_tensors_by_device_and_dtype = group
+    patch(module, "_group_tensors_by_device_and_dtype", lambda _: group)
 
 
 def watch_batch_samplers(replace: Callable[[DataLoader[Any]], object]) -> None:
@@ -106,7 +107,7 @@ def watch_batch_samplers(replace: Callable[[DataLoader[Any]], object]) -> None:
         own = original(loader)
         return replace(loader) if own is loader.batch_sampler else own
 
-    DataLoader._index_sampler = property(index_sampler)  # type: ignore[method-assign, assignment]
+    patch(DataLoader, "_index_sampler", lambda _: property(index_sampler))
 
 
 @functools.cache
@@ -114,7 +115,6 @@ def watch_fetches() -> None:
     """From now on, let `is_fetching` tell when a loader reads a batch, and call ``note_delivery`` of its splitter."""
     original = _BaseDataLoaderIter.__next__
 
-    @functools.wraps(original)
     def fetch(iterator: _BaseDataLoaderIter) -> Any:
         outer = _watchers.is_fetching
         _watchers.is_fetching = True
@@ -127,13 +127,29 @@ def watch_fetches() -> None:
             splitter.note_delivery(batch)
         return batch
 
-    _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]
+    @functools.wraps(original)
+    def next_batch(iterator: _BaseDataLoaderIter) -> Any:
+        draw = getattr(iterator, "_hpcps_draw", None)
+        try:
+            return fetch(iterator) if draw is None else draw(functools.partial(fetch, iterator))
+        except StopIteration:
+            if _watchers.on_exhausted is not None:
+                _watchers.on_exhausted()
+            raise
+
+    patch(_BaseDataLoaderIter, "__next__", lambda _: next_batch)
+
+
+def watch_exhaustion(watcher: Callable[[], None] | None) -> None:
+    """Call a function when this thread has exhausted a loader; None ends that."""
+    _watchers.on_exhausted = watcher
+    if watcher is not None:
+        watch_fetches()
 
 
 def watch_streams(begin_pass: Callable[[Any], Callable[[Callable[[], Any]], Any]]) -> None:
     """Call ``draw = begin_pass(dataset)`` for each pass over an iterable dataset; its batches are ``draw(fetch)``."""
     watch_fetches()
-    original_next = _BaseDataLoaderIter.__next__
 
     def beginning(original: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(original)
@@ -144,14 +160,8 @@ def watch_streams(begin_pass: Callable[[Any], Callable[[Callable[[], Any]], Any]
 
         return begin
 
-    @functools.wraps(original_next)
-    def draw(iterator: Any) -> Any:
-        own = getattr(iterator, "_hpcps_draw", None)
-        return original_next(iterator) if own is None else own(functools.partial(original_next, iterator))
-
     for name in ("__init__", "_reset"):  # persistent workers begin a pass with the second
-        setattr(_BaseDataLoaderIter, name, beginning(getattr(_BaseDataLoaderIter, name)))
-    _BaseDataLoaderIter.__next__ = draw  # type: ignore[method-assign, assignment]
+        patch(_BaseDataLoaderIter, name, beginning)
 
 
 def is_fetching() -> bool:
@@ -186,19 +196,17 @@ def watch_ddp(
             after_forward(model, outputs)
         return outputs
 
-    DistributedDataParallel.__init__ = init  # type: ignore[method-assign, assignment]
-    DistributedDataParallel.forward = forward  # type: ignore[method-assign, assignment]
+    patch(DistributedDataParallel, "__init__", lambda _: init)
+    patch(DistributedDataParallel, "forward", lambda _: forward)
 
 
 def watch_gathers(watcher: GatherWatcher) -> None:
     """Call ``watcher(name, output, tensor, group)`` before each gather. It returns True if it has done the gather."""
     for name in _GATHERS:
-        if hasattr(torch.distributed, name):
-            setattr(torch.distributed, name, _watched_gather(name, uncompiled(watcher)))
+        patch(torch.distributed, name, functools.partial(_watched_gather, name, uncompiled(watcher)))
 
 
-def _watched_gather(name: str, watcher: GatherWatcher) -> Callable[..., Any]:
-    original = getattr(torch.distributed, name)
+def _watched_gather(name: str, watcher: GatherWatcher, original: Callable[..., Any]) -> Callable[..., Any]:
     signature = inspect.signature(original)
 
     @functools.wraps(original)

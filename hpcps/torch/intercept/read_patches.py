@@ -8,9 +8,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.patches import watch_exhaustion
 
 __all__ = ["watch_reads"]
 
@@ -28,6 +29,7 @@ _watchers = _Watchers()
 def watch_reads(watcher: Callable[[str], None] | None) -> None:
     """Call ``watcher(method)`` before this thread reads a module, and when it exhausts a loader; None ends that."""
     _watchers.current = None if watcher is None else uncompiled(watcher)
+    watch_exhaustion(None if watcher is None else _on_exhausted)
     if watcher is not None:
         _install()
 
@@ -35,19 +37,12 @@ def watch_reads(watcher: Callable[[str], None] | None) -> None:
 @functools.cache
 def _install() -> None:
     for name in _METHODS:
-        setattr(torch.nn.Module, name, _watched(getattr(torch.nn.Module, name), name))
-    original = _BaseDataLoaderIter.__next__
+        patch(torch.nn.Module, name, functools.partial(_watched, name=name))
 
-    @functools.wraps(original)
-    def fetch(iterator: _BaseDataLoaderIter) -> Any:
-        try:
-            return original(iterator)
-        except StopIteration:
-            if _watchers.current is not None:
-                _watchers.current("__next__")
-            raise
 
-    _BaseDataLoaderIter.__next__ = fetch  # type: ignore[method-assign, assignment]
+def _on_exhausted() -> None:
+    if _watchers.current is not None:
+        _watchers.current("__next__")
 
 
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:

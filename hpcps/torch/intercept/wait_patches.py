@@ -8,21 +8,19 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable, Iterable
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any, Protocol, TypeAlias
 
 import torch
 import torch.distributed as dist
 
+from hpcps.core.patch_table import COLLECTIVES
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["COLLECTIVES", "WaitWatcher", "report_as_waits", "unwatch_waits", "watch_collectives", "watch_waits"]
+__all__ = ["WaitWatcher", "as_wait", "route_collectives", "unwatch_waits", "watch_collectives", "watch_waits"]
 
-COLLECTIVES = (
-    "allgather", "all_gather", "allreduce", "all_reduce", "alltoall", "all_to_all", "barrier", "broadcast",
-    "end_coalescing", "gather", "monitored_barrier", "recv", "reduce", "scatter", "send",
-)  # fmt: skip
-"""Prefixes of a process group's methods. NCCL runs a blocking collective on the current stream, without a handle."""
+Router: TypeAlias = Callable[[str, Callable[..., Any], Any, tuple[Any, ...], dict[str, Any]], Any]
 
 
 class WaitWatcher(Protocol):
@@ -36,11 +34,12 @@ class WaitWatcher(Protocol):
 
 
 class _Watchers(threading.local):
-    """A thread's own watcher, and the one of autograd's threads, which is set on the class."""
+    """A thread's own watcher, and the router and the watcher of autograd's threads, which are set on the class."""
 
     own: WaitWatcher | None = None
     in_backward: WaitWatcher | None = None
     before_collective: Callable[[str, Any], None] | None = None
+    router: Router | None = None
 
 
 _watchers = _Watchers()
@@ -68,18 +67,19 @@ def unwatch_waits(watcher: WaitWatcher) -> None:
         _Watchers.in_backward = None
 
 
-def report_as_waits(owner: Any, names: Iterable[str]) -> None:
-    """Count each call of these methods as one wait. Names that this version of their library lacks are skipped."""
-    for name in names:
-        if hasattr(owner, name):
-            setattr(owner, name, _watched(getattr(owner, name), name))
+def route_collectives(router: Router) -> None:
+    """Let ``router(name, method, group, args, kwargs)`` make each call of a process group's collectives."""
+    _Watchers.router = staticmethod(router)
+    _install()
 
 
 @functools.cache
 def _install() -> None:
-    collectives = [name for name in vars(dist.ProcessGroup) if name.lstrip("_").startswith(COLLECTIVES)]
+    for name in list(vars(dist.ProcessGroup)):
+        if name.lstrip("_").startswith(COLLECTIVES):
+            patch(dist.ProcessGroup, name, functools.partial(_routed, name=name))
     places: list[tuple[Any, list[str]]] = [
-        (dist.ProcessGroup, [*collectives, "shutdown"]),
+        (dist.ProcessGroup, ["shutdown"]),
         (dist.Work, ["wait", "synchronize", "block_current_stream"]),
         (torch._C.Future, ["wait"]),
         # DDP calls its process group from C++ in these.
@@ -87,7 +87,23 @@ def _install() -> None:
         (dist, ["_broadcast_coalesced", "_verify_params_across_processes"]),
     ]
     for owner, names in places:
-        report_as_waits(owner, names)
+        for name in names:
+            patch(owner, name, functools.partial(as_wait, name=name))
+
+
+def as_wait(original: Callable[..., Any], name: str) -> Callable[..., Any]:
+    """Return a method each of whose calls counts as one wait."""
+    return uncompiled(functools.wraps(original)(_watched(original, name)))
+
+
+def _routed(original: Callable[..., Any], name: str) -> Callable[..., Any]:
+    watched = _watched(original, name)
+
+    def call(group: Any, *args: Any, **kwargs: Any) -> Any:
+        router = _watchers.router
+        return watched(group, *args, **kwargs) if router is None else router(name, watched, group, args, kwargs)
+
+    return uncompiled(functools.wraps(original)(call))
 
 
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
@@ -106,4 +122,4 @@ def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
 
     # For a Python subclass, pybind11 takes the patch for an override, and calls it again unless the frame has its name.
     call.__code__ = call.__code__.replace(co_name=name)
-    return uncompiled(functools.wraps(original)(call))
+    return call

@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.imports import when_imported
-from hpcps.torch.intercept.wait_patches import report_as_waits
 from hpcps.torch.sharded.model import ShardedModel, ShardedWatcher, hide_methods
 
 __all__ = ["watch_deepspeed"]
@@ -59,8 +59,7 @@ def _patch(watcher: ShardedWatcher, module: Any) -> None:
     owner = module.DeepSpeedEngine
     # With overlap_comm, these wait for the stream of the reduction.
     for each, name in ((owner, "allreduce_gradients"), (module.DeepSpeedZeroOptimizer, "average_tensor")):
-        hide_methods(each, [name])
-        report_as_waits(each, [name])
+        hide_methods(each, [name], as_waits=True)
     hide_methods(owner, ["step"])
     original = owner.forward
 
@@ -93,4 +92,4 @@ def _patch(watcher: ShardedWatcher, module: Any) -> None:
             end(engine, outputs)
         return outputs
 
-    owner.forward = forward
+    patch(owner, "forward", lambda _: forward)

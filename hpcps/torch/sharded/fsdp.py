@@ -11,9 +11,9 @@ from typing import Any
 
 import torch
 
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.imports import when_imported
-from hpcps.torch.intercept.wait_patches import report_as_waits
 from hpcps.torch.sharded.model import ShardedModel, ShardedWatcher, hide_methods
 
 __all__ = ["watch_fsdp"]
@@ -71,8 +71,7 @@ def _patch(watcher: ShardedWatcher, module: Any) -> None:
     if not all(hasattr(owner, name) for name in _PASSES):
         return  # the batches stay even, as for any unknown kind of model
     for each, names in ((module.FSDPParamGroup, _GROUP_WAITS), (owner, _STATE_WAITS)):
-        hide_methods(each, names)
-        report_as_waits(each, names)
+        hide_methods(each, names, as_waits=True)
     hide_methods(module.FSDPParamGroup, ["reshard"])
     pre_forward = owner._pre_forward
     post_forward = owner._post_forward
@@ -100,9 +99,9 @@ def _patch(watcher: ShardedWatcher, module: Any) -> None:
             watcher.on_backward(_model_of(state))
         return pre_backward(state, *args, **kwargs)
 
-    owner._pre_forward = uncompiled(before_forward)
-    owner._post_forward = uncompiled(after_forward)
-    owner._pre_backward = uncompiled(before_backward)
+    patch(owner, "_pre_forward", lambda _: uncompiled(before_forward))
+    patch(owner, "_post_forward", lambda _: uncompiled(after_forward))
+    patch(owner, "_pre_backward", lambda _: uncompiled(before_backward))
 
 
 def _is_outermost(state: Any, *, running: object) -> bool:

@@ -12,7 +12,9 @@ from typing import Any, Protocol
 import torch
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.wait_patches import as_wait
 from hpcps.torch.trace.op_trace import OpTrace, untraced
 
 __all__ = ["ShardedModel", "ShardedWatcher", "hide_methods", "is_hidden"]
@@ -78,11 +80,18 @@ def is_hidden() -> bool:
     return _thread.is_hidden
 
 
-def hide_methods(owner: type, names: Iterable[str]) -> None:
-    """Keep methods that move shards out of the trace of the loss. Their gathers have nothing to do with the batch."""
+def hide_methods(owner: type, names: Iterable[str], *, as_waits: bool = False) -> None:
+    """Keep methods that move shards out of the trace of the loss. Their gathers have nothing to do with the batch.
+
+    With ``as_waits``, each call also counts as one wait. Names that this version of their library lacks are skipped.
+    """
     for name in names:
         if hasattr(owner, name):
-            setattr(owner, name, _hidden(getattr(owner, name)))
+            patch(owner, name, functools.partial(_hidden_wait, name=name) if as_waits else _hidden)
+
+
+def _hidden_wait(original: Callable[..., Any], name: str) -> Callable[..., Any]:
+    return as_wait(_hidden(original), name)
 
 
 def _hidden(original: Callable[..., Any]) -> Callable[..., Any]:

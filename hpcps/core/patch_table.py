@@ -1,0 +1,131 @@
+"""Every attribute of Python, torch and the training frameworks that hpcps replaces.
+
+``patching.py`` refuses any other, ``hpcps doctor`` looks for each in the installed versions, and the manual prints the
+table.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+
+__all__ = ["COLLECTIVES", "PATCHES", "Patch", "Use"]
+
+COLLECTIVES = (
+    "allgather", "all_gather", "allreduce", "all_reduce", "alltoall", "all_to_all", "barrier", "broadcast",
+    "end_coalescing", "gather", "monitored_barrier", "recv", "reduce", "scatter", "send",
+)  # fmt: skip
+"""Prefixes of a process group's methods. NCCL runs a blocking collective on the current stream, without a handle."""
+
+
+class Use(enum.Flag):
+    """What needs a patch."""
+
+    DDP = enum.auto()
+    """Every job of a DDP script."""
+    BALANCING = enum.auto()
+    """A DDP script, unless ``heterogeneous`` is off."""
+    HYBRID = enum.auto()
+    """A DDP script in hybrid mode."""
+    NATIVE = enum.auto()
+    """A script that uses ``hpcps.torch``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Patch:
+    """Attributes of one module or class that are replaced for one purpose.
+
+    Args:
+        owner: ``module`` or ``module:Class``.
+        names: the attributes.
+        use: what needs them.
+        why: the purpose, for the manual.
+        optional: those of the names that some supported versions lack.
+        is_family: the names are prefixes, after leading underscores, of however many methods this version has.
+        since: the first version of the package that has the module.
+    """
+
+    owner: str
+    names: tuple[str, ...]
+    use: Use
+    why: str
+    optional: tuple[str, ...] = ()
+    is_family: bool = False
+    since: tuple[int, ...] = ()
+
+    def covers(self, name: str) -> bool:
+        """Return whether an attribute of the owner is one of these."""
+        return name.lstrip("_").startswith(self.names) if self.is_family else name in self.names
+
+
+_TIMING = Use.BALANCING | Use.HYBRID
+_LOADER = "torch.utils.data.dataloader"
+_FSDP = "torch.distributed.fsdp._fully_shard"
+_FABRICS = ("lightning.fabric", "lightning_fabric")
+_LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
+_WAITS = "Keeps waits for other ranks out of a worker's measured speed"
+_SHARD_WAITS = "Keeps the transfer of shards out of the measured speed and of the check of the loss"
+_LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
+_RANKS = "Makes hpcps's workers the ranks that the script starts"
+
+# fmt: off
+PATCHES = (
+    Patch("os", ("_exit",), Use.DDP, "Lets the other workers finish before a script's immediate exit ends the job"),
+    Patch("os", ("system", "execv", "execve"), Use.DDP, _LAUNCHERS),
+    Patch("subprocess:Popen", ("__init__",), Use.DDP, _LAUNCHERS),
+    Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP,
+          "Refuses a loop that starts one process per rank, which every worker would run"),
+    Patch("torch.multiprocessing", ("start_processes",), Use.DDP, _RANKS),
+    Patch("torch.multiprocessing.spawn", ("start_processes",), Use.DDP, _RANKS),
+    Patch("torch.distributed.launcher.api", ("launch_agent",), Use.DDP, _RANKS),
+    Patch("torch.distributed.distributed_c10d", ("_update_default_pg",), Use.DDP,
+          "Notices that the script has become a rank, whose child processes are left alone"),
+    Patch("torch.nn.parallel.distributed:DistributedDataParallel", ("__init__", "forward"), Use.DDP,
+          "Finds the model, times its steps and takes over the reduction of its gradients"),
+    Patch("torch.autograd", ("backward",), Use.DDP | Use.NATIVE,
+          "Weights the loss by the local batch size, and notices a loss scale"),
+    Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
+          "Lets torch's clipping functions work on the reduced gradient"),
+    Patch(f"{_LOADER}:DataLoader", ("_index_sampler",), Use.BALANCING,
+          "Gives each worker its part of the global batch"),
+    Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__init__", "_reset"), Use.BALANCING,
+          "Notices a new pass over an iterable dataset"),
+    Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__next__",), _TIMING | Use.NATIVE,
+          "Notices each batch and the end of an epoch, and moves the rows of an iterable dataset"),
+    Patch("torch.distributed", ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather"), Use.BALANCING,
+          "Gathers tensors whose lengths follow the local batch size", optional=("all_gather_single",)),
+    Patch("torch.distributed:ProcessGroup", COLLECTIVES, _TIMING,
+          f"{_WAITS}, and handles collectives between micro-batches", is_family=True),
+    Patch("torch.distributed:ProcessGroup", ("shutdown",), Use.HYBRID,
+          "Merges the groups before the process group ends", optional=("shutdown",)),
+    Patch("torch.distributed:Work", ("wait", "synchronize", "block_current_stream"), _TIMING, _WAITS,
+          optional=("block_current_stream",)),
+    Patch("torch.distributed:Reducer", ("_rebuild_buckets", "_delay_all_reduce"), _TIMING, _WAITS),
+    Patch("torch.distributed", ("_broadcast_coalesced", "_verify_params_across_processes"), _TIMING, _WAITS),
+    Patch("torch._C:Future", ("wait",), _TIMING, _WAITS),
+    Patch("torch.nn:Module", ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__"),
+          Use.HYBRID, "Merges the groups before the script saves or evaluates its model"),
+    Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_pre_forward", "_post_forward", "_pre_backward"), Use.DDP,
+          "Finds a sharded model and times its steps", since=(2, 6)),
+    Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_root_post_backward_final_callback",), Use.BALANCING, _SHARD_WAITS,
+          since=(2, 6)),
+    Patch(f"{_FSDP}._fsdp_param_group:FSDPParamGroup", ("unshard", "wait_for_unshard", "post_backward", "reshard"),
+          Use.BALANCING, _SHARD_WAITS, since=(2, 6)),
+    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("forward",), Use.DDP, "Finds the engine and times its steps"),
+    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("allreduce_gradients", "step"), Use.BALANCING, _SHARD_WAITS),
+    Patch("deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer", ("average_tensor",), Use.BALANCING,
+          _SHARD_WAITS),
+    Patch("transformers.trainer:Trainer", ("train",), Use.BALANCING, "Assigns micro-batches to other workers"),
+    *(Patch(f"accelerate.data_loader:{kind}", ("__iter__",), Use.BALANCING, "Assigns micro-batches to other workers")
+      for kind in ("DataLoaderShard", "DataLoaderDispatcher")),
+    *(Patch(f"{package}.loops.optimization.automatic:_AutomaticOptimization", ("__init__",), Use.BALANCING,
+            "Assigns micro-batches to other workers")
+      for package in _LIGHTNINGS),
+    *(Patch(f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment", ("validate_settings",), Use.DDP,
+            "Accepts hosts with unequal numbers of workers; only on such hosts")
+      for package in _FABRICS),
+    *(Patch(f"{package}.strategies.{strategy}", ("distributed_sampler_kwargs",), Use.DDP,
+            "Divides a dataset by the real world size; only on hosts with unequal numbers of workers")
+      for package in (*_FABRICS, *_LIGHTNINGS) for strategy in ("ddp:DDPStrategy", "fsdp:FSDPStrategy")),
+)
+# fmt: on
