@@ -63,6 +63,12 @@ class StreamBackend final : public c10d::Backend {
     Tensors inputs{input.view(-1)};
     return allgather(parts, inputs, options);
   }
+  Handle alltoall_base(at::Tensor& output, at::Tensor& input, std::vector<int64_t>& output_sizes,
+                       std::vector<int64_t>& input_sizes, const c10d::AllToAllOptions& options) override {
+    return enqueue({output, input}, options.asyncOp, [=, data = data_](Tensors& own) mutable {
+      return data->alltoall_base(own[0], own[1], output_sizes, input_sizes);
+    });
+  }
   Handle barrier(const c10d::BarrierOptions&) override {
     Tensors token{at::empty({1}, stream_.device())};
     auto handle = allreduce(token, {});
