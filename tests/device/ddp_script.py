@@ -1,7 +1,8 @@
 """A DDP script for two workers whose devices have speeds 3:1. Its arguments name habits that wait for the other worker.
 
 It runs on GPUs with NCCL (gloo if there is only one), or else on the mock device in simulated time, which no load on
-the host affects. It fails unless the sizes end within 2 of 48:16 and the parameters equal those of one process.
+the host affects. It fails unless the sizes end within 2 of 48:16 and the parameters equal those of one process. With
+``micro_batches`` whole micro-batches travel through the process group, and must end at 6:2.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 import batch_norm_kernels
 import pytest
-import standin
 import torch
 import torch.distributed as dist
 from clocks import simulate_time
@@ -29,13 +29,13 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 HABITS = set(sys.argv[1:])
-if "adapter" in HABITS:
+if HABITS & {"adapter", "micro_batches"}:
     from hpcps.integrations import ddp as adapter
 
 RANK = int(os.environ["RANK"])
 ON_GPU = torch.cuda.is_available()
 SAMPLE_S = (0.002, 0.006)[RANK]
-NUM_ACCUMULATED = 4 if "accumulation" in HABITS else 1
+NUM_ACCUMULATED = 4 if HABITS & {"accumulation", "micro_batches"} else 1
 NUM_BATCHES = 64
 BATCH = 32
 
@@ -56,14 +56,16 @@ def start_gpu() -> tuple[torch.device, Callable[[float], None]]:
 
 
 def start_mock() -> tuple[torch.device, Callable[[float], None]]:
-    standin.load()
+    """The job needs `standin.JOB_VARIABLES`."""
+    device = torch.device("standin", int(os.environ["LOCAL_RANK"]))
+    torch.accelerator.set_device_index(device.index)
     batch_norm_kernels.register()
-    standin.init_process_group()
+    dist.init_process_group("standin")
     clock = HostClock()
     clock.catch_up()
     simulate_time(pytest.MonkeyPatch(), clock)
     torch.ops.standin.set_simulated(True)
-    return torch.device("standin", 0), torch.ops.standin.work
+    return device, torch.ops.standin.work
 
 
 DEVICE, keep_busy = start_gpu() if ON_GPU else start_mock()
@@ -123,6 +125,23 @@ def train(net: nn.Module, data: TensorDataset) -> dict[str, list[int]]:
     return seen
 
 
+def train_whole(net: nn.Module, data: TensorDataset) -> dict[str, list[int]]:
+    """Return the samples of each step over its accumulation steps, as `train` would."""
+    model = nn.parallel.DistributedDataParallel(net)
+    batches = list(DataLoader(data, BATCH, sampler=DistributedSampler(data, shuffle=False)))
+    optimizer = torch.optim.SGD(net.parameters(), 0.05)
+    sizes = []
+    for start in range(0, len(batches), NUM_ACCUMULATED):
+        num_samples = 0
+        for x, y in adapter.micro_batches(batches[start : start + NUM_ACCUMULATED], model):
+            nn.functional.mse_loss(model(x.to(DEVICE)), y.to(DEVICE)).backward()
+            num_samples += len(x)
+        optimizer.step()
+        optimizer.zero_grad()
+        sizes.append(num_samples // NUM_ACCUMULATED)
+    return {"sizes": sizes}
+
+
 def train_alone(net: nn.Module, data: TensorDataset) -> None:
     params = list(net.parameters())
     for step in torch.arange(len(data)).view(-1, NUM_ACCUMULATED, 2 * BATCH):
@@ -137,7 +156,7 @@ def main() -> None:
     alone = Net(nn.Linear(4, 4), Work(), nn.BatchNorm1d(4) if "SyncBatchNorm" in HABITS else nn.Tanh(), Work())
     alone.register_buffer("broadcast", torch.zeros(1))
     net = nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(alone)).to(DEVICE)
-    seen = train(net, data)
+    seen = train_whole(net, data) if "micro_batches" in HABITS else train(net, data)
     print(f"worker {RANK}: local batch size {seen['sizes'][-1]} of {2 * BATCH}")
     if folder := os.environ.get("HPCPS_TEST_DIR"):
         Path(folder, f"worker{RANK}.json").write_text(json.dumps(seen))

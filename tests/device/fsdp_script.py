@@ -14,7 +14,6 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 import pytest
-import standin
 import torch
 import torch.distributed as dist
 from clocks import simulate_time
@@ -25,8 +24,6 @@ from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceS
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from hpcps.core.units import MiB
-from hpcps.runtime.process import PROCESS
-from hpcps.torch.device.devices import memory_meter, oom_counter
 
 RANK = int(os.environ["RANK"])
 SAMPLE_S = (0.002, 0.006)[RANK]
@@ -60,16 +57,15 @@ class ReduceScatter(DefaultReduceScatter):
 
 
 def start_device() -> torch.device:
-    standin.load()
-    standin.init_process_group()
-    dist.group.WORLD._set_group_name("0")  # a mesh finds its group by name, and the mock backend has none
+    """The job needs `standin.JOB_VARIABLES`."""
+    device = torch.device("standin", int(os.environ["LOCAL_RANK"]))
+    torch.accelerator.set_device_index(device.index)
+    dist.init_process_group("standin")
     clock = HostClock()
     clock.catch_up()
     simulate_time(pytest.MonkeyPatch(), clock)
     torch.ops.standin.set_simulated(True)
-    metrics = PROCESS.ddp_session.job.loop.metrics  # the job has begun before the device existed
-    metrics.watch_memory(memory_meter("standin:0"), oom_counter("standin:0"))
-    return torch.device("standin", 0)
+    return device
 
 
 def train(net: nn.Module, batches, device: torch.device) -> list[int]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import datetime
+import fcntl
+import functools
 import hashlib
-import os
 import subprocess
 import types
+import uuid
 from pathlib import Path
 
 import torch
@@ -13,22 +16,33 @@ import torch.distributed as dist
 
 SOURCE = Path(__file__).with_name("accelerator.cpp")
 BUILT = Path(__file__).resolve().parents[2] / "build" / "device"
+JOB_VARIABLES = {"PYTHONPATH": str(SOURCE.with_name("plugin")), "GLOO_SOCKET_IFNAME": "lo", "STANDIN_DELAY_US": "0"}
+"""The environment of a job that has the mock device from its start."""
+_IN_16_BITS = ("linear", "matmul", "scaled_dot_product_attention")
+"""The part of CUDA's autocast list that the tests' models use. Other operators keep the types of their inputs."""
+_libraries: list[torch.library.Library] = []
 
 
 def build() -> Path:
     """Compile the library, unless it is there for this source and this torch."""
     words = SOURCE.read_bytes() + SOURCE.with_name("process_group.h").read_bytes() + torch.__version__.encode()
     library = BUILT / f"standin-{hashlib.sha256(words).hexdigest()[:16]}.so"
-    if not library.exists():
-        BUILT.mkdir(parents=True, exist_ok=True)
-        part = library.with_suffix(f".{os.getpid()}")
-        root = Path(torch.__file__).parent
-        includes = [f"-I{root}/include", f"-I{root}/include/torch/csrc/api/include"]
-        links = [f"-L{root}/lib", "-ltorch_cpu", "-lc10", f"-Wl,-rpath,{root}/lib"]
-        flags = ["-std=c++20", "-O0", "-fPIC", "-shared", "-w"]
-        subprocess.run(["g++", *flags, *includes, str(SOURCE), *links, "-o", str(part)], check=True)
-        part.replace(library)
+    BUILT.mkdir(parents=True, exist_ok=True)
+    with open(BUILT / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # all ranks of a job arrive together
+        if not library.exists():
+            _compile(library)
     return library
+
+
+def _compile(library: Path) -> None:
+    part = library.with_suffix(".part")
+    root = Path(torch.__file__).parent
+    includes = [f"-I{root}/include", f"-I{root}/include/torch/csrc/api/include"]
+    links = [f"-L{root}/lib", "-ltorch_cpu", "-lc10", f"-Wl,-rpath,{root}/lib"]
+    flags = ["-std=c++20", "-O0", "-fPIC", "-shared", "-w"]
+    subprocess.run(["g++", *flags, *includes, str(SOURCE), *links, "-o", str(part)], check=True)
+    part.replace(library)
 
 
 class Runtime:
@@ -52,13 +66,43 @@ class Stream(torch.Stream):
 
 
 def init_process_group() -> None:
-    """Make the default process group: that of `process_group.h` for the current device, and gloo for the CPU."""
+    """Make a default process group that has gloo for the CPU too, unlike ``dist.init_process_group("standin")``."""
     dist.init_process_group("cpu:gloo")
     torch.ops.standin.add_backend(dist.group.WORLD.group_name, dist.new_group().group_name, dist.new_group().group_name)
 
 
+def _make_backend(store: dist.Store, rank: int, size: int, timeout: datetime.timedelta) -> object:
+    """Return the backend of `process_group.h` for the current device. Like NCCL's, it cannot send host memory."""
+    groups = {uuid.uuid4().hex: dist.ProcessGroup(store, rank, size) for _ in range(2)}
+    for number, (name, group) in enumerate(groups.items()):
+        gloo = dist.ProcessGroupGloo(dist.PrefixStore(str(number), store), rank, size, timeout)
+        group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)
+        dist.distributed_c10d._register_process_group(name, group)
+    data, times = groups
+    torch.ops.standin.add_backend(data, data, times)
+    return groups[data]._get_backend(torch.device("standin"))
+
+
+def _in_16_bits(operator, *args, **kwargs):
+    dtype = torch.get_autocast_dtype("standin")
+    args = [each.to(dtype) if torch.is_tensor(each) and each.is_floating_point() else each for each in args]
+    with torch.autocast("standin", enabled=False):
+        return operator(*args, **kwargs)
+
+
+def _register_autocast() -> None:
+    others = torch.library.Library("_", "IMPL")
+    others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
+    listed = torch.library.Library("aten", "IMPL")
+    for name in _IN_16_BITS:
+        listed.impl(name, functools.partial(_in_16_bits, getattr(torch.ops.aten, name).default), "AutocastPrivateUse1")
+    _libraries.extend([others, listed])
+
+
 def load() -> None:
-    """Make ``torch.device("standin")`` work in this process. Once is enough."""
+    """Make ``torch.device("standin")`` work in this process, unless it does."""
+    if hasattr(torch, "standin"):
+        return
     torch.ops.load_library(build())
     torch.utils.rename_privateuse1_backend("standin")
     accelerator, generator = torch.accelerator, torch.Generator()
@@ -93,3 +137,5 @@ def load() -> None:
     vars(module).update(functions)
     torch._register_device_module("standin", module)
     torch.utils.generate_methods_for_privateuse1_backend()
+    _register_autocast()
+    dist.Backend.register_backend("standin", _make_backend, devices=["standin"])

@@ -8,12 +8,13 @@ import sys
 from pathlib import Path
 
 import pytest
+import standin
 from launching import RunMpi
 
 SCRIPT = Path(__file__).with_name("ddp_script.py")
-QUICK = ("item accumulation all_reduce", "scaler SyncBatchNorm", "adapter handle checkpointing")
+QUICK = ("item accumulation all_reduce", "scaler SyncBatchNorm", "adapter handle checkpointing", "micro_batches")
 FULL = ("plain", "item", "scaler", "accumulation", "SyncBatchNorm", "future", "barrier", "exchange item accumulation")
-WAIT_ON_THE_HOST = {"item", "scaler", "SyncBatchNorm", "barrier", "exchange"}
+WAIT_ON_THE_HOST = {"item", "scaler", "SyncBatchNorm", "barrier", "exchange", "micro_batches"}
 
 
 @pytest.mark.slow
@@ -25,7 +26,7 @@ def test_sizes_follow_the_true_speeds(case: str, tmp_path: Path, request: pytest
     request.addfinalizer(runner.end)
     words = [sys.executable, "-m", "hpcps", "launch", "--worker-num", "2", *([] if "adapter" in habits else ["--ddp"])]
     words += ["--set", f"comm.reduce={'servers' if 'exchange' in habits else 'torch'}", str(SCRIPT), *habits]
-    job = runner.finish(*runner.start(words, {"GLOO_SOCKET_IFNAME": "lo", "STANDIN_DELAY_US": "0"}), timeout_s=110)
+    job = runner.finish(*runner.start(words, standin.JOB_VARIABLES), timeout_s=110)
     assert job.rc == 0, job.output
     lines = [line for path in sorted(tmp_path.rglob("*.jsonl")) for line in path.read_text().splitlines()]
     steps = [event for event in map(json.loads, lines) if event.get("event") == "step" and event["step"] > 3]

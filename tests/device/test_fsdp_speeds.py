@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import standin
 from launching import RunMpi
 
 SCRIPT = Path(__file__).with_name("fsdp_script.py")
@@ -22,7 +23,7 @@ def test_sizes_follow_the_true_speeds_within_the_memory(
     runner = RunMpi(tmp_path)
     request.addfinalizer(runner.end)
     words = [sys.executable, "-m", "hpcps", "launch", "--worker-num", "2", "--ddp", str(SCRIPT), case]
-    job = runner.finish(*runner.start(words, {"GLOO_SOCKET_IFNAME": "lo", "STANDIN_DELAY_US": "0"}), timeout_s=110)
+    job = runner.finish(*runner.start(words, standin.JOB_VARIABLES), timeout_s=110)
     assert job.rc == 0, job.output
     sizes = json.loads((tmp_path / "worker0.json").read_text())
     assert all(least <= size <= most for size in sizes[-8:]), sizes

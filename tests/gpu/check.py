@@ -47,6 +47,7 @@ PATHS = {
 DDP_JOBS = {
     "a DDP script with SyncBatchNorm and a scaler": ("torch", "SyncBatchNorm", "scaler", "item"),
     "a DDP script that accumulates, reduced by hpcps": ("servers", "accumulation", "all_reduce", "item"),
+    "a DDP script whose micro-batches move": ("torch", "micro_batches"),
 }
 """The value of ``comm.reduce``, and the arguments of the script."""
 NEEDED = ("msgspec", "threadpoolctl")
