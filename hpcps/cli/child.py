@@ -107,7 +107,7 @@ def run_child(
             del waiting[0]
 
     def on_signal(number: int, _frame: FrameType | None) -> None:
-        if number != signal.SIGUSR2:  # SIGUSR2 requests a trace, not an exit
+        if number in _TERMINATING or (saves and number == signal.SIGUSR1):  # a script may handle the others and go on
             received.append(number)
         waiting.append(number)
         if len(waiting) == 1:  # else this handler has interrupted another, which forwards both signals

@@ -365,6 +365,18 @@ def test_launch_forwards_signals_to_its_child(mpirun: Path, name: str) -> None:
         signal.signal(number, before)
 
 
+@pytest.mark.parametrize(
+    ("name", "flags", "num_restarts"),
+    [("USR1", [], 1), ("USR2", [], 1), ("USR1", ["--checkpoint-dir=c"], 0), ("TERM", [], 0)],
+)
+def test_only_a_signal_that_asks_for_the_end_turns_restarts_off(
+    mpirun: Path, capsys: pytest.CaptureFixture[str], name: str, flags: list[str], num_restarts: int
+) -> None:
+    word = f"sleep 8 & trap 'kill $!; exit 42' {name}; kill -{name} $PPID; wait"
+    assert main(["launch", "-n", "2", "--restarts=1", *flags, "train.py", word]) == 42
+    assert capsys.readouterr().err.count("; restarting it") == num_restarts
+
+
 def test_a_script_that_fails_twice_alike_is_not_started_again(
     mpirun: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
