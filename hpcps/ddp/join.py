@@ -21,7 +21,7 @@ from hpcps.runtime.process_groups import ScriptConnections
 if TYPE_CHECKING:
     from hpcps.ddp.session import Session
 
-__all__ = ["join"]
+__all__ = ["join", "reserve_port"]
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ def join(process: ProcessState) -> Session:
         hosts = [process.hosts[rank] for rank in client.roles.workers]
         given = os.environ.get("MASTER_ADDR", "")
         is_usable = index == 0 and _is_own_address(given, is_for_others=len(set(hosts)) > 1)
-        row = [_free_port() if index == 0 else 0, is_usable, zlib.crc32(given.encode())]
+        row = [reserve_port() if index == 0 else 0, is_usable, zlib.crc32(given.encode())]
         rows = client.gather(row, "the first worker's port")
         port = int(rows[0, 0])
         address = given if rows[0, 1] and rows[0, 2] == row[2] else ""
@@ -71,7 +71,17 @@ def _is_own_address(name: str, *, is_for_others: bool) -> bool:
     return not (is_for_others and ipaddress.ip_address(address[0]).is_loopback)
 
 
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("", 0))
-        return int(probe.getsockname()[1])
+def reserve_port() -> int:
+    """Return a port that the kernel gives to no other socket while this process lives.
+
+    The socket that holds it does not listen, so torch's store can bind the port too: both set ``SO_REUSEADDR``.
+    """
+    has_both = socket.has_dualstack_ipv6()
+    holder = socket.socket(socket.AF_INET6 if has_both else socket.AF_INET)
+    if has_both:
+        holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    holder.bind(("", 0))
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # set earlier, bind might choose a port that is shared
+    port = int(holder.getsockname()[1])
+    holder.detach()
+    return port

@@ -1,4 +1,5 @@
 import os
+import socket
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from hpcps.core.settings import nested_layer, resolve
 from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.environment import torchrun_environment
 from hpcps.ddp.gathers import fill_output
-from hpcps.ddp.join import _is_own_address
+from hpcps.ddp.join import _is_own_address, reserve_port
 from hpcps.ddp.loaders import Loaders, cut
 from hpcps.ddp.shadows import balanced_copy
 from hpcps.errors import ConfigError, DataError
@@ -91,3 +92,14 @@ def test_a_dataset_is_read_without_a_fork_if_its_loader_avoids_one(monkeypatch, 
     if method == "spawn":
         monkeypatch.setattr(os, "fork", None)
     assert digest_dataset(dataset, range(8), context) == forked != 0
+
+
+@pytest.mark.parametrize("use_libuv", [True, False])
+def test_only_the_store_can_take_the_reserved_port(use_libuv):
+    port = reserve_port()
+    for _ in range(2):  # a script may destroy its process group, and make another
+        with socket.socket() as other, pytest.raises(OSError, match="in use"):
+            other.bind(("127.0.0.1", port))
+        store = torch.distributed.TCPStore("127.0.0.1", port, 1, True, use_libuv=use_libuv)
+        assert store.add("key", 1) == 1
+        del store
