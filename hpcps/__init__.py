@@ -73,11 +73,15 @@ def run(train: Callable[[Job], _T], **settings: object) -> _T | None:
             for mode in ("sync", "async"):
                 result = hpcps.run(train, sync_mode=mode)
     """
+    from hpcps.runtime.bootstrap import return_to_script
+
+    result = None
     job = _start(settings)
-    if job is None:
-        return None
-    with job:
-        return train(job)
+    if job is not None:
+        with job:
+            result = train(job)
+    return_to_script()
+    return result
 
 
 if not TYPE_CHECKING:  # hidden, or type checkers would accept any attribute of the package

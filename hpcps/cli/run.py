@@ -156,7 +156,7 @@ def check_program(program: Sequence[str], command: str) -> None:
 def _execute(program: Sequence[str], config: RunConfig) -> None:
     """Run the script or module; in a fault-tolerant job, run it again whenever a rank is lost."""
     from hpcps.runtime.bootstrap import begin_attempt
-    from hpcps.runtime.failures import exit_if_fault_tolerant
+    from hpcps.runtime.failures import exit_if_fault_tolerant, leave_script
     from hpcps.runtime.interpreter import flush_files
     from hpcps.runtime.process import PROCESS
 
@@ -176,8 +176,10 @@ def _execute(program: Sequence[str], config: RunConfig) -> None:
             multiprocessing.set_start_method(None, force=True)
     except BaseException as error:
         exit_if_fault_tolerant(error)
+        leave_script(PROCESS)
         raise
     exit_if_fault_tolerant()
+    leave_script(PROCESS)
 
 
 def _run_once(program: Sequence[str], config: RunConfig) -> bool:

@@ -43,6 +43,7 @@ class Patch:
         optional: those of the names that some supported versions lack.
         is_family: the names are prefixes, after leading underscores, of however many methods this version has.
         since: the first version of the package that has the module.
+        is_importable: the module may be imported to look for the names; else it is checked only if it is loaded.
     """
 
     owner: str
@@ -52,6 +53,7 @@ class Patch:
     optional: tuple[str, ...] = ()
     is_family: bool = False
     since: tuple[int, ...] = ()
+    is_importable: bool = True
 
     def covers(self, name: str) -> bool:
         """Return whether an attribute of the owner is one of these."""
@@ -75,6 +77,10 @@ PATCHES = (
     Patch("subprocess:Popen", ("__init__",), Use.DDP, _LAUNCHERS),
     Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP,
           "Refuses a loop that starts one process per rank, which every worker would run"),
+    Patch("mpi4py.MPI", ("COMM_WORLD",), Use.DDP | Use.NATIVE,
+          "Holds the workers only, so that no collective of the script waits for a server", is_importable=False),
+    Patch("mpi4py.MPI", ("Init", "Init_thread", "Finalize", "Is_finalized"), Use.DDP | Use.NATIVE,
+          "Keeps MPI running until the process exits, because hpcps uses it too", is_importable=False),
     Patch("torch.multiprocessing", ("start_processes",), Use.DDP, _RANKS),
     Patch("torch.multiprocessing.spawn", ("start_processes",), Use.DDP, _RANKS),
     Patch("torch.distributed.launcher.api", ("launch_agent",), Use.DDP, _RANKS),

@@ -25,7 +25,7 @@ from hpcps.ddp.environment import torchrun_environment
 from hpcps.ddp.task_copy import TaskCopy
 from hpcps.errors import LaunchError
 from hpcps.runtime.failures import abort_with_error
-from hpcps.runtime.interpreter import flush_files, run_as_main
+from hpcps.runtime.interpreter import exit_code, flush_files, run_as_main
 from hpcps.runtime.process import ProcessState
 from hpcps.runtime.process_groups import ScriptConnections
 
@@ -150,7 +150,7 @@ class Takeover:
             try:
                 result = task.function(*task.args)
             except SystemExit as end:
-                if end.code or self._job.config.capacity.probe:  # a probe has closed the job
+                if exit_code(end) or self._job.config.capacity.probe:  # a probe has closed the job
                     raise
         flush_files()  # the parent may read them
         if self.num_workers > 1:

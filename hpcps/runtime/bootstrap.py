@@ -60,7 +60,7 @@ from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
 if TYPE_CHECKING:
     from hpcps.transport.world import World
 
-__all__ = ["begin_attempt", "place_roles", "start"]
+__all__ = ["begin_attempt", "place_roles", "return_to_script", "start"]
 
 logger = logging.getLogger(__name__)
 
@@ -147,6 +147,13 @@ def begin_attempt(process: ProcessState) -> None:
     shrink_to_survivors()
 
 
+def return_to_script() -> None:
+    """After a job whose servers stay alive, let the script see all ranks again."""
+    from hpcps.transport.world import show_all_ranks
+
+    show_all_ranks()
+
+
 def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ()) -> RolesDecision:
     """Decide which ranks are servers; every rank gets the same result. ``holders`` have in-memory checkpoints."""
     hosts: dict[str, Host] = {}
@@ -217,6 +224,7 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
 def _connect(process: ProcessState, world: World, config: RunConfig) -> RankContext:
     """Find this rank's role, and open its logs and its channel. Collective: all ranks."""
     from hpcps.comm.start import open_channel
+    from hpcps.transport.script_world import show_workers
     from hpcps.transport.world import gather_texts
 
     decision = place_roles(world, config, holders=_replica_holders(world) if config.checkpoint.replicas else ())
@@ -236,6 +244,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     displays = open_displays(config.log, is_alone=False, restarts=_is_restart(process)) if rank == first else []
     detector = FailureDetector(rank, _rank_names(hosts, roles), hosts=hosts, first=first)
     address = gather_texts(world.control, detector.address)[first]
+    show_workers(world.control, roles.workers)
     process.has_joined = True
     process.hosts = hosts
     process.channel = channel = open_channel(

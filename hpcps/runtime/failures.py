@@ -24,9 +24,10 @@ from hpcps.core.patching import patch
 from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
 from hpcps.launch.environment import is_fault_tolerant, kill_launcher, launcher_hint, notify_launcher
 from hpcps.launch.signal_relay import GRACE_S
-from hpcps.runtime.interpreter import finish_script, flush_files
+from hpcps.runtime.interpreter import exit_code, finish_script, flush_files
 from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.runtime.shutdown import call_after
+from hpcps.transport.script_world import finalize, finalize_if_manual, is_loaded, is_manual
 
 __all__ = [
     "abort_on_error",
@@ -36,6 +37,7 @@ __all__ = [
     "exit_if_fault_tolerant",
     "install_hooks",
     "intercept_os_exit",
+    "leave_script",
 ]
 
 logger = logging.getLogger(__name__)
@@ -63,7 +65,7 @@ def abort_on_error(process: ProcessState) -> Iterator[None]:
         try:
             yield
         except SystemExit as error:
-            if error.code not in (0, None):
+            if exit_code(error):
                 raise
             clean_exit = error
         if process.script_connections is not None:  # its threads and exit handlers may still train or run collectives
@@ -101,8 +103,6 @@ def intercept_os_exit(process: ProcessState) -> None:
 
     def exit_with_job(status: int) -> NoReturn:
         if os.getpid() == pid and process.job is not None and threading.current_thread() is threading.main_thread():
-            from hpcps.transport.world import finalize
-
             try:
                 _announce_end(process, status % 256)
                 process.job.close()
@@ -124,7 +124,7 @@ def abort_with_error(process: ProcessState, error: BaseException) -> None:
         return
     if _is_startup_error(error, process):
         _abort_startup(aborter, error)
-    code = error.code if isinstance(error, SystemExit) and isinstance(error.code, int) else _FAILED
+    code = exit_code(error)
     report = "".join(traceback.format_exception(error))
     lines = "".join(f"[rank {aborter.rank}] {line}\n" for line in report.rstrip().split("\n"))
     shutdown = process.shutdown
@@ -175,22 +175,27 @@ def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
     Args:
         error: the exception that ended the script, if any.
     """
-    if not is_fault_tolerant(os.environ) or "mpi4py.MPI" not in sys.modules:
+    if not is_fault_tolerant(os.environ) or not is_loaded():
         return
     from hpcps.transport.world import leave_launcher
 
-    code = 0 if error is None else _FAILED
-    if isinstance(error, SystemExit) and (error.code is None or isinstance(error.code, int)):
-        code = error.code or 0
-    elif isinstance(error, SystemExit):
-        sys.stderr.write(f"{error.code}\n")
+    if isinstance(error, SystemExit):
+        if not isinstance(error.code, int | None):
+            sys.stderr.write(f"{error.code}\n")
     elif error is not None:
         traceback.print_exception(error)
     finish_script()
     sys.stdout.flush()
     sys.stderr.flush()
     leave_launcher()
-    os._exit(code)
+    os._exit(exit_code(error))
+
+
+def leave_script(process: ProcessState) -> None:
+    """After the script's main thread has ended, finalize MPI if the script has told mpi4py not to."""
+    if is_manual():
+        _finish_script(process)
+        finalize_if_manual()
 
 
 def _finish_script(process: ProcessState) -> None:
@@ -249,6 +254,8 @@ def _on_exit(process: ProcessState) -> None:
             rank=process.aborter.rank,
         )
         abort_with_error(process, error)
+    if not process.attempt:  # hpcps run does so after the last exit handler
+        finalize_if_manual()
 
 
 def _is_startup_error(error: BaseException, process: ProcessState) -> TypeGuard[HpcpsError]:

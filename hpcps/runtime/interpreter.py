@@ -23,7 +23,7 @@ import types
 from collections.abc import Sequence
 from typing import Any
 
-__all__ = ["finish_script", "flush_files", "run_as_main", "unbuffer_output"]
+__all__ = ["exit_code", "finish_script", "flush_files", "run_as_main", "unbuffer_output"]
 
 _BUFFERED = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 _ARCHIVES = {"gzip": "GzipFile", "bz2": "BZ2File", "lzma": "LZMAFile", "zipfile": "ZipFile"}
@@ -69,6 +69,16 @@ def unbuffer_output() -> None:
             vars(unbuffered).update(mode="w")
             setattr(sys, name, unbuffered)
             setattr(sys, f"__{name}__", unbuffered)
+
+
+def exit_code(error: BaseException | None) -> int:
+    """Return the code, from 0 to 255, with which Python exits after an uncaught exception, or after none."""
+    if not isinstance(error, SystemExit):
+        return int(error is not None)
+    if not isinstance(error.code, int):
+        return int(error.code is not None)
+    fits_c_long = -sys.maxsize - 1 <= error.code <= sys.maxsize
+    return int(error.code) % 256 if fits_c_long else 255
 
 
 def finish_script() -> None:

@@ -14,6 +14,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import SummaryEvent
 from hpcps.core.layout import Roles
 from hpcps.errors import ConfigError, DataError
+from hpcps.runtime.interpreter import exit_code
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.interfaces import Stepper
 from hpcps.worker.training_loop import TrainingLoop
@@ -268,8 +269,7 @@ class Job:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        failed = error is not None and not (isinstance(error, SystemExit) and error.code in (0, None))
-        if failed and error is not None:
+        if error is not None and exit_code(error):
             self._events.close()
             self._abort(error)
         else:

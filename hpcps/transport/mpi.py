@@ -22,6 +22,7 @@ from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
 from hpcps.transport.progress_thread import Operation, ProgressThread
 from hpcps.transport.requests import Requests
+from hpcps.transport.script_world import all_ranks
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.streams import Streams
 from hpcps.transport.tags import Stream, Tag
@@ -250,9 +251,9 @@ class MpiTransport(Transport):
         _abandoned.extend(self.requests.pending)
 
     def abort(self, code: int) -> None:
-        self.progress.call(lambda: MPI.COMM_WORLD.Abort(code))
+        self.progress.call(lambda: all_ranks().Abort(code))
         if self.progress.stop(_ABORT_S):
-            MPI.COMM_WORLD.Abort(code)
+            all_ranks().Abort(code)
         os._exit(code)
 
     def _close_wakeups(self, *, has_stopped: bool) -> None:

@@ -15,25 +15,23 @@ import hpcps
 from hpcps.launch.environment import has_fabric, mpi_defaults
 from hpcps.runtime import failures
 from hpcps.runtime.process import PROCESS
+from hpcps.transport.world import show_all_ranks
 
 os.environ.update(mpi_defaults(os.environ, has_fabric=has_fabric(), ranks_exceed_cores=True))
-import mpi4py
-
-mpi4py.rc.thread_level = "serialized"
-from mpi4py import MPI  # noqa: E402
-from mpi_ranks import Ranks  # noqa: E402
+from mpi4py import MPI
+from mpi_ranks import Ranks
 
 
 def pytest_report_header() -> str:
     name, version = MPI.get_vendor()
     return (
         f"mpi: {name} {'.'.join(map(str, version))}, rank {MPI.COMM_WORLD.rank} of {MPI.COMM_WORLD.size} on"
-        f" {socket.gethostname()}, thread level {MPI.Query_thread()} (serialized is {MPI.THREAD_SERIALIZED})"
+        f" {socket.gethostname()}, thread level {MPI.Query_thread()} (multiple is {MPI.THREAD_MULTIPLE})"
     )
 
 
 @pytest.fixture(autouse=True)
-def servers_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+def servers_stay(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """The tests keep servers' processes alive by catching their exit, so there can be another job."""
     start = hpcps._start
 
@@ -42,6 +40,8 @@ def servers_stay(monkeypatch: pytest.MonkeyPatch) -> None:
         return start(settings)
 
     monkeypatch.setattr(hpcps, "_start", start_again)
+    yield
+    show_all_ranks()
 
 
 @pytest.fixture(autouse=True)

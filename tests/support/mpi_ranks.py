@@ -89,7 +89,7 @@ class Ranks:
             sys.stderr.write(f"\n[rank {self.rank}] {text}\n")
             sys.stderr.flush()
             faulthandler.dump_traceback(file=2)
-        MPI.COMM_WORLD.Abort(1)
+        self.comm.Abort(1)
 
 
 def free_world(world: World) -> None:

@@ -21,6 +21,7 @@ def test_all_ranks_have_started_before_the_first_message(monkeypatch: pytest.Mon
     library = SimpleNamespace(
         COMM_WORLD=SimpleNamespace(Dup=first_message),
         Get_library_version=lambda: "an MPI library",
+        Is_initialized=lambda: True,
         Query_thread=lambda: 2,
         THREAD_SERIALIZED=2,
     )
@@ -36,6 +37,7 @@ def test_all_ranks_have_started_before_the_first_message(monkeypatch: pytest.Mon
 )
 def test_a_low_thread_level_is_refused(monkeypatch: pytest.MonkeyPatch, name: str, remedy: str) -> None:
     library = SimpleNamespace(Get_library_version=lambda: name, Query_thread=lambda: 0, THREAD_SERIALIZED=2)
+    library.Is_initialized = lambda: True
     monkeypatch.setitem(sys.modules, "mpi4py", SimpleNamespace(rc=SimpleNamespace(), MPI=library))
     with pytest.raises(LaunchError, match=f"gives thread level 0, need 2 .*{remedy}"):
         world.open_world(versions="test")
