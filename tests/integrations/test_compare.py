@@ -50,7 +50,7 @@ def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
     assert "it is the script's own" in capsys.readouterr().out
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explains_a_token_mean(run_mpi):
     text = HEAD + (
         "import contextlib\n"
@@ -73,7 +73,8 @@ for x, y in loader:
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("inputs", "verdict"), [("x", "agrees"), ("x + torch.randn_like(x)", "DIFFERS")])
 def test_a_token_mean_is_checked_against_the_pooled_gradient(run_mpi, inputs, verdict):
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs=inputs)))
@@ -81,20 +82,21 @@ def test_a_token_mean_is_checked_against_the_pooled_gradient(run_mpi, inputs, ve
     assert f"gradient: {verdict}" in output and "4 with uneven batches" in output, output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_compare_says_that_a_statistic_of_the_batch_keeps_the_batches_even(run_mpi):
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs="x - x.mean(0)")))
     assert "uses a statistic of the local batch" in output and "never uneven" in output, output
     assert "gradient: agrees" in output, output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_compare_finds_a_wrong_weight(run_mpi):
     script = run_mpi.script(HEAD + LOOP.format(line="", loss="(out - y).square().sum()"))
     assert "gradient: DIFFERS" in compare(run_mpi, "--loss=mean", "--batches=12", script)
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("name", "baseline"), [("digits", "equal batches, MPI allreduce"), ("with_ddp", "torch DDP")])
 def test_compare_takes_scripts_for_hpcps(run_mpi, name, baseline):
     output = compare(run_mpi, "--batches=12", str(ROOT / "examples" / f"{name}.py"))
@@ -117,7 +119,8 @@ for x, y in loader:
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("casts", "verdict"), [(False, "agrees ("), (True, "agrees within the rounding of 16-bit")])
 def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict):
     output = compare(run_mpi, run_mpi.script(HEAD + STEP.format(line="copy.deepcopy(layers)", casts=casts)))
@@ -125,14 +128,14 @@ def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict)
     assert "replicas: equal on all 2 workers" in output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_compare_finds_replicas_that_differ(run_mpi):
     line = "layers[1].weight.data.add_(0.01 * len(x))"  # an ordinary run samples only the first and the last parameter
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + STEP.format(line=line, casts=False)))
     assert "replicas: DIFFER" in output, output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_compare_ends_like_an_ordinary_run_if_the_learning_rate_follows_the_batch_size(run_mpi):
     line = "optimizer.param_groups[0]['lr'] = 0.01 * len(x)"
     script = run_mpi.script(HEAD + STEP.format(line=line, casts=False))
@@ -141,7 +144,7 @@ def test_compare_ends_like_an_ordinary_run_if_the_learning_rate_follows_the_batc
     assert job.rc != 0 and "the workers' parameters drift apart" in job.output, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_compare_says_if_no_step_was_uneven(run_mpi):
     script = run_mpi.script(HEAD + "loader = [data[:8]] * 99" + LOOP.format(line="", loss=MSE))
     assert "the compared steps were never uneven" in compare(run_mpi, "--batches=12", script)

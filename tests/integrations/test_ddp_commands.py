@@ -30,19 +30,19 @@ print("the script has ended")
 MSE = "nn.functional.mse_loss(out, y)"
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_script_for_torchrun_is_told_about_the_flag(run_mpi):
     job = run_mpi.launch(3, EXAMPLE, timeout_s=120)
     assert job.rc and "never joined the job" in job.output and "add --ddp" in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_script_for_hpcps_is_told_to_leave_the_flag_out(run_mpi):
     job = run_mpi.launch(3, "--ddp", str(ROOT / "examples" / "digits.py"), timeout_s=120)
     assert job.rc and "already runs as a DDP script; pass --ddp off" in job.output, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_fsdp_without_a_loader_runs_and_is_told_that_nothing_is_balanced(run_mpi):
     text = HEAD + (
         "from torch.distributed.fsdp import fully_shard\n"
@@ -53,7 +53,7 @@ def test_fsdp_without_a_loader_runs_and_is_told_that_nothing_is_balanced(run_mpi
     assert job.rc == 0 and "nothing is balanced: the batches do not come from a DataLoader" in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_gather_into_the_loss_is_refused_by_name(run_mpi):
     line = "parts = [torch.ones_like(y), torch.ones_like(y)]; step > 5 and dist.all_gather(parts, y)"
     line += "; y = torch.cat(parts)[dist.get_rank() * len(y) :][: len(y)]"
@@ -63,7 +63,7 @@ def test_a_gather_into_the_loss_is_refused_by_name(run_mpi):
     assert job.rc and "cannot run torch.distributed.all_gather" in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_join_lets_ranks_make_different_numbers_of_steps(run_mpi):
     text = HEAD + (
         "model = nn.parallel.DistributedDataParallel(layers)\n"
@@ -75,7 +75,8 @@ def test_join_lets_ranks_make_different_numbers_of_steps(run_mpi):
     assert job.rc == 0 and "nothing is balanced: the script uses Join" in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("flags", [["--ddp"], []], ids=["unchanged", "adapter"])
 def test_a_compiled_model(run_mpi, flags):
     text = HEAD.replace("dist.init", "from hpcps.integrations.ddp import balance, weighted\ndist.init") + (
@@ -167,7 +168,8 @@ COMPILED = {
 }
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("flag", COMPILED)
 def test_few_graphs_while_speeds_change(run_mpi, flag):
     command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", flag]

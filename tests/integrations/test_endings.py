@@ -82,7 +82,7 @@ def test_the_exit_of_a_rank_that_others_need_ends_the_job(run_mpi, case):
         expect_complete(job, 1, num_steps=6)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @cases("deadline slow", "ddp os", "adapter", "torchrun os")
 def test_a_rank_that_has_finished_lets_another_save(run_mpi, case):
     job = finish(run_mpi, *start(run_mpi, f"{case} saves"))
@@ -105,7 +105,7 @@ def test_a_signal_to_the_launch_leaves_time_to_save(run_mpi, case):
     expect_files(job, f"{number.name}-0", "saved-0", "atexit-0")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @cases("ddp handlers sums saves", "ddp one-handler handler-saves")
 def test_a_signal_to_all_ranks_leaves_time_to_save(run_mpi, case):
     child, mark = start_training(run_mpi, case)
@@ -115,7 +115,7 @@ def test_a_signal_to_all_ranks_leaves_time_to_save(run_mpi, case):
     expect_files(finish(run_mpi, child, mark), "saved-0")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_signal_to_one_rank_without_a_handler_ends_the_job(run_mpi):
     child, mark = start_training(run_mpi, "ddp")
     os.kill(int((run_mpi.folder / "pid-1").read_text()), signal.SIGTERM)
@@ -123,7 +123,7 @@ def test_a_signal_to_one_rank_without_a_handler_ends_the_job(run_mpi):
     assert job.rc == 128 + signal.SIGTERM and "rank 2 received SIGTERM" in job.output, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_script_that_ignores_the_signal_is_killed(run_mpi):
     child, mark = start_training(run_mpi, "ddp handlers")
     child.terminate()

@@ -107,7 +107,8 @@ def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, to
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_the_example_of_an_adapter_is_balanced(run_mpi, name):
     flags = ["--worker-num=2", "--emulate-speeds=3:1", "--emulate-sample-s=0.003"]

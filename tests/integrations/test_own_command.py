@@ -97,7 +97,7 @@ def test_a_console_script_trains_with_torchruns_flags(run_mpi):
     check_training(launch(run_mpi, *UNEVEN, *words, PATH=f"{os.environ['PATH']}:{tool.parent}"))
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_subcommand_in_a_child_process_trains_on_the_workers(run_mpi):
     text = (
         "import subprocess, sys, torch\n"
@@ -107,7 +107,7 @@ def test_a_subcommand_in_a_child_process_trains_on_the_workers(run_mpi):
     check_training(launch(run_mpi, *UNEVEN, "--nproc-per-node=2", run_mpi.script(text, "tool"), "fit", "x"))
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_failed_job_restarts_as_under_torchrun(run_mpi):
     script = run_mpi.script(
         "import os, torch.distributed as dist\n"
@@ -137,7 +137,7 @@ def test_the_workers_become_the_ranks_of_one_parent(run_mpi, line):
     assert [(each["word"], each["variable"]) for each in ranks] == [(word, word)] * 2
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_ranks_of_spawn_get_copies_and_the_parent_sees_their_tensors(run_mpi):
     job = launch_parent(
         run_mpi,
@@ -147,21 +147,23 @@ def test_the_ranks_of_spawn_get_copies_and_the_parent_sees_their_tensors(run_mpi
     assert job.rc == 0 and "({'batch': 64}, tensor([32., 33.]))" in job.output, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_launcher_may_replace_the_process(run_mpi):
     job = launch_parent(run_mpi, "os.execvp(torchrun[0], torchrun)", *UNEVEN)
     check_training(job)
     assert " sees " not in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("flags", ["--cpu", "--multi_gpu --num_processes 2"])
 def test_accelerate_launch_trains_on_the_workers(run_mpi, flags):
     words = f"--worker-num 2 accelerate launch {flags} train.py x".split()
     check_training(launch(run_mpi, *UNEVEN, *words))
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("line", "text"),
     [
@@ -180,7 +182,7 @@ def test_other_ranks_are_stopped_before_they_start(run_mpi, line, text):
     assert not re.search(r"started \d|parent \d", job.output) and not list(job.folder.glob("rank*.json"))
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_command_in_a_refusal_works(run_mpi):
     job = launch_parent(run_mpi, "subprocess.run(torchrun, capture_output=True)")
     found = re.search(r"is redirected.*; write WORD=(\d+) hpcps launch (.*)", job.output)
@@ -189,7 +191,8 @@ def test_the_command_in_a_refusal_works(run_mpi):
     assert ranks[1]["word"] == ranks[1]["variable"]
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("line", "text"),
     [
@@ -202,7 +205,8 @@ def test_a_failed_rank_ends_the_job(run_mpi, line, text):
     assert job.rc and text in job.output and not re.search(r"parent \d", job.output), job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("line", "started"),
     [

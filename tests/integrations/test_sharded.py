@@ -51,7 +51,7 @@ def test_fsdp_by_hand_and_through_accelerate_and_the_trainer(tmp_path):
     assert balanced == ["by_hand", "compiled", "accelerate", "trainer"], sizes
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @needs_deepspeed
 def test_zero_stages_1_and_2(tmp_path):
     output, sizes = compare(tmp_path, "train_deepspeed.py", "1", "2")
@@ -59,7 +59,7 @@ def test_zero_stages_1_and_2(tmp_path):
     assert [part for part in sizes if sizes[part].count((12, 4)) > 8] == ["stage_1", "stage_2"], sizes
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @needs_deepspeed
 def test_zero_stage_3_stays_even(tmp_path):
     output, sizes = compare(tmp_path, "train_deepspeed.py", "3")
