@@ -18,8 +18,8 @@ SOURCE = Path(__file__).with_name("accelerator.cpp")
 BUILT = Path(__file__).resolve().parents[2] / "build" / "device"
 JOB_VARIABLES = {"PYTHONPATH": str(SOURCE.with_name("plugin")), "GLOO_SOCKET_IFNAME": "lo", "STANDIN_DELAY_US": "0"}
 """The environment of a job that has the mock device from its start."""
-_IN_16_BITS = ("linear", "matmul", "scaled_dot_product_attention")
-"""The part of CUDA's autocast list that the tests' models use. Other operators keep the types of their inputs."""
+_AUTOCAST = {"linear": None, "matmul": None, "scaled_dot_product_attention": None, "layer_norm": torch.float32}
+"""None stands for 16 bits. The part of CUDA's lists that the tests' models use. Others keep their inputs' types."""
 _libraries: list[torch.library.Library] = []
 
 
@@ -83,8 +83,8 @@ def _make_backend(store: dist.Store, rank: int, size: int, timeout: datetime.tim
     return groups[data]._get_backend(torch.device("standin"))
 
 
-def _in_16_bits(operator, *args, **kwargs):
-    dtype = torch.get_autocast_dtype("standin")
+def _with_cast(operator, dtype, *args, **kwargs):
+    dtype = dtype or torch.get_autocast_dtype("standin")
     args = [each.to(dtype) if torch.is_tensor(each) and each.is_floating_point() else each for each in args]
     with torch.autocast("standin", enabled=False):
         return operator(*args, **kwargs)
@@ -94,8 +94,9 @@ def _register_autocast() -> None:
     others = torch.library.Library("_", "IMPL")
     others.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     listed = torch.library.Library("aten", "IMPL")
-    for name in _IN_16_BITS:
-        listed.impl(name, functools.partial(_in_16_bits, getattr(torch.ops.aten, name).default), "AutocastPrivateUse1")
+    for name, dtype in _AUTOCAST.items():
+        kernel = functools.partial(_with_cast, getattr(torch.ops.aten, name).default, dtype)
+        listed.impl(name, kernel, "AutocastPrivateUse1")
     _libraries.extend([others, listed])
 
 
