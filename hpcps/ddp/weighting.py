@@ -143,14 +143,17 @@ class LossWeighting:
             return reading  # the gradient is torchrun's as it stands
         with untraced():
             reading.parts = self._read_parts(losses, gradients, batch)
+            # Only with a single sample can a clamped count pass for one that follows the batch size.
+            if not reading.is_predicted or batch.size == 1:
+                reading.facts = weights.facts_of(reading.parts, num_samples=batch.size, has_graph=True)
         return reading
 
     def columns(self, loss: LossReading) -> list[float]:
         """Return at most `NUM_COLUMNS` numbers."""
         trial = self._trial
-        if loss.parts:
+        if loss.parts and not loss.facts:  # after backward
             with untraced():
-                loss.facts = weights.facts_of(loss.parts, num_samples=loss.batch.size)
+                loss.facts = weights.facts_of(loss.parts, num_samples=loss.batch.size, has_graph=False)
         head = [
             trial.has_passed,
             trial.is_in_doubt,
@@ -224,7 +227,10 @@ class LossWeighting:
         given = [*gradients, *[None] * (len(losses) - len(gradients))]
         terms = [term for pair in zip(losses, given, strict=True) for term in read_terms(*pair) if not term.is_zero]
         parts = _parts(terms, self._trial.rules(losses, terms, batch))
-        return [replace(part, count=Count.DIVISOR) if part.key in self._counted else part for part in parts]
+        counted = self._counted
+        return [
+            replace(each, count=Count.DIVISOR, is_python_count=True) if each.key in counted else each for each in parts
+        ]
 
     def _weigh(
         self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats

@@ -18,6 +18,7 @@ import torch
 
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.loss.counts import is_empty
+from hpcps.torch.loss.form import is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 from hpcps.torch.loss.proof import Count
 
@@ -39,11 +40,13 @@ class Part:
         key: equal for the corresponding part on other workers and batches; never 0.
         count: what its terms are a mean over.
         terms: one or more terms of the loss.
+        is_python_count: its divisor is a local count that the script has computed in Python.
     """
 
     key: int
     count: Count
     terms: list[LossTerm]
+    is_python_count: bool = False
 
 
 class Weight(NamedTuple):
@@ -60,8 +63,14 @@ class Weight(NamedTuple):
     is_known: bool = True
 
 
-def facts_of(parts: Sequence[Part], *, num_samples: int) -> list[float]:
-    """Return `NUM_FACTS` numbers per part. Waits for the device if one of them is there."""
+def facts_of(parts: Sequence[Part], *, num_samples: int, has_graph: bool) -> list[float]:
+    """Return `NUM_FACTS` numbers per part. Waits for the device if one of them is there.
+
+    Args:
+        parts: those of one loss.
+        num_samples: the local batch size.
+        has_graph: backward has not yet freed the masks that tell a count of 1 from a clamped count of 0.
+    """
     groups: list[Sequence[Constant]] = []
     for part in parts:
         term = part.terms[0]
@@ -75,7 +84,7 @@ def facts_of(parts: Sequence[Part], *, num_samples: int) -> list[float]:
     facts: list[float] = []
     for index, part in enumerate(parts):
         (count,), divisors, multipliers = values[3 * index : 3 * index + 3]
-        is_clamped = part.count is Count.DIVISOR and min(divisors, default=2) <= 1 and is_empty(part.terms[0])
+        is_clamped = has_graph and _may_be_clamped(part, divisors) and is_empty(part.terms[0])
         facts += [part.key, count, 0.0 if is_clamped else math.prod(divisors), math.prod(multipliers)]
     return facts
 
@@ -133,6 +142,13 @@ def describe(parts: Sequence[Part]) -> str:
 def is_close(first: Floats, second: Floats) -> bool:
     """Return whether two arrays are equal up to the rounding of float32."""
     return bool((np.abs(first - second) <= _SAME_FRAC * np.abs(second)).all())
+
+
+def _may_be_clamped(part: Part, divisors: Sequence[float]) -> bool:
+    """Whether a count is at most 1. A Python number beside a counted tensor is a constant, as of accumulation steps."""
+    pairs = zip(part.terms[0].divisors, divisors, strict=True)
+    counts = [value for each, value in pairs if part.is_python_count or not is_number(each)]
+    return part.count is Count.DIVISOR and min(counts or divisors, default=2) <= 1
 
 
 def _describe(part: Part) -> str:

@@ -17,7 +17,7 @@ import torch
 
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 
-__all__ = ["BatchTerm", "LossForm", "LossKind", "as_multiplier", "describe_loss"]
+__all__ = ["BatchTerm", "LossForm", "LossKind", "as_multiplier", "describe_loss", "is_number"]
 
 
 class LossKind(enum.IntEnum):
@@ -113,7 +113,7 @@ def as_multiplier(gradient: torch.Tensor) -> torch.Tensor:
     size = round(1 / number) if 2.0**-53 < number < 1 else 0
     if size and math.isclose(number * size, 1.0, rel_tol=torch.finfo(gradient.dtype).eps):
         number = 1 / size  # undo the rounding to the tensor's dtype
-    with torch.enable_grad():  # only autograd makes a tensor that `_is_number` accepts
+    with torch.enable_grad():  # only autograd makes a tensor that `is_number` accepts
         product = torch.ones((), device="cpu", requires_grad=True) * number
     wrapped: torch.Tensor = product.grad_fn._saved_other  # type: ignore[union-attr]
     return wrapped
@@ -158,7 +158,7 @@ def _is_nll(term: LossTerm) -> bool:
     return term.name.startswith("NllLoss")
 
 
-def _is_number(constant: Constant) -> bool:
+def is_number(constant: Constant) -> bool:
     """Whether a constant was a Python number. Autograd wraps it in a tensor that takes no part in type promotion."""
     if not isinstance(constant, torch.Tensor):
         return True
@@ -169,7 +169,7 @@ def _is_number(constant: Constant) -> bool:
 
 
 def _numbers(constants: Sequence[Constant]) -> list[float]:
-    return [float(each) for each in constants if _is_number(each)]
+    return [float(each) for each in constants if is_number(each)]
 
 
 def _script_numbers(constants: Sequence[Constant]) -> list[float]:
@@ -178,4 +178,4 @@ def _script_numbers(constants: Sequence[Constant]) -> list[float]:
 
 
 def _tensors(constants: Sequence[Constant]) -> list[torch.Tensor]:
-    return [each for each in constants if isinstance(each, torch.Tensor) and not _is_number(each)]
+    return [each for each in constants if isinstance(each, torch.Tensor) and not is_number(each)]

@@ -1,0 +1,43 @@
+"""Combinations that training on GPUs has: loss scalers, divisions by 1, and kernels that differ between workers."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+
+
+def train(loss_of, *, batch=8, num_steps=16, model_of=lambda rank: make_model()):
+    def script(rank):
+        model = rank.wrap(model_of(rank))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for x, y in rank.loader(make_dataset(rank.size * batch * num_steps), batch=batch):
+            optimizer.zero_grad()
+            rank.backward(loss_of(model(x), y, rank))
+            optimizer.step()
+        return flat(model)
+
+    return script
+
+
+def run_like_torch(script, num_workers=2):
+    run = with_hpcps(script, num_workers)
+    torch.testing.assert_close(run.results[0], with_torch(script, num_workers)[0], atol=1e-10, rtol=0)
+    return run
+
+
+def masked(out, mask):
+    return (out.square() * mask).sum() / mask.sum().clamp(min=1)
+
+
+COUNT_FOLLOWS_SIZE = {
+    "label smoothing": lambda out, y, rank: F.cross_entropy(out, y, label_smoothing=0.1) / 1,
+    "three targets per sample": lambda out, y, rank: masked(out, 1 - F.one_hot(y, 4).double()) / 1,
+    "one target per sample": lambda out, y, rank: masked(out, F.one_hot(y, 4).double()),
+}
+
+
+@pytest.mark.parametrize("batch", [2, 8])
+@pytest.mark.parametrize("name", COUNT_FOLLOWS_SIZE)
+def test_a_divisor_of_one_is_harmless_once_weights_are_predicted(name, batch):
+    run = run_like_torch(train(COUNT_FOLLOWS_SIZE[name], batch=batch))
+    assert run.ranks[0].sizes[-1] > batch and not run.warnings
