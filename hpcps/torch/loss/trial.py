@@ -22,6 +22,7 @@ import torch
 
 from hpcps.torch.loss.graph import LossTerm
 from hpcps.torch.loss.proof import Count, Rule, assumed_rule, mixes_samples, prove, term_key
+from hpcps.torch.trace.loss_trace import LossTrace
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import OpTrace, views_in
 from hpcps.torch.trace.sample_flow import BACKWARD, FORWARD, GATHERED, OUTPUTS, SampleFlow, is_multiple
@@ -231,7 +232,7 @@ class LossTrial:
 
     def _start(self) -> None:
         if self._trace is None:
-            self._trace = OpTrace()
+            self._trace = LossTrace()
             self._flow = SampleFlow(self._num_workers)
             self._num_batches = 0
             self._is_scheduled = self._num_untraced >= _RETRIAL_BATCHES

@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterable, Sequence
 
 from hpcps.torch.trace.carried_rows import CarriedRows
+from hpcps.torch.trace.loss_trace import GRADIENTS
 from hpcps.torch.trace.number_flow import NumberFlow
 from hpcps.torch.trace.op_trace import Op, View, views_in
 from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label, Operand, label_of_rows, label_of_totals, mixed
@@ -157,6 +158,9 @@ class SampleFlow:
             self._awaits_backward = True
             self._is_in_batch = False
             self.carried.begin_backward()
+        elif op.name == GRADIENTS:  # their shapes say nothing about samples
+            for view in op.outputs:
+                self._store(view, SHARED)
         else:
             for view in op.outputs:
                 self._store(view, mixed(Cause.GATHER)._replace(is_certain=True))
@@ -237,6 +241,8 @@ class SampleFlow:
             return _collective(op, operands)
         if op.name.startswith(_FACTORIES) and not op.name.endswith("_like") and op.name != "normal_functional":
             return self._new_tensor(op, output)
+        if op.name.startswith("_amp_"):  # a loss scaler, also on the flat or sharded gradients of a library
+            return SHARED
         if op.name == "arange":
             return SHARED._replace(is_index=True)
         operands = [each for each in operands if each.name != "out"]

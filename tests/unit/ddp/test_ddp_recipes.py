@@ -4,6 +4,8 @@ import pytest
 import torch
 import torch.nn.functional as F
 from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from loss_verdicts import try_loss
+from torch import nn
 
 
 def train(loss_of, *, batch=8, num_steps=16, model_of=lambda rank: make_model()):
@@ -41,3 +43,35 @@ COUNT_FOLLOWS_SIZE = {
 def test_a_divisor_of_one_is_harmless_once_weights_are_predicted(name, batch):
     run = run_like_torch(train(COUNT_FOLLOWS_SIZE[name], batch=batch))
     assert run.ranks[0].sizes[-1] > batch and not run.warnings
+
+
+def classifier(size, width):
+    model = nn.Sequential(nn.Linear(7, width), nn.ReLU(), nn.Linear(width, 10))
+    return model, lambda: (torch.randn(size, 7), torch.randint(10, (size,)))
+
+
+@pytest.mark.parametrize("options", [{}, {"foreach": True}, {"fused": True}], ids=str)
+@pytest.mark.parametrize(("size", "width"), [(2, 4), (8, 8), (32, 64), (8, 768)])
+def test_a_loss_scale_is_no_statistic_of_the_batch(size, width, options):
+    model, draw = classifier(size, width)
+    optimizer = torch.optim.AdamW(model.parameters(), **options)
+    scaler = torch.amp.GradScaler("cpu")
+
+    def update():
+        scaler.unscale_(optimizer)
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0).item()
+        scaler.step(optimizer)
+        scaler.update()
+
+    trial, digest = try_loss(model, lambda out, y: scaler.scale(F.cross_entropy(out, y)), draw, update=update)
+    assert trial.objection is None and not digest
+
+
+def test_nor_is_a_scale_that_the_script_takes_from_the_gradients():
+    model, draw = classifier(8, 16)
+    scale = torch.ones(())
+
+    def update():
+        scale.div_(torch.stack([each.grad.abs().max() for each in model.parameters()]).max())
+
+    assert try_loss(model, lambda out, y: scale * F.cross_entropy(out, y), draw, update=update)[0].objection is None
