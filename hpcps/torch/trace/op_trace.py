@@ -200,7 +200,8 @@ def _keep_value(op: Op, result: Any) -> None:
         op.value = result
     elif op.name.startswith("nll_loss") and op.name.endswith("forward"):
         op.value = result[1].detach()
-    elif op.name == "lift_fresh" and result.is_cpu and type(result) is torch.Tensor:
+    elif op.name == "lift_fresh" and type(result) is torch.Tensor and not result.is_meta:
+        # torch.tensor(n, device=...) copies unseen, before this operator. It has just waited for the device itself.
         if result.numel() == 1 and not result.is_complex():
             op.value = result.item()
         elif result.dim() == 1 and result.dtype == torch.int64 and len(result) <= _MAX_LITERAL_ELEMS:
