@@ -15,6 +15,7 @@ from hpcps.torch.trace.op_trace import OpTrace
 KIND = "cuda" if torch.cuda.is_available() else "standin"
 SIZE = 12
 NUM_CLASSES = 4 * SIZE
+TABLE = torch.linspace(0.5, 2.0, NUM_CLASSES)
 
 
 def verdict(loss_of: Callable[[Tensor, Tensor], Tensor], kind: str) -> str:
@@ -42,6 +43,12 @@ CASES = {
     "a moved literal": (weighted_by(lambda n, out: torch.tensor(n).to(out.device)), "NUMBER"),
     "a constant literal": (weighted_by(lambda n, out: torch.tensor(2.5, device=out.device)), ""),
     "rows by range": (lambda out, y: -out.log_softmax(1)[range(len(y)), y].mean(), ""),
+    "a table of the host": (lambda out, y: (out[:, 0] * TABLE.to(out.device)[y]).mean(), ""),
+    "a converted table": (lambda out, y: (out * TABLE.double().to(out.device).float()).mean(), ""),
+    "a statistic of moved targets": (
+        lambda out, y: (out[:, 0] * y.cpu().float().max().to(out.device)).mean(),
+        "STATISTIC",
+    ),
 }
 
 

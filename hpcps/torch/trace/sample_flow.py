@@ -74,6 +74,9 @@ class SampleFlow:
         """By storage: its label, and for rows the stride from one sample to the next."""
         self._of_this_batch: set[int] = set()
         """Storages that count as constants if the next batch uses them too."""
+        self._sources: dict[int, int] = {}
+        """For each unchanged copy of a tensor from outside the trace, as on another device: that tensor's storage."""
+        self._outside: set[int] = set()
         self._read: dict[float, Label] = {}
         """The fractions that the script has read from tensors. Whole numbers equal a constant too often."""
         self._unweighted: set[int] = set()
@@ -115,6 +118,7 @@ class SampleFlow:
         if view.is_parameter:
             return SHARED
         if view.storage not in self._labels:
+            self._outside.add(view.storage)
             seed = self._by_shape(view)
             is_helper = self._depth and seed.kind is Kind.ROWS and not view.requires_grad  # a mask or a table
             self._store(view, seed._replace(is_guess=True) if is_helper else seed)
@@ -167,8 +171,9 @@ class SampleFlow:
 
     def _begin_batch(self) -> None:
         self.carried.begin_batch()
+        self._of_this_batch.update(copy for copy, source in self._sources.items() if source in self._of_this_batch)
         for storage in self._of_this_batch:
-            if self._labels[storage][0].cause is not Cause.GATHER:
+            if storage in self._labels and self._labels[storage][0].cause is not Cause.GATHER:
                 self._labels[storage] = SHARED, 0
         self._of_this_batch.clear()
         for storage, (label, _) in self._labels.items():
@@ -203,8 +208,7 @@ class SampleFlow:
             return
         known = len(self._labels)
         operands = [Operand(name, view, self.label(view)) for name, arg in op.args.items() for view in views_in([arg])]
-        if self._is_in_batch and len(self._labels) > known and op.name not in ("_to_copy", "copy", "_pin_memory"):
-            self._of_this_batch.update(each.view.storage for each in operands if not each.view.is_parameter)
+        self._note_use(op, operands, has_new=len(self._labels) > known)
         if op.name == "_local_scalar_dense":
             self._on_read(op.value, operands)
             return
@@ -226,6 +230,20 @@ class SampleFlow:
                 self._differentiable.add(output.storage)
                 self.by_node.setdefault(op.node, label)
                 self._of_this_batch.add(output.storage)
+
+    def _note_use(self, op: Op, operands: Sequence[Operand], *, has_new: bool) -> None:
+        """Note the tensors from outside that the batch uses. A copy alone is no use: it may prefetch the next batch."""
+        storages = [each.view.storage for each in operands if not each.view.is_parameter]
+        for view in op.outputs:
+            self._sources.pop(view.storage, None)
+            self._outside.discard(view.storage)
+        if op.name in ("_to_copy", "_pin_memory"):
+            for source in storages:
+                if source in self._outside or source in self._sources:
+                    self._sources[op.outputs[0].storage] = self._sources.get(source, source)
+        elif self._is_in_batch and op.name != "copy":
+            self._of_this_batch.update(self._sources[each] for each in storages if each in self._sources)
+            self._of_this_batch.update(storages if has_new else ())
 
     def _on_read(self, value: object, operands: Sequence[Operand]) -> None:
         for _, view, label in operands:
