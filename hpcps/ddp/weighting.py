@@ -227,6 +227,7 @@ class LossWeighting:
         given = [*gradients, *[None] * (len(losses) - len(gradients))]
         terms = [term for pair in zip(losses, given, strict=True) for term in read_terms(*pair) if not term.is_zero]
         parts = _parts(terms, self._trial.rules(losses, terms, batch))
+        parts = [_over_items(each, self._trial.num_items) if each.count is Count.ITEMS else each for each in parts]
         counted = self._counted
         return [
             replace(each, count=Count.DIVISOR, is_python_count=True) if each.key in counted else each for each in parts
@@ -306,6 +307,14 @@ def _parts(terms: Sequence[LossTerm], rules: Sequence[tuple[int, Count]]) -> lis
         occurrences[key] = occurrences.get(key, 0) + 1
         parts.append(Part(key + (occurrences[key] << 32), count, [term]))
     return parts
+
+
+def _over_items(part: Part, num_items: torch.Tensor | int | None) -> Part:
+    """Show the divisor that compiled code hides, so that the workers compare it like any other."""
+    if num_items is None:
+        return replace(part, count=Count.SAMPLES)
+    (term,) = part.terms
+    return Part(part.key, Count.NOTHING, [replace(term, divisors=(*term.divisors, num_items))])
 
 
 def _scale(factors: Sequence[tuple[Part, float]]) -> list[RemovableHandle]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import zlib
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import torch
@@ -36,6 +37,8 @@ class Count(enum.IntEnum):
     """The elements that the data selects."""
     DIVISOR = enum.auto()
     """It is a sum, and one of its divisors is a local count."""
+    ITEMS = enum.auto()
+    """It is a sum that compiled code has divided by ``num_items_in_batch``, which may or may not be a local count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +78,12 @@ def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float 
         num_items: the ``num_items_in_batch`` that transformers has passed to the model.
     """
     label = _label_of_term(term, flow)
-    if term.kind is TermKind.UNKNOWN and num_items and _is_divided_by(term, num_items):
-        is_mixed = label is not None and label.is_certain and label.cause is Cause.GATHER
-        return Rule(cause=Cause.GATHER if is_mixed else Cause.NONE)
+    if term.kind is TermKind.UNKNOWN and num_items:  # some models accept the count and ignore it
+        is_shown = _has_number(term.divisors, num_items)
+        if is_shown or (term.name == "CompiledFunction" and _has_number(term.node.saved_tensors, num_items)):
+            if label is not None and label.is_certain and label.cause is Cause.GATHER:
+                return Rule(cause=Cause.GATHER)
+            return Rule(Count.NOTHING if is_shown else Count.ITEMS)
     if label is None or label.kind in (Kind.ROWS, Kind.COUNT):
         return Rule(cause=Cause.UNTRACKED)
     multipliers = [_label_of_constant(each, flow, trace) for each in term.multipliers]
@@ -122,10 +128,8 @@ def _label_of_constant(constant: Constant, flow: SampleFlow, trace: OpTrace) -> 
     return label
 
 
-def _is_divided_by(term: LossTerm, number: float) -> bool:
-    """Whether a term has this divisor, or has saved it for its backward pass. Some models accept it and ignore it."""
-    is_compiled = term.name == "CompiledFunction"
-    for each in (*term.divisors, *(term.node.saved_tensors if is_compiled else ())):
+def _has_number(constants: Iterable[Constant | None], number: float) -> bool:
+    for each in constants:
         is_number = not isinstance(each, torch.Tensor) or each.numel() == 1
         if is_number and each is not None and float(each) == number:
             return True

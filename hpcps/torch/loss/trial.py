@@ -37,7 +37,7 @@ _RETRIAL_BATCHES = 512
 """Uneven batches between trials. A traced batch takes up to three times as long."""
 _MAX_TRIALS = 4
 """Trials that one unknown term may cause without appearing in a judged batch."""
-_SUMS = (Count.NOTHING, Count.DIVISOR)
+_SUMS = (Count.NOTHING, Count.DIVISOR, Count.ITEMS)
 _OVERRIDE = "--loss mean or --loss sum balances it anyway, but the result may then differ from torchrun's"
 
 
@@ -107,6 +107,7 @@ class LossTrial:
         mixes_samples: the script has clearly made the loss of one sample depend on another.
         has_read_statistic: it has read a statistic of its batch into Python during the first trial.
         numbers_digest: a digest of the Python numbers behind the loss in that trial's last batch; 0 outside that batch.
+        num_items: the ``num_items_in_batch`` that transformers has passed to the last forward pass.
     """
 
     def __init__(self, num_workers: int, *, checks_terms: bool, discount: Callable[[float], None]) -> None:
@@ -119,6 +120,7 @@ class LossTrial:
         self.mixes_samples = False
         self.has_read_statistic = False
         self.numbers_digest = 0
+        self.num_items: torch.Tensor | int | None = None
         self._num_workers = num_workers
         self._checks_terms = checks_terms
         self._discount = discount
@@ -126,7 +128,6 @@ class LossTrial:
         self._flow = SampleFlow(num_workers)
         self._num_batches = 0
         self._size = 0
-        self._num_items: torch.Tensor | int | None = None
         self._rules: dict[int, Count] = {}
         self._first_rules: dict[int, Count] = {}
         self._first_causes: dict[int, Cause] = {}
@@ -153,6 +154,7 @@ class LossTrial:
         is_other_size = batch.is_uneven and self._factors_size not in (0, batch.size)
         self._num_untraced += batch.is_new and batch.is_uneven
         self.numbers_digest = 0
+        self.num_items = _num_items(inputs)
         is_due = self._num_untraced >= _RETRIAL_BATCHES and self._checks_terms
         if self.objection is None and (is_other_size or is_due or self._assumed or not self.has_passed):
             self._start()
@@ -161,7 +163,6 @@ class LossTrial:
             self._num_batches += batch.is_new
             self._size = batch.size
             self._flow.node_counts = frozenset(node_counts)
-            self._num_items = _num_items(inputs)
             self._trace.overhead_s = 0.0
             self._trace.mark(FORWARD, inputs, is_new=batch.is_new)
 
@@ -273,7 +274,7 @@ class LossTrial:
         trace.mark(BACKWARD)
         self.reorders_inputs |= flow.reorders_inputs
         self.has_batch_norm |= flow.has_batch_norm
-        rules = {term: prove(term, flow, trace, num_items=_number(self._num_items)) for term in keys}
+        rules = {term: prove(term, flow, trace, num_items=_number(self.num_items)) for term in keys}
         causes = [flow.input_cause, *(flow.label(trace.describe(loss)).cause for loss in losses)]
         if Cause.GATHER in (*causes, *(rule.cause for rule in rules.values())):
             self._object(Objection.GATHER, is_late=batch.is_uneven)

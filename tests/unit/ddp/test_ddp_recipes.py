@@ -75,3 +75,50 @@ def test_nor_is_a_scale_that_the_script_takes_from_the_gradients():
         scale.div_(torch.stack([each.grad.abs().max() for each in model.parameters()]).max())
 
     assert try_loss(model, lambda out, y: scale * F.cross_entropy(out, y), draw, update=update)[0].objection is None
+
+
+class CompiledFunction(torch.autograd.Function):
+    """Has the name and the saved count of the node of ``torch.compile``, without its seconds of compilation."""
+
+    @staticmethod
+    def forward(ctx, losses, count):
+        ctx.shape = losses.shape
+        ctx.save_for_backward(count)
+        return losses.sum() / count
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return (gradient / ctx.saved_tensors[0]).expand(ctx.shape), None
+
+
+class ReturnsLoss(nn.Module):
+    def __init__(self, reduce):
+        super().__init__()
+        self.layers = make_model()
+        self.reduce = reduce
+
+    def forward(self, x, y, num_items_in_batch):
+        return self.reduce(F.cross_entropy(self.layers(x), y, reduction="none"), num_items_in_batch)
+
+
+COUNTS = {
+    "of all ranks": lambda y, rank: rank.total((y > 0).sum()),
+    "of equal texts": lambda y, rank: 3 * (y >= 0).sum(),
+    "of unequal texts": lambda y, rank: (1 + y).sum(),
+}
+
+
+@pytest.mark.parametrize("name", COUNTS)
+def test_a_compiled_loss_is_weighted_by_its_count_like_an_eager_one(name):
+    def gradient(reduce):
+        def script(rank):
+            model = rank.wrap(ReturnsLoss(reduce))
+            for x, y in rank.loader():
+                rank.backward(model(x, y, num_items_in_batch=COUNTS[name](y, rank)))
+            return model.module.layers[0].weight.grad
+
+        run = with_hpcps(script)
+        assert run.ranks[0].sizes[-2] > 8, run.warnings
+        return run.results[0]
+
+    torch.testing.assert_close(gradient(CompiledFunction.apply), gradient(lambda each, count: each.sum() / count))
