@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -19,6 +20,9 @@ __all__ = ["is_patched", "leave_out", "loaded_owner", "patch", "unused_patches"]
 class _Installed:
     left_out: Use = field(default_factory=lambda: Use(0))
     replacements: dict[tuple[int, str], object] = field(default_factory=dict)
+    makers: dict[tuple[int, str], object] = field(default_factory=dict)
+    """The code that has made each replacement."""
+    lock: threading.RLock = field(default_factory=threading.RLock)
 
 
 _installed = _Installed()
@@ -27,8 +31,10 @@ _installed = _Installed()
 def patch(owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
     """Replace an attribute of a module or a class by ``wrap(original)``, unless `leave_out` applies to it.
 
+    The same patch is installed once, also if several workers of one process ask for it.
+
     Raises:
-        LookupError: the table has no row for the attribute, or hpcps has replaced it already.
+        LookupError: the table has no row for the attribute, or another patch has replaced it already.
         LaunchError: the installed version of the library lacks it.
     """
     row = next((each for each in PATCHES if each.covers(name) and loaded_owner(each) is owner), None)
@@ -38,11 +44,15 @@ def patch(owner: Any, name: str, wrap: Callable[[Any], Any]) -> None:
         return
     if not hasattr(owner, name):
         raise LaunchError(f"cannot patch {name} of {row.owner}: the installed version lacks it; run hpcps doctor")
-    if is_patched(owner, name):
-        raise LookupError(f"cannot patch {name} of {row.owner} twice; extend the first patch")
-    replacement = wrap(getattr(owner, name))
-    setattr(owner, name, replacement)
-    _installed.replacements[id(owner), name] = replacement
+    maker = getattr(wrap, "func", wrap).__code__
+    with _installed.lock:
+        if not is_patched(owner, name):
+            replacement = wrap(getattr(owner, name))
+            _installed.replacements[id(owner), name] = replacement
+            _installed.makers[id(owner), name] = maker
+            setattr(owner, name, replacement)
+        elif _installed.makers[id(owner), name] is not maker:
+            raise LookupError(f"cannot patch {name} of {row.owner} twice; extend the first patch")
 
 
 def is_patched(owner: Any, name: str) -> bool:

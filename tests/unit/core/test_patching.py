@@ -31,7 +31,14 @@ def test_a_second_patch_is_refused_also_below_the_wrapper_of_another_library():
     patching.patch(os, "system", passing_on)
     os.system = passing_on(os.system)
     with pytest.raises(LookupError, match="twice"):
+        patching.patch(os, "system", lambda original: original)
+
+
+def test_the_same_patch_is_installed_once():
+    original = os.system
+    for _ in range(2):
         patching.patch(os, "system", passing_on)
+    assert os.system.__wrapped__ is original
 
 
 def test_a_missing_target_names_the_doctor(monkeypatch):
