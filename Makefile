@@ -12,8 +12,11 @@ MPI_DIR ?= .mpi
 PROGRAMS_DIR ?= .programs
 SIZES ?= 1 2 4
 FUZZ_SECONDS ?= 10
-# full: every test; quick, ci, rest: those that tests/support/tiers.py selects. For the verbs test-pure to test-slurm.
+# full: every test; quick, ci, rest: those that tests/support/tiers.py selects. For the verbs test-pure to gpu-compile.
 TIER ?= full
+# yes: test-pure includes the coverage gate, which runs every case of its files; no: only the tier's cases, and in the
+# tier rest none of them
+COVERAGE_GATE ?= $(if $(filter quick,$(TIER)),no,yes)
 # no: `make test-full` leaves out `make chaos`
 CHAOS ?= yes
 # system: what mpi4py loads in $(VENV); openmpi, mpich: those of $(MPI_DIR)
@@ -27,7 +30,7 @@ PY := $(VENV)/bin/python
 INSTALLED := $(VENV)/.installed
 # there are at least as many ranks as cores, so more threads would only compete
 ONE_THREAD := OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1
-# tests without MPI, two at a time
+# two tests at a time
 SIDE_BY_SIDE := -n 2 --dist worksteal
 # tests that mostly wait for a late device
 WAITING := -n 4 --dist worksteal
@@ -39,25 +42,34 @@ COVERAGE_MIN := 99
 JOBS := $(shell grep -rl --include='test_*.py' -e run_ranks -e ddp_ranks tests/unit | sort)
 # the folders of test-pure beside tests/unit
 WITHOUT_MPI := tests/arch tests/docs tests/prop tests/native tests/gpu $(wildcard tests/release)
+# their files that gpu-compile and asan run
+OWN_VERBS := tests/gpu/test_compile.py tests/gpu/test_shim_sanitized.py
+# integration tests whose speeds are given or widely apart, so that a job beside them changes no result
+BY_PRIOR := $(addprefix tests/integrations/test_,frameworks.py sharded.py ddp_commands.py)
 ifeq ($(filter $(TIER),quick ci rest full),)
 $(error cannot use TIER=$(TIER): need quick, ci, rest or full)
 endif
-QUICK := $(if $(filter-out full,$(TIER)),--tier=$(TIER))
-# the rest of a suite has its own reports, from which and the quick ones tests/support/tiers.py reads the durations
+PYTEST := $(PY) -m pytest --tier=$(TIER)
+# the unit tests that test-pure runs by itself
+UNIT := $(if $(filter yes,$(COVERAGE_GATE))$(filter rest,$(TIER)),$(JOBS),tests/unit)
+# $(call libraries,LIST...): the targets that install those of tests/programs/LIST.txt
+libraries = $(1:%=$(PROGRAMS_DIR)/%/.installed)
+LISTS := $(basename $(notdir $(wildcard tests/programs/*.txt)))
+# the rest of a suite has its own reports, beside those of its quick tier
 REPORTS ?= build/reports$(if $(filter rest,$(TIER)),/rest)
 # the checks that need no root and no compiler beyond that of the build
 CHECKS := lint type test-pure test-device test-scripts test-mpi test-launch test-integrations examples
-SUITES := pure device scripts mpi launch integrations package net slurm
+SUITES := pure device scripts mpi launch integrations generated programs package net slurm
 BENCHES := $(shell sed -nE 's/^bench-([a-z]+):.*\x23> .*/\1/p' Makefile)
 COMMA := ,
 PARTS := $(subst $(COMMA), ,$(ONLY))
-COLUMNS_AWK := awk -F'|' '{ printf "%-13s %s\n", $$1, $$2 }'
+COLUMNS_AWK := awk -F'|' '{ printf "%-15s %s\n", $$1, $$2 }'
 export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help venv demo docs test test-rest coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench $(BENCHES:%=bench-%) \
-    test-programs bench-verdicts gpu-compile gpu-check pictures lint format type build native examples clean .mpi/openmpi .mpi/mpich
+    prepare bench-verdicts gpu-compile gpu-check pictures lint format type build native examples clean .mock-device .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
 	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | $(COLUMNS_AWK)
@@ -94,7 +106,7 @@ bench-race: build #> as root: throughput on uneven clusters against plain and tu
 bench-converge: build #> as root: time to a validation loss against DDP and its hooks (ARGS=--help)
 	$(PY) tests/bench/converge.py $(ARGS)
 
-bench-real: build $(PROGRAMS_DIR)/.installed #> DDP, FSDP2 and TRL scripts on really unequal cores, all steps timed; an hour (HPCPS_DATA, ARGS=--help)
+bench-real: build $(call libraries,libraries) #> DDP, FSDP2 and TRL scripts on really unequal cores, all steps timed; an hour (HPCPS_DATA, ARGS=--help)
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(PY) tests/bench/real.py $(ARGS)
 
 bench-finetune: build #> distilgpt2 by an unchanged Trainer script, against torchrun; 6 minutes (HPCPS_DATA)
@@ -171,7 +183,8 @@ pictures: build # report and top at 2, 8 and 200 ranks as PNG files in out/pictu
 
 gpu-compile: build # the CUDA sources by nvcc, where there is one, and by NVRTC, a wheel of 90 MB that this installs
 	$(PY) -m pip --disable-pip-version-check install -q -c constraints.txt nvidia-cuda-nvrtc-cu12
-	$(PY) -m pytest $(SIDE_BY_SIDE) tests/gpu/test_compile.py
+	@mkdir -p $(REPORTS)
+	$(PYTEST) $(SIDE_BY_SIDE) tests/gpu/test_compile.py --junitxml=$(REPORTS)/gpu-compile.xml
 
 # the machine's own torch, which knows its GPU: that of `make venv` is for the CPU
 gpu-check: ## on a GPU machine, with its own torch: build, test and time the GPU code, under 10 minutes
@@ -182,17 +195,17 @@ test: ## lint, types and the quick tier of the tests, real MPI included; ONLY=mp
 	@$(MAKE) --no-print-directory TIER=quick $(or $(PARTS:%=test-%),$(CHECKS))
 
 test-rest: ## the coverage gate, and what CI runs of the same suites beyond the quick tier
-	@$(MAKE) --no-print-directory TIER=rest $(filter test-%,$(CHECKS))
+	@$(MAKE) --no-print-directory TIER=rest SIZES=4 $(filter test-%,$(CHECKS))
 
-test-full: ## every test and case, coverage, sanitizers, as root the labs, and chaos (CHAOS=no leaves that out)
+test-full: ## every test and case, the programs, coverage, sanitizers, as root the labs, and chaos (CHAOS=no leaves that out)
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
 	@$(MAKE) --no-print-directory TIER=full $(CHECKS) $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) \
-	    test-package sanitize gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
+	    test-generated test-programs test-package sanitize gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
 
-test-pure: build $(if $(filter rest full,$(TIER)),coverage) # tests without MPI
+test-pure: build $(if $(filter yes,$(COVERAGE_GATE)),coverage) # tests without MPI
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) $(PY) -m pytest $(QUICK) $(SIDE_BY_SIDE) $(if $(filter rest full,$(TIER)),$(JOBS),tests/unit) \
-	    $(WITHOUT_MPI) --junitxml=$(REPORTS)/pure.xml
+	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) $(UNIT) $(WITHOUT_MPI) $(OWN_VERBS:%=--ignore=%) \
+	    --junitxml=$(REPORTS)/pure.xml
 
 coverage: build ## every unit test that runs no whole job; they must cover 99 % of the pure modules
 	@mkdir -p $(REPORTS)
@@ -200,9 +213,9 @@ coverage: build ## every unit test that runs no whole job; they must cover 99 % 
 	    $(JOBS:%=--ignore=%) --cov=hpcps --cov-report= --junitxml=$(REPORTS)/coverage.xml
 	COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m coverage report --include='$(PURE)' --precision=1 --fail-under=$(COVERAGE_MIN)
 
-test-device: build # tests on a GPU or the mock device; in the full tier with three delays of its streams
+test-device: build .mock-device # tests on a GPU or the mock device; in the full tier with three delays of its streams
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) $(PY) -m pytest $(QUICK) $(WAITING) tests/device --junitxml=$(REPORTS)/device.xml
+	$(ONE_THREAD) $(PYTEST) $(WAITING) tests/device --junitxml=$(REPORTS)/device.xml
 ifeq ($(TIER),full)
 	STANDIN_DELAY_US=0 $(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/device
 	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PY) -m pytest -q $(WAITING) tests/device -k 'int8 or overlap'
@@ -210,37 +223,40 @@ endif
 
 test-scripts: build # scripts as people write them, beside plain PyTorch: one process, two workers and three, every mode
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) $(PY) -m pytest $(QUICK) $(SIDE_BY_SIDE) tests/scripts --junitxml=$(REPORTS)/scripts.xml
+	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) tests/scripts --junitxml=$(REPORTS)/scripts.xml
 
 test-mpi: build # tests/mpi under mpirun with 1, 2 and 4 ranks (SIZES, STACK)
-	$(ONE_THREAD) $(PY) tests/support/mpi_suite.py run --stack $(STACK) --sizes $(SIZES) --reports $(REPORTS) -- $(QUICK)
+	$(ONE_THREAD) $(PY) tests/support/mpi_suite.py run --stack $(STACK) --sizes $(SIZES) --reports $(REPORTS) -- --tier=$(TIER)
 
 test-launch: build # whole jobs by mpirun: good ends, crashes, launch mistakes, leftovers
 	@mkdir -p $(REPORTS)
-	$(PY) -m pytest $(QUICK) tests/mpi_launch --junitxml=$(REPORTS)/launch.xml
+	$(PYTEST) tests/mpi_launch --junitxml=$(REPORTS)/launch.xml
 
-test-integrations: build # DDP, accelerate, Trainer and Lightning scripts beside torchrun, and hpcps compare
+# DDP, accelerate, Trainer, Lightning, FSDP2 and DeepSpeed scripts beside torchrun, and hpcps compare
+test-integrations: build $(if $(filter-out quick,$(TIER)),$(call libraries,deepspeed))
 	@mkdir -p $(REPORTS)
-	$(PY) -m pytest $(QUICK) tests/integrations --junitxml=$(REPORTS)/integrations.xml
-ifeq ($(TIER),full) # the other tiers have them in test-pure
-	$(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/unit/ddp
-endif
+	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(PYTEST) $(SIDE_BY_SIDE) $(BY_PRIOR) --junitxml=$(REPORTS)/integrations-by-prior.xml; \
+	    code=$$?; $(PYTEST) tests/integrations $(BY_PRIOR:%=--ignore=%) --junitxml=$(REPORTS)/integrations.xml && exit $$code
+
+test-generated: build .mock-device ## generated scripts beside torchrun: 500, or 20 with TIER=ci (ARGS go to pytest)
+	@mkdir -p $(REPORTS)
+	$(ONE_THREAD) $(PYTEST) tests/generated --junitxml=$(REPORTS)/generated.xml $(ARGS)
 
 test-package: build # the wheel and the sdist, installed outside the checkout, run hpcps demo
 	@mkdir -p $(REPORTS)
-	$(PY) -m pytest $(QUICK) tests/package --junitxml=$(REPORTS)/package.xml
+	$(PYTEST) tests/package --junitxml=$(REPORTS)/package.xml
 
-test-programs: build $(PROGRAMS_DIR)/.installed ## 16 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
+test-programs: build $(call libraries,$(if $(filter full,$(TIER)),$(LISTS),libraries)) ## 16 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
 	@mkdir -p $(REPORTS)
-ifeq ($(ARGS),)
-	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages:$(abspath $(PROGRAMS_DIR))/deepspeed/site-packages \
-	    $(ONE_THREAD) $(PY) -m pytest tests/unit/ddp/test_ddp_loader_kinds.py tests/integrations/test_sharded.py
+ifeq ($(TIER)$(ARGS),full)
+	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(ONE_THREAD) $(PYTEST) \
+	    tests/unit/ddp/test_ddp_loader_kinds.py
 endif
-	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(ONE_THREAD) $(PY) -m pytest -v tests/programs \
+	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(ONE_THREAD) $(PYTEST) -v tests/programs \
 	    --junitxml=$(REPORTS)/programs.xml $(ARGS)
 
-$(PROGRAMS_DIR)/.installed: $(wildcard tests/programs/*.txt) tests/programs/install.sh $(INSTALLED)
-	@tests/programs/install.sh $(PY) $(@D)
+$(call libraries,$(LISTS)): $(PROGRAMS_DIR)/%/.installed: tests/programs/%.txt tests/programs/install.sh $(INSTALLED)
+	@tests/programs/install.sh $(PY) $(PROGRAMS_DIR) $*
 	@touch $@
 
 chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (an hour)
@@ -251,16 +267,15 @@ test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank, o
 
 test-slurm: build # as root: jobs on a Slurm of eight nodes in network namespaces: starts, preemption, limits, lost nodes
 	@mkdir -p $(REPORTS)
-	PATH=$(VENV)/bin:$$PATH $(ONE_THREAD) tests/slurm/lab.sh $(PY) -m pytest $(QUICK) tests/slurm \
+	PATH=$(VENV)/bin:$$PATH $(ONE_THREAD) tests/slurm/lab.sh $(PYTEST) tests/slurm \
 	    --junitxml=$(REPORTS)/slurm.xml
 
 sanitize: asan tsan fuzz ## sanitizers and fuzzers on the C++ kernels
 
 asan: build # the tests of the kernels with the address and undefined-behaviour sanitizers
-	tests/sanitize/asan.sh
-ifneq ($(TIER),full) # the full tier has it in test-pure
-	$(PY) -m pytest -q tests/gpu/test_shim_sanitized.py
-endif
+	@mkdir -p $(REPORTS)
+	tests/sanitize/asan.sh --tier=$(TIER) --junitxml=$(abspath $(REPORTS))/asan.xml
+	$(PY) -m pytest -q tests/gpu/test_shim_sanitized.py --junitxml=$(REPORTS)/asan-shim.xml
 
 tsan: # the thread pool and the codecs with the thread sanitizer
 	tests/sanitize/tsan.sh
@@ -294,6 +309,16 @@ examples: build # the ten-second examples, alone and under mpirun
 	$(ONE_THREAD) timeout 180 $(PY) -m hpcps launch -n 3 --server-num 1 --log-dir $(REPORTS)/hdf5 examples/hdf5.py \
 	    --data $(REPORTS)/digits.h5
 	$(ONE_THREAD) $(PY) examples/hdf5.py --data $(REPORTS)/digits.h5
+
+# What the longer suites build and download, so that CI can do it on idle cores beforehand.
+prepare: .mock-device $(call libraries,libraries deepspeed) .mpi/openmpi .mpi/mpich
+	tests/sanitize/asan.sh --build-only
+	tests/sanitize/tsan.sh --build-only
+	tests/fuzz/run.sh --build-only
+
+# once, where each of pytest's workers would else compile it
+.mock-device: venv
+	@! command -v g++ >/dev/null || PYTHONPATH=tests/device $(PY) -c 'import standin; standin.build()'
 
 # Second MPIs for the checks, beside the environment's own: one environment serves them all (tests/mpirun.sh).
 .mpi/openmpi: $(MPI_DIR)/openmpi/.version-$(OPENMPI_VERSION)

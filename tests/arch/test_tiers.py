@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import subprocess
+import sys
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from launching import ROOT
 from tiers import QUICK_EXAMPLES, pick_cases, select_tier
 
 pytest_plugins = ["pytester"]
@@ -89,3 +92,13 @@ def test_the_quick_tier_and_the_rest_make_up_the_ci_tier(request: pytest.Fixture
 def test_only_a_tier_has_fewer_examples(pytestconfig: pytest.Config, _number: int) -> None:
     """The limit is set by a private attribute of hypothesis, which a new version may rename."""
     assert settings().max_examples == QUICK_EXAMPLES + (pytestconfig.getoption("tier") == "full")
+
+
+@pytest.mark.slow
+def test_plain_pytest_collects_the_whole_suite() -> None:
+    words = [sys.executable, "-m", "pytest", "--collect-only", "-qq", "-p", "no:cacheprovider"]
+    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr
+    namesakes = [path.relative_to(ROOT) for path in (ROOT / "tests").rglob("test_migration.py")]
+    assert len(namesakes) > 1
+    assert all(f"{path}: " in done.stdout for path in namesakes)

@@ -73,7 +73,7 @@ def test_only_the_device_has_gaps(sizes: list[int], offsets: list[int], num_copi
     assert torch.equal(values, -torch.arange(1.0, sum(sizes) + 1))
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("saves_on", "resumes_on"), [("cpu", KIND), (KIND, "cpu")])
 def test_a_checkpoint_has_no_gaps(tmp_path: Path, saves_on: str, resumes_on: str) -> None:
     def run(device: str, num_epochs: int, name: str) -> list[torch.Tensor]:

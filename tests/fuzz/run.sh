@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the fuzz targets of the codecs with clang's address and undefined-behaviour sanitizers and runs them, side by
-# side. `make fuzz` calls it.
+# side. `make fuzz` calls it. With --build-only it runs nothing.
 #
 # Environment: FUZZ_SECONDS  how long to run (default 10)
 #              FUZZ_SEED     of libFuzzer's random numbers (default 1)
@@ -54,6 +54,7 @@ fi
 "$clang" --version >"$out/compiler"
 make --no-print-directory -s -j"$(nproc)" -f tests/sanitize/build.mk OUT="$out" CXX="$clang" fuzz ||
     die "cannot build the fuzz targets with $clang"
+[ "${1:-}" != --build-only ] || exit 0
 "$python" tests/fuzz/seeds.py "$out/seeds" || die "cannot write the seeds"
 
 fuzz() { # fuzz TARGET

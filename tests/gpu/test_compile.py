@@ -28,7 +28,8 @@ def nvcc_archs() -> list[str]:
     return sorted({each.removeprefix("sm_") for each in listed}, key=int)
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("arch", nvcc_archs() or [pytest.param("", marks=pytest.mark.skip(reason="no nvcc on PATH"))])
 def test_nvcc_compiles_the_kernels(tmp_path, arch):
     source = tmp_path / "all.cu"
@@ -44,7 +45,7 @@ def test_nvcc_compiles_the_kernels(tmp_path, arch):
     assert sum(map(int, spilled)) <= 4, done.stderr  # a word on sm_80, in the one block that chooses for top-k
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.skipif(NVCC is None, reason="no nvcc on PATH")
 def test_nvcc_compiles_the_launchers(tmp_path):
     """As setup.py does, for one generation; the object has the entry points."""
@@ -56,7 +57,8 @@ def test_nvcc_compiles_the_launchers(tmp_path):
     assert b"hpcps_cuda_launch" in made.read_bytes()
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.skipif(NVCC is None, reason="no nvcc on PATH")
 @pytest.mark.parametrize(
     ("settings", "message"),
@@ -130,7 +132,8 @@ def nvrtc_compile(
     return result, log.value.decode(), code.raw
 
 
-@pytest.mark.full
+@pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.skipif(NVRTC is None, reason="no NVRTC; pip install nvidia-cuda-nvrtc-cu12 (or -cu13)")
 @pytest.mark.parametrize("arch", ["compute_70", "sm_75", "sm_80", "sm_90", "sm_120"])
 def test_nvrtc_compiles_the_text_for_cupy(arch):
@@ -146,7 +149,7 @@ def test_nvrtc_compiles_the_text_for_cupy(arch):
     assert all(name.encode() in code for name in KERNEL_NAMES)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.skipif(NVRTC is None, reason="no NVRTC; pip install nvidia-cuda-nvrtc-cu12 (or -cu13)")
 def test_no_option_is_needed_for_equal_bits():
     """The sources alone keep a compiler from fusing a product and a sum, and from flushing subnormal numbers."""

@@ -109,8 +109,7 @@ def test_encode_has_the_bits_of_the_cpu(rig, codec, numel):
             check_encode(rig, codec, x, given_residual, keep=keep_of(codec, numel))
 
 
-@pytest.mark.slow(quick=3)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("codec", CODECS)
 def test_encode_of_special_values(rig, codec):
     for numel in (23, 700, 5000):
@@ -205,8 +204,7 @@ def test_decode_gives_the_values(rig, codec):
         assert same_bits(rig.to_host(out), expected)
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", CODECS)
 def test_random_bytes_are_refused_or_decoded_as_on_the_cpu(rig, codec):
     rng = np.random.default_rng(11)

@@ -25,7 +25,7 @@ def runtime(name: str) -> str:
 LIBRARIES = [runtime(name) for name in SANITIZERS]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.skipif(not all(LIBRARIES), reason="no C++ compiler with AddressSanitizer")
 def test_damaged_payloads_touch_nothing_beyond_their_arrays():
     library = build_library("-fsanitize=address,undefined", "-fno-sanitize-recover=undefined", "-g", optimize="-O1")

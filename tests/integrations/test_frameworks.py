@@ -13,9 +13,9 @@ from launching import REFERENCE_RUN, ROOT, RunMpi
 
 SCRIPTS = Path(__file__).parent / "scripts"
 FRAMEWORKS = ("ddp", "accelerate", "trainer", "lightning")
-QUICK = {("ddp", "unchanged", "3:1"), ("trainer", "adapter", "3:1"), ("accelerate", "adapter", "3:2:1")}
+IN_CI = {("ddp", "unchanged", "3:1"), ("trainer", "adapter", "3:1")}
 CASES = [
-    pytest.param(name, way, speeds, marks=() if (name, way, speeds) in QUICK else pytest.mark.full)
+    pytest.param(name, way, speeds, marks=() if (name, way, speeds) in IN_CI else pytest.mark.full)
     for name in FRAMEWORKS
     for speeds in ("3:1", "3:2:1")
     for way in ("unchanged", "adapter")

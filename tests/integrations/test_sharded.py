@@ -1,6 +1,6 @@
 """Scripts with FSDP2 and DeepSpeed end with the parameters of torchrun, with uneven batches in equal numbers."""
 
-import importlib.util
+import os
 import sys
 from pathlib import Path
 
@@ -9,19 +9,20 @@ import torch
 from launching import REFERENCE_RUN, ROOT, RunMpi
 
 SCRIPTS = Path(__file__).parent / "scripts"
+DEEPSPEED = Path(os.environ.get("HPCPS_TEST_PROGRAMS", ROOT / ".programs"), "deepspeed", "site-packages").resolve()
 LIMIT_S = 180
 TORCHRUN = "torch.distributed.run --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
 HPCPS = "hpcps launch --worker-num=2 --capacity-prior=3:1 --set=capacity.rebalance=off --set=capacity.warmup_steps=1000"
 
 pytestmark = pytest.mark.timeout(2 * LIMIT_S)
-needs_deepspeed = pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="pip install deepspeed")
+needs_deepspeed = pytest.mark.skipif(not DEEPSPEED.is_dir(), reason="needs DeepSpeed; run make test-integrations")
 
 
 def run(folder, launcher, script, *arguments):
     """Return the output and each rank's results. The script gets torch's real compiler, which other tests replace."""
     folder.mkdir()
     runner = RunMpi(folder)
-    libraries = [each for each in sys.path if Path(each, "deepspeed").is_dir()]
+    libraries = [str(DEEPSPEED)] if "deepspeed" in script else []
     words = ["env", f"PYTHONPATH={':'.join([str(ROOT), *libraries])}", sys.executable, "-m", *launcher]
     try:
         job = runner.finish(*runner.start([*words, str(SCRIPTS / script), *arguments]), timeout_s=LIMIT_S)

@@ -93,7 +93,7 @@ def test_ranks_of_a_host_read_each_others_memory_or_none_does(ranks: Ranks, monk
 # --- control messages ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_control_messages_of_all_sizes_arrive_in_order_both_ways(ranks: Ranks, mode: str) -> None:
@@ -197,7 +197,7 @@ def serve_slowly(channel: Channel, workers: tuple[int, ...]) -> None:
 
 
 @pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @MODES
 @HOSTS
@@ -215,6 +215,7 @@ def test_slow_server_loses_nothing_and_sees_no_payload_change(ranks: Ranks, mode
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("is_built", "interface"), [(False, ""), (True, "eth0"), (True, "")])
 def test_payloads_for_other_hosts_are_sent_from_a_device(
@@ -254,6 +255,7 @@ class Hang:
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.mpi
 @pytest.mark.parametrize(
     ("enter", "reason"),
@@ -349,8 +351,7 @@ def test_a_response_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, 
 # --- sums ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow(quick=3)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=3)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("all_members", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
@@ -489,6 +490,7 @@ def bulk_message_of(source: int, number: int) -> tuple[bytes, Bytes]:
 
 
 @pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=3)
 @MODES
 def test_bulk_messages_of_all_sizes_arrive_intact_and_in_order_both_ways(ranks: Ranks, mode: str) -> None:

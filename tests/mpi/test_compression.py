@@ -70,7 +70,7 @@ def train(folder: Path, *, epochs: int, **settings: object) -> Outcome | None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=3)
+@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("rule", ["*=fp16", "*=int8", "*=onebit", "*=topk:0.05", "*=auto"])
 @MODES
@@ -113,6 +113,7 @@ def test_nothing_is_lost_and_the_reported_volume_is_correct(
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_an_emulated_link_delays_transfers(ranks: Ranks, tmp_path: Path, mode: str) -> None:

@@ -157,7 +157,7 @@ for name in ("one", "two"):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_paths_follow_the_script_and_flags_follow_the_shell(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(2, "--log-dir=logs", run_mpi.script(SWEEP))
     assert job.rc == 0, job.output

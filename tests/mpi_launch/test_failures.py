@@ -99,7 +99,7 @@ def test_exit_code_of_a_worker_ends_all(run_mpi: RunMpi, by: str) -> None:
     assert "[rank 1] SystemExit: 3" in job.output
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_models_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(4, SCRIPT, "other_model", "3")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []

@@ -55,8 +55,7 @@ def test_a_script_without_a_launcher_is_a_world_of_one(run_mpi: RunMpi) -> None:
     assert not (run_mpi.folder / "hpcps-run").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.full(ci=1)
+@pytest.mark.full
 @pytest.mark.parametrize(("mode", "said"), [("auto", "shared memory"), ("messages", "messages")])
 def test_digits_finishes_with_both_launch_methods(run_mpi: RunMpi, mode: str, said: str) -> None:
     job = run_mpi.launch(3, "--comm-mode", mode, "--log-dir", "logs", DIGITS, "--epochs", "4")

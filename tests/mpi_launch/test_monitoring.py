@@ -107,7 +107,7 @@ def check_order(path: Path, *, error_us: float) -> None:
         assert any(since_us <= each["ts"] <= until_us for each in applies)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -17,8 +17,7 @@ with hpcps.init() as job:
 THREADS_LINE = re.compile(r"(\d+) threads, torch (\d+) \((\d+) cores, (?:not shared|shared by (\d+) ranks)\)")
 
 
-@pytest.mark.slow
-@pytest.mark.full(ci=1)
+@pytest.mark.full
 @pytest.mark.parametrize("given", ["", "3"])
 def test_threads_of_servers_and_workers(run_mpi: RunMpi, given: str) -> None:
     script = run_mpi.script(SCRIPT)

@@ -66,6 +66,7 @@ def test_all_patterns_of_16_bits_decode_like_a_cast(codecs, codec):
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 def test_random_patterns_encode_like_the_cast_of_numpy(codecs):
     """Beyond the range the cast gives infinity and the codec the largest half."""
     x = np.random.default_rng(3).integers(0, 2**32, 2_000_000, dtype=np.uint32).view(np.float32)

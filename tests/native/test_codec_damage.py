@@ -150,6 +150,7 @@ def test_every_gap_at_the_end_of_its_digits_is_read(codecs):
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 def test_random_bytes_never_corrupt_memory(codecs):
     """With and without a header that fits; acc stands between two canaries that must not change."""
     rng = np.random.default_rng(11)
@@ -175,8 +176,7 @@ def test_random_bytes_never_corrupt_memory(codecs):
     assert (guarded[-32:] == 7).all()
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("text", ["int8", "onebit", "topk:0.05"])
 def test_flipped_bits_are_refused_or_decoded(codecs, text):
     """A flip that keeps the form is another payload; it must not be refused by one call and taken by the other."""
@@ -192,6 +192,7 @@ def test_flipped_bits_are_refused_or_decoded(codecs, text):
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("numel", [40, 300])
 def test_every_implementation_refuses_the_same_payloads(numel):
     if not native.available():

@@ -5,8 +5,8 @@
 #
 #   tests/net/suite.sh [STACK...]      default: openmpi mpich
 #
-# Environment: TIER  ci: only that tier of tests/mpi, the restart on the first stack only, and no job of 32
-#                    ranks (default full)
+# Environment: TIER  any but full (the default) makes a short pass: the probe and the quick tier of tests/mpi on each
+#                    stack, one restart and one planted fault on the first
 #
 # A check that is missing fails. The last line is `net: N passed, N failed`, counted in checks.
 set -uo pipefail
@@ -14,8 +14,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit 2
 python=${VENV:-.venv}/bin/python
 [ $# -gt 0 ] || set -- openmpi mpich
 passed=0 failed=0
-quick=()
-[ "${TIER:-full}" != ci ] || quick=(-- --tier=ci)
+tier=full mpi_cases=(--sizes 2 4)
+[ "${TIER:-full}" = full ] || tier=ci mpi_cases=(--sizes 4 -- --tier=quick)
 
 check() { # check NAME COMMAND...
     local name=$1 started=$SECONDS rc=0
@@ -33,22 +33,29 @@ check() { # check NAME COMMAND...
 
 export OMP_NUM_THREADS=1
 for stack; do
+    reports=build/reports/$stack-net
     TIMEOUT_S=120 check "$stack: one-sided ring of 16 MiB" \
         tests/net/run.sh "$stack" 3 --min-bytes 16777216 -- python tests/net/put_probe.py
     TIMEOUT_S=420 check "$stack: tests/mpi" \
-        "$python" tests/support/mpi_suite.py run --net --stack "$stack" --sizes 2 4 "${quick[@]}"
-    TIMEOUT_S=180 check "$stack: examples/digits.py" \
-        tests/net/run.sh "$stack" 4 --min-bytes 100000 -- python -m hpcps run --server-num 1 \
-        --log-dir "build/reports/$stack-net/digits" examples/digits.py
-    check "$stack: a host that is lost" tests/net/lost_host.sh "$stack"
-    if [ "${TIER:-full}" != ci ] || [ "$stack" = "$1" ]; then
-        check "$stack: restarts on the surviving hosts" \
-            tests/net/inside.sh "$stack" 5 "$python" -m pytest -q "${quick[@]:1}" tests/net/test_host_loss.py
+        "$python" tests/support/mpi_suite.py run --net --stack "$stack" "${mpi_cases[@]}"
+    if [ "$tier" = full ] || [ "$stack" = "$1" ]; then
+        check "$stack: restarts on the surviving hosts" tests/net/inside.sh "$stack" 5 \
+            "$python" -m pytest -q --tier="$tier" tests/net/test_host_loss.py --junitxml="$reports/host-loss.xml"
+    fi
+    if [ "$tier" = full ]; then
+        TIMEOUT_S=180 check "$stack: examples/digits.py" \
+            tests/net/run.sh "$stack" 4 --min-bytes 100000 -- python -m hpcps run --server-num 1 \
+            --log-dir "$reports/digits" examples/digits.py
+        check "$stack: a host that is lost" tests/net/lost_host.sh "$stack"
         check "$stack: a restart from replicas" tests/net/replicas.sh "$stack"
     fi
 done
-[ "${TIER:-full}" = ci ] || check "32 ranks on 8 nodes" tests/net/many_ranks.sh "${1:-openmpi}"
-check "what the doctor finds" tests/net/doctor.sh "${1:-openmpi}"
-check "a firewall between two nodes" tests/net/firewall.sh "${1:-openmpi}"
+if [ "$tier" = full ]; then
+    check "32 ranks on 8 nodes" tests/net/many_ranks.sh "$1"
+    check "what the doctor finds" tests/net/doctor.sh "$1"
+    check "a firewall between two nodes" tests/net/firewall.sh "$1"
+else
+    check "what the doctor finds" tests/net/doctor.sh "$1" clock
+fi
 echo "net: $passed passed, $failed failed"
 [ "$failed" = 0 ]

@@ -116,6 +116,7 @@ def test_a_ddp_script_keeps_its_world_size_without_a_range_of_hosts(launch: Laun
     assert "it needs workers on 2 hosts; allow fewer with --nnodes MIN:MAX" in launch.finish(code=1)
 
 
+@pytest.mark.full
 def test_a_job_without_restarts_fails_when_a_host_dies(launch: Launch) -> None:
     launch.start(f"--server-endpoints={A}", f"--worker-endpoints={B}", "--set=comm.heartbeat_timeout_s=2", *NATIVE)
     launch.trains(0)

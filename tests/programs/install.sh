@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the drivers' libraries into FOLDER, for use by PYTHONPATH. The environment of PYTHON is not changed.
 #
-#   tests/programs/install.sh PYTHON FOLDER
+#   tests/programs/install.sh PYTHON FOLDER [LIST...]      default: every list
 #
 #   FOLDER/libraries/site-packages   libraries.txt
 #   FOLDER/vision/site-packages      vision.txt
@@ -11,7 +11,9 @@
 set -euo pipefail
 python=$1
 folder=$2
-for list in libraries vision deepspeed; do
+lists=("${@:3}")
+[ $# -gt 2 ] || mapfile -t lists < <(basename -s .txt "$(dirname "${BASH_SOURCE[0]}")"/*.txt)
+for list in "${lists[@]}"; do
     echo "make test-programs: installing $list.txt into $folder/$list"
     rm -rf "${folder:?}/$list"
     mkdir -p "$folder/$list"

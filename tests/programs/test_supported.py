@@ -23,7 +23,11 @@ MIN_RATIO = 1.5
 
 
 @pytest.mark.timeout(2 * LIMIT_S + 30)
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda each: each.name)
+@pytest.mark.parametrize(
+    "program",
+    [pytest.param(each, marks=pytest.mark.slow if each.name == "trl_sft" else pytest.mark.full) for each in PROGRAMS],
+    ids=lambda each: each.name,
+)
 def test_program(program: Program, libraries: Path, verdicts: dict[str, str]) -> None:
     verdicts[program.name] = "wrong"  # also after a crash or a hang
     theirs = under_torchrun(program.name, libraries)
@@ -41,6 +45,7 @@ def test_program(program: Program, libraries: Path, verdicts: dict[str, str]) ->
     assert program.logs in ours.output, ours.output
 
 
+@pytest.mark.full
 @pytest.mark.timeout(2 * LIMIT_S + 30)
 @pytest.mark.parametrize("name", ["trl_sft", "fsdp2"])
 def test_a_wrong_weight_exceeds_the_tolerance(name: str, libraries: Path, tmp_path: Path) -> None:

@@ -57,7 +57,7 @@ def held(payload: np.ndarray) -> np.ndarray:
     return np.array(found, dtype=np.int64)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @each_implementation
 @few
 @given(pair=pairs(), text=texts)
@@ -110,7 +110,7 @@ def test_non_finite_values_never_enter_a_residual(
     assert np.array_equal(residual[~np.isfinite(v)], old[~np.isfinite(v)])
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @each_implementation
 @few
 @given(pair=pairs(), text=texts)
@@ -151,7 +151,7 @@ def test_errors_are_as_small_as_the_formats_allow(codecs: ModuleType, x: np.ndar
     assert (error("int8") <= np.maximum(largest / np.where(largest < 3.38e38, 127, 63), 2.0**-127)).all()
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @each_implementation
 @settings(max_examples=15, deadline=None, derandomize=True)
 @given(seed=st.integers(0, 1000), numel=st.integers(1, 3000), text=lossy_texts, gain=st.sampled_from([1e-6, 1.0, 1e4]))
@@ -185,7 +185,7 @@ def test_over_many_steps_whole_numbers_arrive_exactly(codecs: ModuleType, text: 
     assert residual.any()
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @each_implementation
 @few
 @given(data=st.data(), numel=st.integers(0, 700), assign=st.booleans())
@@ -222,7 +222,7 @@ def test_any_bytes_are_decoded_or_refused_without_effect(
         assert codec == Codec.TOPK or len(data) == CodecSpec.parse(Codec(codec).name).wire_bytes(numel)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @each_implementation
 @few
 @given(

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the package with the address and undefined-behaviour sanitizers into build/asan and runs the tests of the
-# kernels and codecs with it; arguments go to pytest. `make asan` calls it.
+# kernels and codecs with it; arguments go to pytest, but --build-only stops before it. `make asan` calls it.
 #
 # Environment: VENV  virtual environment (default .venv in the project)
 set -uo pipefail
@@ -21,6 +21,7 @@ HPCPS_EXT=on HPCPS_CUDA=off HPCPS_SANITIZE=address,undefined \
     CXXFLAGS="-fno-wrapv -fno-sanitize-recover=all ${CXXFLAGS:-}" \
     "$python" setup.py -q build --build-lib "$out" --build-temp "$out/temp" >"$out/build.log" 2>&1 ||
     { cat "$out/build.log" && die "cannot build the package"; }
+[ "${1:-}" != --build-only ] || exit 0
 
 compiler=${CXX:-g++}
 export LD_PRELOAD="$("$compiler" -print-file-name=libasan.so) $("$compiler" -print-file-name=libubsan.so)"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the driver of threads.cpp with the thread sanitizer and runs it; then without, forking more. `make tsan` calls
-# it.
+# it. With --build-only it runs nothing.
 #
 # Environment: TSAN_SECONDS  how long each of the two runs (default 10)
 #              CXX           the compiler (default g++)
@@ -14,6 +14,7 @@ build() { # build FOLDER FLAG
         SANITIZE="$2" threads
 }
 build build/tsan -fsanitize=thread && build build/tsan/plain '' || exit 2
+[ "${1:-}" != --build-only ] || exit 0
 
 # Some kernels place memory at random where the sanitizer keeps its own; a container may forbid to change that.
 command=(build/tsan/threads "$seconds")

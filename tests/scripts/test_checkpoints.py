@@ -109,6 +109,7 @@ def config_of(folder: Path, *, every: str = "4", keep: int = 100, **changes: Any
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.filterwarnings("ignore:'pin_memory' argument is set")
 @pytest.mark.parametrize(
     ("num_workers", "num_servers", "habit"), [(1, 1, ""), (1, 1, "looks"), (1, 1, "pins"), (2, 2, "")]
@@ -141,6 +142,7 @@ def test_a_resumed_job_equals_an_uninterrupted_one(
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("num_workers", "num_servers"), [(1, 1), (2, 2), (2, 3)])
 def test_an_in_memory_checkpoint_is_newer_than_the_newest_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_workers: int, num_servers: int
@@ -212,7 +214,7 @@ def test_weights_that_a_script_changes_right_after_a_checkpoint_count(tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize(("before", "after"), [((2, 2), (3, 1)), ((3, 1), (1, 1)), ((1, 1), (2, 3)), ((4, 2), (2, 2))])
 def test_a_job_resumes_with_other_workers_and_servers(
@@ -256,8 +258,7 @@ def made(job: Job) -> tuple[ht.DistributedLoader, ht.DistributedOptimizer, nn.Mo
     return ht.DistributedLoader(Points(0.0), BATCH, job), optimizer, model
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("habit", ["plain", "leaves", "looks", "looks alone", "accumulates"])
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("every", ["1", "3"])
@@ -286,6 +287,7 @@ def test_no_script_pattern_blocks_on_a_checkpoint(tmp_path: Path, habit: str, mo
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_nothing_is_saved_during_gradient_accumulation(tmp_path: Path, num_workers: int) -> None:
     """Not after a batch that all workers skip, either."""
@@ -341,7 +343,7 @@ def batches_of(habit: str, loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize(
     "habit",
@@ -489,7 +491,7 @@ def test_a_checkpoint_that_one_host_cannot_read_is_not_marked_as_damaged(
     assert sorted(tmp_path.iterdir()) == before
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.full(ci=2)
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts a small disk")
 @pytest.mark.parametrize("trouble", ["full", "read-only", "gone"])
 def test_a_disk_error_does_not_end_the_job(
@@ -614,7 +616,7 @@ def test_an_unsaved_schedule_is_reported(
     assert "checkpoints lack the learning-rate schedule" in caplog.text
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize(
     ("habit", "num_reported"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)]
 )

@@ -202,8 +202,7 @@ HABITS = [
 ]
 
 
-@pytest.mark.slow(quick=2)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("num_samples", [96, 97])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("script", HABITS)
@@ -258,8 +257,7 @@ class LateRequest:
         return self._num_polls > 2
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.usefixtures("on_servers")
@@ -301,7 +299,7 @@ def test_a_loss_may_be_a_sum_over_samples(mode: str, num_workers: int) -> None:
         assert weight == pytest.approx(-9.7, rel=1e-5 if mode == "sync" else 0.15)
 
 
-@pytest.mark.slow(quick=3)
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("settings", [{"loss": "sum"}, {"gradients": "owned"}], ids=str)
 @pytest.mark.parametrize("num_workers", [1, 3])
 def test_gradients_may_be_set_to_zero_in_place(num_workers: int, settings: dict[str, Any]) -> None:
@@ -410,7 +408,7 @@ def test_batch_norm_never_sees_a_single_sample() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("heterogeneous", [False, True])
 def test_schedules_and_limits_end_together_at_any_speeds(mode: str, heterogeneous: bool) -> None:
@@ -452,8 +450,7 @@ class Shuffled(torch.utils.data.IterableDataset[tuple[torch.Tensor, torch.Tensor
             yield left.pop(int(torch.randint(len(left), ())))
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("num_samples", [96, 97, 107, 5])
 @pytest.mark.parametrize("drop_last", [False, True])
@@ -643,7 +640,7 @@ def test_a_model_may_be_trained_in_one_job_after_the_other() -> None:
     torch.testing.assert_close(train(alone=False), train(alone=True))
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("habit", ["look inside", "kept iterator", "look at another"])
 def test_a_peek_by_the_first_worker_loses_no_samples(habit: str) -> None:
     def worker(job: Job) -> tuple[int, float]:

@@ -167,7 +167,7 @@ def with_optimizer(name: str, epochs: int = 2) -> Script:
 NAMES = ["centered", "factored", "sparse_adam"]
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", [*NAMES, "accumulating"])
 def test_servers_run_optimizers_that_need_shapes_or_rows(name: str) -> None:
     check(with_optimizer(name), optimizer_on="servers")
@@ -180,7 +180,7 @@ def test_a_single_process_runs_optimizers_that_need_shapes_or_rows(name: str) ->
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["hybrid", "async"])
 @pytest.mark.parametrize("name", NAMES)
 def test_optimizers_that_need_shapes_train_with_several_groups(
@@ -196,7 +196,7 @@ def test_optimizers_that_need_shapes_train_with_several_groups(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("before", "after"), [("servers", "servers"), ("workers", "servers"), ("servers", "workers")])
 @pytest.mark.parametrize("name", ["factored", "sparse_adam"])
 def test_optimizers_that_need_shapes_resume(tmp_path: Path, name: str, before: str, after: str) -> None:
@@ -294,7 +294,7 @@ def test_the_advice_for_a_later_parameter_group_gives_the_same_result() -> None:
     check(script, optimizer_on="servers")
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("place", PLACES)
 def test_state_dict_hooks_see_and_change_the_state(place: str) -> None:
     def pack(_: object, saved: dict[str, Any]) -> dict[str, Any]:
@@ -358,7 +358,7 @@ def test_servers_refuse_weights_that_are_tied_later() -> None:
         run(tied("late"), optimizer_on="servers")
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("way", "place"), [("parameter", "servers"), ("columns", "servers"), ("late", "workers")])
 def test_other_ties_train_as_in_one_process(way: str, place: str) -> None:
     check(tied(way), optimizer_on=place)
@@ -379,8 +379,7 @@ def test_max_norm_is_refused_only_where_workers_would_differ() -> None:
         )
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("by_own_batch", [False, True])
 @pytest.mark.parametrize("steps", [range(1), range(3, 10)])
@@ -402,8 +401,7 @@ def test_weights_that_follow_the_local_batch_are_warned_of(
     assert caplog.text.count("differently on each") == by_own_batch
 
 
-@pytest.mark.slow(quick=2)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("has_loader", [True, False])
 @pytest.mark.parametrize(
     "settings",
@@ -449,8 +447,7 @@ CLIPS: dict[str, Callable[[Any, list[nn.Parameter]], object]] = {
 }
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("clip", CLIPS)
 @pytest.mark.parametrize("way", ["all", "after_backward", "in_turn", "before_both_steps"])
@@ -476,7 +473,7 @@ def test_assigned_gradients_are_pooled_before_they_are_used(way: str, clip: str,
     check(script, optimizer_on=place)
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("options", [{"loss": "sum"}, {"loss": "mean"}, {"gradients": "sharded"}], ids=str)
 def test_missing_gradients_may_be_filled_with_zeros(options: dict[str, str]) -> None:
     def script(job: Job | None) -> list[torch.Tensor]:
@@ -514,8 +511,7 @@ def test_assigned_gradients_cannot_be_sharded() -> None:
 UNTRAINED, KEPT = "Each worker saw only its part of the data", "no longer weighted by their samples"
 
 
-@pytest.mark.slow(quick=2)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("when", ["before_the_optimizer", "before_training", "after_training", "peek", "never"])
 def test_a_pass_without_backward_is_warned_of(caplog: pytest.LogCaptureFixture, when: str) -> None:
     def worker(job: Job) -> None:

@@ -128,8 +128,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("loss", "tail"), [("mean", 0), ("mean", 1), ("mean", 7), ("sum", 0), ("class weights", 7)])
 def test_a_period_of_one_without_delay_equals_sync_mode_under_plain_sgd(loss, tail):
     data = make_data(5 * BATCH + tail)
@@ -175,7 +174,7 @@ def simulate(data, make_optimizer, *, period, rate=1.0, momentum=0.0):
     return merged
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("make_optimizer", "rate", "momentum"), [(adam, 1, 0), (SignDescent, 1, 0), (adam, 0.7, 0.9)])
 def test_groups_step_their_own_optimizers_and_servers_the_outer_one(make_optimizer, rate, momentum):
     data = make_data(11 * BATCH)
@@ -274,7 +273,7 @@ def test_weights_that_all_workers_load_before_the_end_are_the_final_ones():
     assert_all(run_ranks(worker, num_workers=4, config=settings()), flat(make_model()), 0)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_mode(group_size):
     worker = partial(load_initial_weights_at_the_end, on_all=False)
@@ -282,6 +281,7 @@ def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", [WithMasterWeights, DualAveraging])
 def test_an_optimizer_that_computes_the_parameters_from_its_state_keeps_the_merges(kind):
     data = make_data(20 * BATCH)
@@ -333,7 +333,7 @@ def changing_groups(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("window", [{}, {"deadline": "fixed", "fixed_s": 0.0001}], ids=["grace", "hasty"])
 def test_every_change_is_applied_once_across_migration_and_lost_messages(codec, window):
@@ -402,6 +402,7 @@ def keep_first(folder):
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("prior", [True, False], ids=["given groups", "the checkpoint's groups"])
 def test_a_resume_gives_each_group_its_optimizer_state_and_the_servers_their_momentum(folder, prior):
     merge = AT_ONCE | {"outer_momentum": 0.5}
@@ -423,7 +424,7 @@ RESUMES = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("direction", ["from", "to"])
 @pytest.mark.parametrize("other", RESUMES)
 def test_every_change_is_applied_once_across_a_resume_with_other_groups_or_modes(folder, other, direction):

@@ -90,8 +90,7 @@ def whole_batches(epochs: int) -> Iterator[list[torch.Tensor]]:
             yield [samples[begin : begin + BATCH]]
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("script", [gan, one_loss, in_turns])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("num_servers", [1, 2])
@@ -234,6 +233,7 @@ def weights(both: list[nn.Linear]) -> list[float]:
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("codec", ["none", "topk:0.05"])
 def test_a_step_of_one_leaves_the_other_where_it_is(mode: str, codec: str) -> None:
@@ -310,7 +310,7 @@ def test_sums_that_were_set_to_zero_and_a_step_left_out(num_workers: int) -> Non
         assert found == pytest.approx([-0.03, -0.03])
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize("num_workers", [1, 3])
 def test_sums_in_a_gan_whose_generator_learns_through_the_critic(num_workers: int, set_to_none: bool) -> None:

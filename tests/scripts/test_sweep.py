@@ -10,7 +10,7 @@ pytestmark = pytest.mark.usefixtures("both_places")
 
 
 @pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=16)
+@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("case", covering(HABITS), ids=text)
 def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]) -> None:
     check(case)

@@ -69,7 +69,7 @@ def gpus_of_workers(slurm: Slurm, job: str) -> list[str]:
     return [gpu for _, _, gpu in found]
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "flags",
     [
@@ -107,7 +107,8 @@ def finish(slurm: Slurm, job: str, *nodes: str) -> None:
     assert slurm.leaves_nothing(job)
 
 
-@pytest.mark.parametrize("way", [pytest.param("kill", marks=pytest.mark.full), "cut"])
+@pytest.mark.full
+@pytest.mark.parametrize("way", ["kill", "cut"])
 def test_a_job_loses_a_worker_and_its_server_and_stays_in_its_allocation(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=2", "-p", "gpu", "--gpus=4", "--cpus-per-gpu=2", "--server-num=2", *SURVIVOR)
     assert trains(slurm, job, "0.0") == ["slurm-4,slurm-5,slurm-6,slurm-7", "slurm-4,slurm-5"]

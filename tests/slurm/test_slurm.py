@@ -77,6 +77,7 @@ def short(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Slurm, str
     slurm.end()
 
 
+@pytest.mark.full
 def test_a_job_with_a_short_time_limit_is_accepted(short: tuple[Slurm, str]) -> None:
     slurm, job = short
     assert slurm.facts(job)["TimeLimit"] == "00:01:00"
@@ -114,6 +115,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize(
     ("line", "message"), MISTAKES, ids=["flag", "roles", "forgotten -n", "PMI", "het-group", "log"]
 )
@@ -123,7 +125,7 @@ def test_a_user_error_gives_one_message(slurm: Slurm, line: str, message: str) -
     assert (said, code != 0) == ([f"hpcps: {message}"], True), output
 
 
-@pytest.mark.full(ci=5)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("script", [DIGITS, FLIGHTS], ids=["digits", "flights"])
 @pytest.mark.parametrize("way", ["srun", "sbatch", "hetjob", "launch", "mpirun"])
 def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script: list[str]) -> None:
@@ -158,6 +160,7 @@ def test_a_preempted_job_is_requeued(slurm: Slurm) -> None:
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
 
 
+@pytest.mark.full
 def test_a_requeued_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm)
     slurm.call("scontrol", "requeue", job)
@@ -167,6 +170,7 @@ def test_a_requeued_job_resumes(slurm: Slurm) -> None:
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
 
 
+@pytest.mark.full
 def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: Slurm) -> None:
     words, comment, folder = [":", "--bind-to", "a\n#SBATCH --hold"], "it's#\\\"$x", slurm.run.folder
     lines = f"    import sys; assert sys.argv[1:] == {words}\n    job.checkpoint('runs/a')\n    for epoch"
@@ -188,6 +192,7 @@ def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: S
     assert is_done_once(folder) and not list(folder.glob("hpcps-checkpoints-*"))
 
 
+@pytest.mark.full
 def test_a_cancelled_job_is_not_requeued(slurm: Slurm) -> None:
     job = submit_slow(slurm)
     slurm.call("scancel", job)
@@ -213,6 +218,7 @@ def test_a_ddp_script_saves_on_sigterm(slurm: Slurm, flags: list[str]) -> None:
     assert (slurm.run.folder / "saved-0").exists(), slurm.output(job)
 
 
+@pytest.mark.full
 def test_a_lost_node_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
     kill_processes("slurm-5")
@@ -224,6 +230,7 @@ def test_a_lost_node_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     start_node("slurm-5")
 
 
+@pytest.mark.full
 def test_a_lost_rank_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
     lines = processes(slurm.marks[job])
@@ -236,6 +243,7 @@ def test_a_lost_rank_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     assert "hpcps: resuming from" in output and slurm.leaves_nothing(job)
 
 
+@pytest.mark.full
 def test_a_job_that_is_out_of_time_is_requeued(short: tuple[Slurm, str]) -> None:
     slurm, job = short
     slurm.wait_for_start(job, number=2)

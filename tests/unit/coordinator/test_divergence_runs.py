@@ -200,7 +200,7 @@ def check(outcome: Outcome, *, num_samples: int, config: RunConfig) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -121,8 +121,7 @@ KINDS: dict[str, tuple[Make, Make, bool]] = {
 }
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("kind", ["SGD", "Adagrad"])
 @pytest.mark.parametrize(
@@ -147,6 +146,7 @@ def test_tables_train_like_sparse_torch_embeddings(
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("bytes_per_s", "num_turns"), [(1e8, 1), (1e3, 4)])
 def test_over_links_the_rows_of_the_next_batch_are_updated_first(
     monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, num_turns: int
@@ -178,7 +178,7 @@ def test_over_links_the_rows_of_the_next_batch_are_updated_first(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("habit", ["plain", "one does not announce", "accumulates", "drops", "announces late"])
 def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, habit: str) -> None:
     """The last batch has no sample for one of them."""
@@ -209,6 +209,7 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("codec", "error"), [("fp16", 0.002), ("bf16", 0.02), ("int8", 0.02)])
 def test_rows_are_encoded_as_a_rule_says(codec: str, error: float) -> None:
     """They train as well with fewer digits, and a read returns the servers' values."""
@@ -262,6 +263,7 @@ def test_rows_migrate_from_a_server_that_becomes_slow(
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 def test_groups_train_on_one_table(mode: str) -> None:
     """Nobody waits for rows of other groups, and the loss falls; at the end all see the same rows."""
@@ -581,7 +583,7 @@ def test_waiting_for_rows_is_not_compute_time(monkeypatch: pytest.MonkeyPatch) -
     assert all(fields["rows_wait_s"] >= 100.0 for fields in fast)
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("habit", ["scales", "accumulates", "sets to zero"])
 def test_common_script_patterns(habit: str) -> None:
     """A loss that overflows at first; two backward calls a step; gradients that are set to zero, not to None."""
@@ -708,7 +710,7 @@ def test_a_table_that_was_frozen_at_first(has_optimizer: bool) -> None:
     ht.run(worker)
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("habit", ["skips a batch", "leaves an epoch", "looks up others"])
 def test_a_batch_may_have_no_use_for_the_rows_that_were_announced(habit: str) -> None:
     def worker(job: Job) -> int:

@@ -57,7 +57,7 @@ GIVES: dict[str, Callable[[Any], object]] = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("way", GIVES)
 def test_a_script_sets_saves_and_restores_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str) -> None:
     for module in (tables, table_weight):
@@ -79,7 +79,7 @@ def test_a_script_sets_saves_and_restores_rows(monkeypatch: pytest.MonkeyPatch, 
         torch.testing.assert_close(got, script(None), rtol=1e-6, atol=1e-6)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_rows_are_loaded_between_epochs(mode: str) -> None:
     def worker(job: Job) -> None:

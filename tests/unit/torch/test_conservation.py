@@ -182,7 +182,7 @@ def test_random_jobs_lose_and_repeat_nothing(seeds: Sequence[int], monkeypatch: 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_sum_of_all_gradients_arrives_in_every_mode(mode: str, seed: int) -> None:

@@ -164,7 +164,7 @@ TOLERANCES = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=8)
+@pytest.mark.full(ci=1)
 @pytest.mark.filterwarnings("ignore:Detected call of .lr_scheduler.step")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=["float32", "float64"])
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS))
@@ -211,7 +211,7 @@ def test_fifty_steps_equal_one_process(num_workers: int, num_servers: int, name:
     assert all(stats.staleness_max == 0 and stats.num_refused == 0 for stats in outcome.stats)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS))
 def test_a_world_of_one_equals_plain_torch_bit_for_bit(name: str) -> None:
     data = dataset()
@@ -357,8 +357,7 @@ def decayed(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=0.01)
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=8)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", [Tied, Frozen, Unused, Strided, Complex])
 @pytest.mark.parametrize("make_optimizer", [decayed, adam], ids=["sgd", "adam"])
 def test_models_of_unusual_form_equal_one_process(kind: Callable[[], nn.Module], make_optimizer: Optimizers) -> None:
@@ -452,7 +451,7 @@ def test_bfloat16_parameters_are_rounded_copies_of_float32_masters() -> None:
 # --- ways of training -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow(quick=3)
+@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.parametrize("set_to_none", [True, False])
 def test_accumulation_equals_the_larger_batch(num_workers: int, set_to_none: bool) -> None:
@@ -561,7 +560,7 @@ def test_batch_weights_make_the_mean_over_tokens() -> None:
     assert difference(outcome.results[0], expected) <= 1e-5
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("num_workers", "num_samples", "batch"), [(4, 33, 2), (4, 3, 16), (2, 17, 16), (4, 21, 5)])
 @pytest.mark.parametrize("heterogeneous", [False, True])
 def test_batches_smaller_than_the_workers_and_tails_of_one(
@@ -577,7 +576,7 @@ def test_batches_smaller_than_the_workers_and_tails_of_one(
         assert difference(params, expected) <= 1e-5
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_loading", [0, 2])
 def test_dataloader_workers_give_the_same_samples(num_loading: int) -> None:
     data = dataset(num_samples=50)
@@ -604,7 +603,7 @@ def test_dataloader_workers_give_the_same_samples(num_loading: int) -> None:
     assert difference(outcome.results[0], expected) <= 1e-6
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_overlap_is_one_step_late_and_no_more(num_workers: int) -> None:
     """A gradient is computed on the parameters before the last step; that is by choice, so it does not decay."""
