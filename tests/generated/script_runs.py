@@ -1,0 +1,136 @@
+"""Runs a generated script under ``hpcps launch --ddp`` and under torchrun, as a user does, and reads what they leave.
+
+With ``HPCPS_TEST_ORACLES=FOLDER``, torchrun's results are kept there by the script's text, and are used again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from launching import REFERENCE_RUN, ROOT, RunMpi
+from script_choices import Choices
+from script_losses import LOSSES
+from script_source import source
+
+from hpcps.core.events import BY_COUNT
+
+__all__ = ["SCRIPT", "Result", "Run", "run_both"]
+
+Result = dict[str, Any]
+
+SCRIPT = "train.py"
+_TIMEOUT_S = 140
+_MOCK_PLUGIN = str(ROOT / "tests" / "device" / "plugin")
+_VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """A job of hpcps: the result of each rank of the script, and the events of all ranks."""
+
+    results: list[Result]
+    events: list[dict[str, Any]]
+
+    def of_event(self, name: str) -> list[dict[str, Any]]:
+        return [each for each in self.events if each.get("event") == name]
+
+    @property
+    def notices(self) -> list[str]:
+        return list(dict.fromkeys(each["text"] for each in self.of_event("script")))
+
+    @property
+    def sizes(self) -> list[tuple[int, ...]]:
+        """The samples that each worker has trained on, by step."""
+        steps = self.of_event("step")
+        ranks = sorted({each["rank"] for each in steps})
+        return list(zip(*([each["num_samples"] for each in steps if each["rank"] == r] for r in ranks), strict=True))
+
+    @property
+    def steps_before_pooling(self) -> int | None:
+        """The steps that had ended when hpcps warned that it weights a mean by its count; None without that warning."""
+        warnings = [each for each in self.of_event("script") if each.get("warning") == BY_COUNT]
+        if not warnings:
+            return None
+        first = warnings[0]
+        return sum(each["rank"] == first["rank"] and each["t_s"] < first["t_s"] for each in self.of_event("step"))
+
+
+def run_both(choices: Choices, folder: Path) -> tuple[Run, list[Result]]:
+    """Return the job of hpcps, and the oracle's result on each rank. A crash or a hang is an `AssertionError`.
+
+    The oracle is the same script under torchrun. After a warning that a mean is weighted by its count, it divides by
+    the count of the global batch, as one process would.
+    """
+    if not LOSSES[choices.loss].count:
+        with _oracle(choices, None, folder / "torchrun") as oracle:
+            return _under_hpcps(choices, folder / "hpcps"), oracle()
+    run = _under_hpcps(choices, folder / "hpcps")
+    num_steps = run.steps_before_pooling
+    num_dummies = choices.extra_batch == "dummy"
+    pooled_from = None if num_steps is None else (num_steps - num_dummies) * choices.accumulation
+    with _oracle(choices, pooled_from, folder / "torchrun") as oracle:
+        return run, oracle()
+
+
+def _under_hpcps(choices: Choices, folder: Path) -> Run:
+    words = ["hpcps", "launch", "--ddp", f"--worker-num={choices.num_workers}"]
+    # The given speeds hold for the whole run, so that the load of the host decides nothing.
+    words += [f"--capacity-prior={':'.join(map(str, choices.speeds))}"]
+    words += ["--set=capacity.rebalance=off", "--set=capacity.warmup_steps=1000"]
+    with _started(words, choices, source(choices), folder) as finish:
+        results = finish()
+    lines = [line for path in sorted(folder.rglob("*.jsonl")) for line in path.read_text().splitlines()]
+    return Run(results, [json.loads(line) for line in lines])
+
+
+@contextlib.contextmanager
+def _oracle(choices: Choices, pooled_from: int | None, folder: Path) -> Iterator[Callable[[], list[Result]]]:
+    text = source(choices, pooled_from)
+    key = hashlib.sha256(f"{torch.__version__} {choices.num_workers} {text}".encode()).hexdigest()[:16]
+    kept = Path(cache, key) if (cache := os.environ.get("HPCPS_TEST_ORACLES")) else None
+    if kept is not None and kept.exists():
+        yield lambda: _results(choices, kept)
+        return
+    words = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    words += [f"--nproc-per-node={choices.num_workers}", REFERENCE_RUN]
+    with _started(words, choices, text, folder) as finish:
+        yield finish
+    if kept is not None:
+        shutil.copytree(folder, kept)
+
+
+@contextlib.contextmanager
+def _started(launcher: list[str], choices: Choices, text: str, folder: Path) -> Iterator[Callable[[], list[Result]]]:
+    """Start a script, and yield a function that waits for its results."""
+    folder.mkdir(parents=True)
+    runner = RunMpi(folder)
+    runner.script(text, SCRIPT)
+    # This replaces the path that other tests' jobs get, with its stub of torch's compiler.
+    search = [_MOCK_PLUGIN if choices.device == "mock" else "", os.environ.get("PYTHONPATH", "")]
+    variables = {**_VARIABLES, "PYTHONPATH": os.pathsep.join(filter(None, search)), "STANDIN_DELAY_US": "0"}
+    started = runner.start([sys.executable, "-m", *launcher, SCRIPT], variables)
+
+    def finish() -> list[Result]:
+        job = runner.finish(*started, timeout_s=_TIMEOUT_S)
+        assert job.rc == 0, f"{launcher[0]} ended with code {job.rc} in {folder}:\n{job.output[-6000:]}"
+        return _results(choices, folder)
+
+    try:
+        yield finish
+    finally:
+        runner.end()
+        started[0].wait()
+
+
+def _results(choices: Choices, folder: Path) -> list[Result]:
+    return [torch.load(folder / f"result-{rank}.pt", weights_only=True) for rank in range(choices.num_workers)]

@@ -1,0 +1,158 @@
+"""The generator and its checks, without any job."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+
+import pytest
+import torch
+from script_checks import TOLERANCES, distance, faults
+from script_choices import DIMENSIONS, NUM_EPOCHS, STEPS_PER_EPOCH, Choices, choose
+from script_losses import LOSSES
+from script_parts import definitions
+from script_runs import Result, Run
+from script_seeds import CI_SEEDS, COMBINATIONS, FULL_SEEDS
+from script_source import source, with_imports
+
+from hpcps.core.events import BY_COUNT
+
+NUM_STEPS = NUM_EPOCHS * STEPS_PER_EPOCH
+QUIET = dict.fromkeys(("average", "teacher", "callback", "collective"), "never")
+BASE = dataclasses.replace(
+    choose(0),
+    **QUIET,
+    loop="accelerate",
+    device="cpu",
+    num_workers=2,
+    precision="fp32",
+    kernels="same",
+    loss="cross_entropy",
+    accumulation=4,
+    batch=4,
+    has_little_memory=False,
+    outputs="dropped",
+    extra_batch="none",
+)
+MOVES = "balancing whole micro-batches: 8 per step"
+
+
+def test_the_tiers_have_20_and_500_different_scripts() -> None:
+    texts = {source(choose(seed)) for seed in (*CI_SEEDS, *FULL_SEEDS)}
+    assert (len(CI_SEEDS), len(texts)) == (20, 500)
+    for text in texts:
+        compile(text, "train.py", "exec")
+
+
+def test_the_scripts_of_ci_cover_every_value_and_combination() -> None:
+    scripts = [choose(seed) for seed in CI_SEEDS]
+    for name, values in DIMENSIONS.items():
+        assert {getattr(each, name) for each in scripts} == set(values), name
+    assert [name for name, holds in COMBINATIONS.items() if not any(map(holds, scripts))] == []
+
+
+def define(choices: Choices, monkeypatch: pytest.MonkeyPatch) -> dict:
+    monkeypatch.setenv("RANK", "0")
+    names: dict = {}
+    exec(with_imports(definitions(dataclasses.replace(choices, has_little_memory=False))), names)
+    return names
+
+
+@pytest.mark.parametrize("seed", CI_SEEDS)
+def test_a_wrong_weight_is_far_beyond_the_tolerance(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    choices = choose(seed)
+    names = define(choices, monkeypatch)
+    samples = names["make_samples"]()
+
+    def train(weights: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """One process, which multiplies the gradient of each quarter of the global batch by a weight."""
+        torch.manual_seed(0)
+        net = names["Net"]()
+        initial = names["flat"](net.parameters())
+        optimizer = names["make_optimizer"](net)
+        for _ in range(NUM_EPOCHS):
+            for indices in torch.randperm(len(samples)).tensor_split(STEPS_PER_EPOCH):
+                x, y, labels, mask, _ = samples[indices]
+                out = net(x)
+                own = weights[4 * torch.arange(len(x)) // len(x), None, None]
+                names["criterion"](own * out + (1 - own) * out.detach(), y, labels, mask).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return names["flat"](net.parameters()), initial
+
+    unweighted, _ = train(torch.tensor([2 / 3, 2 / 3, 2 / 3, 2]))  # the mean of two ranks' means, at 3:1
+    assert distance(unweighted, *train(torch.ones(4))) > 2 * TOLERANCES[choices.precision]
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_a_loss_is_coupled_if_weights_cannot_pool_it(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = define(dataclasses.replace(BASE, loss=name, batch=16, num_tokens=5, num_classes=5), monkeypatch)
+    samples = names["make_samples"]()
+    out = torch.randn(32, 5, 5, generator=torch.Generator().manual_seed(0), requires_grad=True)
+
+    def gradient_and_count(rows: slice) -> tuple[torch.Tensor, float]:
+        _, y, labels, mask, _ = samples[rows]
+        (gradient,) = torch.autograd.grad(names["criterion"](out[rows], y, labels, mask), out)
+        own = "1" if name == "sum_over_constant" else LOSSES[name].count or "len(y)"
+        return gradient, eval(own, {**names, "y": y, "mask": mask})
+
+    first, second, pooled = (torch.mul(*gradient_and_count(slice(*ends))) for ends in ((0, 24), (24, 32), (0, 32)))
+    assert (distance(first + second, pooled) > 1e-5) == LOSSES[name].is_coupled
+
+
+def job(sizes: tuple[int, int], *notices: str, results: list[Result], warning: str = "") -> Run:
+    """A job with even batches in its first three steps, after which it gives some notices."""
+    events = [
+        {"event": "step", "rank": rank, "t_s": step, "num_samples": size if step > 2 else sum(sizes) // 2}
+        for rank, size in enumerate(sizes, start=1)
+        for step in range(NUM_STEPS)
+    ]
+    events += [{"event": "script", "rank": 1, "t_s": 4.5, "text": text, "warning": warning} for text in notices]
+    return Run(results, events)
+
+
+def oracle() -> list[Result]:
+    ones = torch.ones(3)
+    result = {"initial": 0 * ones, "parameters": ones, "average": ones / 2, "observed": [(1, ones)], "scale": 512.0}
+    return [result, copy.deepcopy(result)]
+
+
+@pytest.mark.parametrize(
+    ("changes", "sizes", "notice", "expected"),
+    [
+        ({}, (24, 8), MOVES, ""),
+        ({}, (24, 8), "", ""),
+        ({}, (16, 16), "train.py:12 couples the samples", "is separable, and is not balanced"),
+        ({"loss": "batch_dice"}, (24, 8), MOVES, ""),
+        ({"loss": "batch_dice"}, (24, 8), "", "samples depend on each other"),
+        ({"average": "iteration"}, (24, 8), MOVES, "leave something behind"),
+        ({"loss": "batch_dice", "outputs": "kept"}, (16, 16), "train.py:12 couples the samples", ""),
+        ({"loss": "batch_dice", "outputs": "kept"}, (16, 16), "it couples the samples", "no reason names a line"),
+        ({"has_little_memory": True}, (20, 12), "", "memory is not reported"),
+    ],
+)
+def test_the_balance_is_judged(changes: dict, sizes: tuple[int, int], notice: str, expected: str) -> None:
+    results = [{**each, "kept": [(torch.arange(2), torch.ones(2, 3))]} for each in oracle()]
+    found = faults(dataclasses.replace(BASE, **changes), job(sizes, notice, results=results), results)
+    assert len(found) == bool(expected) and expected in "".join(found)
+
+
+def test_a_warning_does_not_excuse_steps_that_were_cut_before_it() -> None:
+    run = job((24, 8), "weighted by that count", results=oracle(), warning=BY_COUNT)
+    found = faults(dataclasses.replace(BASE, loss="masked_mean"), run, oracle())
+    assert found == ["the mean is weighted by its count only after batches were cut"]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("parameters", torch.full((3,), torch.nan)),
+        ("average", torch.full((3,), 0.501)),
+        ("observed", [(2, torch.ones(3))]),
+        ("scale", 256.0),
+    ],
+)
+def test_a_difference_on_the_last_rank_is_found(name: str, value: object) -> None:
+    results = oracle()
+    results[1][name] = value
+    assert faults(BASE, job((24, 8), results=results), oracle())[0].startswith(f"{name} of rank 1 is at distance")
