@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import torch
 
-__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents", "snapshot"]
+__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents", "numbers_in", "snapshot"]
 
 _Batch = TypeVar("_Batch")
 _ALIGN_BYTES = 16
@@ -156,6 +156,16 @@ def contents(value: Any) -> tuple[str, list[Any]]:
         names = getattr(value, "__dict__", None) or [field.name for field in dataclasses.fields(value)]
         return "fields", [each for name in names for each in (name, getattr(value, name))]
     raise Unsendable(f"a {type(value).__name__}")
+
+
+def numbers_in(batch: object, *, depth: int = 0) -> Iterator[float]:
+    """Yield the Python and numpy numbers that a batch holds beside its tensors."""
+    if isinstance(batch, int | float | np.integer | np.floating):
+        yield float(batch)
+    elif depth <= _MAX_DEPTH:
+        with contextlib.suppress(Unsendable):
+            for each in contents(batch)[1]:
+                yield from numbers_in(each, depth=depth + 1)
 
 
 def _pairs(items: list[Any]) -> Iterator[tuple[Any, Any]]:

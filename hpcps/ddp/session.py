@@ -60,10 +60,12 @@ class Session(LoopHooks):
     Attributes:
         job: the worker's job.
         notices: what the user is told.
+        has_moved_batches: the workers have run different numbers of micro-batches.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
+        self.has_moved_batches = False
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
         self.notices.say_unused_settings()
@@ -164,7 +166,7 @@ class Session(LoopHooks):
             self._stop_balancing(reason)
             self._local.stop(reason)
         if not state.is_started:
-            with unintercepted():
+            with unintercepted(), untraced():
                 self._start(model, state, reason)
         self._local.begin_forward(model, state)
         if self._place is not None:
@@ -233,7 +235,7 @@ class Session(LoopHooks):
             return None
         if self._balances:
             self._weighting.before_gather()
-        lengths = uneven_lengths(self._worker, tensor, name=name) if self._balancer.is_uneven else None
+        lengths = uneven_lengths(self._worker, tensor, name=name) if self._is_uneven else None
         if lengths is None:
             return None
         parts = gather_parts(tensor, lengths)
@@ -264,6 +266,10 @@ class Session(LoopHooks):
     @property
     def _is_closed(self) -> bool:
         return self._phase is Phase.CLOSED
+
+    @property
+    def _is_uneven(self) -> bool:
+        return self._balancer.is_uneven or self.has_moved_batches
 
     def _start(self, model: Model, state: ModelState, reason: str) -> None:
         """Run at a model's first training forward pass. Collective over the workers."""

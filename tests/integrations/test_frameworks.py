@@ -96,7 +96,7 @@ def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun
 def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, torchrun):
     flags = ["--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.warmup_steps=1000"]
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / "train_whole.py"))
-    for text in ("completed locally", "feeds the gradient", "of train_whole.py may depend on the number of iterations"):
+    for text in ("completed locally", "feeds the gradient", "may depend on the number of iterations"):
         assert text in job.output
     found = results(run_mpi.folder, 2)
     fast, slow = (each.pop("counts") for each in found)

@@ -14,10 +14,11 @@ from typing import Any
 
 from hpcps.core import patching
 from hpcps.ddp.micro.loop_source import read_loop
+from hpcps.ddp.micro.objections import Objection
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough
-from hpcps.ddp.micro.trial import Objection
 from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
+from hpcps.torch.intercept.sites import script_site
 
 __all__ = ["dealt_batches", "needs_equal_counts", "new_steps", "patch"]
 
@@ -59,12 +60,12 @@ def patch(module: Any, *, session: Session) -> None:
 
 
 def new_steps(session: Session, loader: Any, accelerator: Any, *, may_cut: bool = True) -> WholeSteps:
-    """Return the steps of a loop over a loader."""
+    """Return the steps of a loop over a loader. Only a script that has asked for moving forbids cutting."""
     try:
         num_steps = -(-len(loader) // accelerator.gradient_accumulation_steps)
     except TypeError:
         num_steps = 0
-    return WholeSteps(session, num_steps=num_steps, may_cut=may_cut)
+    return WholeSteps(session, num_steps=num_steps, may_cut=may_cut, allows_totals=not may_cut)
 
 
 def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, steps: WholeSteps) -> Iterator[Any]:
@@ -94,7 +95,7 @@ def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, step
                 if steps.is_uneven:
                     accelerator.step = count - 1 if is_last else 0
                 elif _learning_rates(accelerator) != rates:
-                    steps.object(Objection.UPDATES)
+                    steps.object(Objection.UPDATES, script_site())
                 yield batch
     yield from batches  # the loader ends its epoch when it is asked for one more
 

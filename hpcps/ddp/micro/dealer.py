@@ -21,7 +21,7 @@ from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.packing import Packed, Packer, Unsendable
 from hpcps.ddp.transfer import transfer
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
-from hpcps.torch.device.devices import activation_headroom
+from hpcps.torch.device.devices import accelerator, activation_headroom
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 
@@ -85,6 +85,8 @@ class Hand:
     sizes: list[int]
     has_moved: bool
     """Whether a batch has moved on any worker."""
+    origins: list[tuple[int, int]]
+    """For each batch: the worker that has drawn it, and its place among that worker's."""
 
 
 class Dealer:
@@ -99,8 +101,11 @@ class Dealer:
         self._worker = worker
         self._packer = Packer()
         self._fit = CostFit()
+        self._largest = np.zeros(NUM_FEATURES)
+        """The features of the largest batches that have run beside the optimizer's state."""
         self._limits = np.zeros(NUM_FEATURES)
         self._s_per_byte = 0.0
+        self._is_connected = False
         self._num_slots = 0
         self._num_steps = 0
 
@@ -111,10 +116,16 @@ class Dealer:
         if capacity.rebalance or self._num_steps <= capacity.settle_steps:
             self._fit.add_step(features[seconds > 0], seconds[seconds > 0])
         largest = features.max(axis=0)
-        self._limits = np.minimum(np.maximum(self._limits, largest * activation_headroom(device)), _UNLIMITED)
+        # The peak of the first step lacks the optimizer's state, and a script may allocate more at any time.
+        if self._num_steps > 1:
+            self._largest = np.maximum(self._largest, largest)
+        self._limits = np.minimum(np.maximum(self._largest, largest * activation_headroom(device)), _UNLIMITED)
 
-    def offer(self, batches: Sequence[Any], extras: Sequence[float]) -> Offers:
+    def offer(self, batches: Sequence[Any], extras: Sequence[float], *, device: torch.device) -> Offers:
         """Tell the others about this worker's batches, and some further numbers. Collective over the workers."""
+        if device.type != "cpu":  # or a transfer would wait for the slowest optimizer step, and be timed with it
+            with self._worker.metrics.waiting():
+                accelerator(device).current_stream(device).synchronize()
         packed = [self._pack(batch) for batch in batches]
         entries = [
             number
@@ -153,8 +164,39 @@ class Dealer:
             yield from kept
             yield from (self._packer.unpack(part, model.device) for part in parts)
 
-        sizes = [*offers.table[(runners == index) & is_own, _SAMPLES], *offers.table[is_received, _SAMPLES]]
-        return Hand(batches(), [int(size) for size in sizes], has_moved)
+        rows = np.concatenate([np.flatnonzero((runners == index) & is_own), np.flatnonzero(is_received)])
+        places = rows - np.searchsorted(offers.owners, offers.owners[rows])
+        origins = list(zip(offers.owners[rows].tolist(), places.tolist(), strict=True))
+        return Hand(batches(), offers.table[rows, _SAMPLES].astype(int).tolist(), has_moved, origins)
+
+    def send_back(self, hand: Hand, results: Sequence[list[Any]], model: DistributedDataParallel) -> dict[int, Any]:
+        """Return the results of the batches that this worker has drawn, by their place. Collective over the workers.
+
+        Args:
+            hand: the batches that it has run.
+            results: for each of them a list of tensors, numbers, text and lists; an empty one is left out.
+            model: its process group carries them.
+        """
+        index = self._worker.worker_index
+        by_owner: list[list[Any]] = [[] for _ in range(self._worker.num_workers)]
+        for (owner, place), result in zip(hand.origins, results, strict=True):
+            if result:
+                by_owner[owner].append([place, result])
+        found = dict(by_owner[index])
+        if not hand.has_moved:
+            return found
+        packer = Packer()
+        packer.pack([])  # it unpacks only the containers that it has packed
+        outgoing = [[packer.pack(each)] if each and owner != index else [] for owner, each in enumerate(by_owner)]
+        with self._worker.metrics.waiting():
+            row = [sum(packed.num_bytes for packed in each) for each in outgoing]
+            sizes = self._worker.client.gather(row, "the results of the other workers' micro-batches").astype(np.int64)
+            if sizes.any():
+                for part in transfer(
+                    outgoing, sizes[:, index].tolist(), group=model.process_group, device=model.device
+                ):
+                    found |= dict(packer.unpack(part, model.device))
+        return found
 
     def _pack(self, batch: object) -> Packed | None:
         try:
@@ -206,8 +248,9 @@ class Dealer:
         began_s = time.monotonic()
         with self._worker.metrics.waiting():
             received = transfer(outgoing, in_bytes, group=model.process_group, device=model.device)
-        if sum(in_bytes) >= _TIMED_BYTES:
+        if sum(in_bytes) >= _TIMED_BYTES and self._is_connected:
             self._s_per_byte = (time.monotonic() - began_s) / sum(in_bytes)
+        self._is_connected = True  # NCCL opens its connections in the first all-to-all
         senders = (each for each in workers if in_bytes[each])
         sizes = (num_bytes[(offers.owners == each) & (runners == index)].tolist() for each in senders)
         return [part for data, own in zip(received, sizes, strict=True) for part in torch.split(data, own)]

@@ -6,14 +6,18 @@ As for the ``Trainer`` of transformers, the batches of a step are deferred to it
 from __future__ import annotations
 
 import functools
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from hpcps.core import patching
 from hpcps.ddp.inspection import leading_length
+from hpcps.ddp.micro.lightning_logs import DeferredLogs
+from hpcps.ddp.micro.objections import Objection
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
 from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
+from hpcps.torch.intercept.sites import definition_site
 
 __all__ = ["DeferredRun", "patch"]
 
@@ -46,6 +50,7 @@ class DeferredRun:
         self._loop = loop
         self._session = session
         self._model: Any = None
+        self._num_accumulated = 0
         self._steps: WholeSteps | None = None
         self._calls: list[Any] = []
 
@@ -56,7 +61,8 @@ class DeferredRun:
     def __call__(self, optimizer: Any, batch_idx: int, kwargs: Any) -> Any:
         loop = self._loop
         trainer = loop.trainer
-        if trainer.strategy.model is not self._model:
+        # A GradientAccumulationScheduler changes the number between epochs.
+        if trainer.strategy.model is not self._model or trainer.accumulate_grad_batches != self._num_accumulated:
             self._begin(kwargs)
         steps = self._steps
         if steps is None or self._ddp is None or not (steps.is_active and self._session.may_move_batches(self._ddp)):
@@ -70,19 +76,36 @@ class DeferredRun:
             return {}
         calls = [*self._calls, kwargs]
         self._calls = []
+        with DeferredLogs(trainer.lightning_module) as logs:
+            outputs = self._run_step(steps, calls, logs, optimizer=optimizer, batch_idx=batch_idx)
+        for place, entries in sorted(steps.send_back(logs.by_batch, self._ddp).items()):
+            logs.replay(entries, calls[place]["batch"])
+        trainer._logger_connector.on_batch_start(kwargs["batch"])
+        return outputs
+
+    def _run_step(
+        self, steps: WholeSteps, calls: list[Any], logs: DeferredLogs, *, optimizer: Any, batch_idx: int
+    ) -> Any:
+        loop = self._loop
+        module = loop.trainer.lightning_module
+        assert self._ddp is not None
         with steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls)) as dealt:
             for own, is_last in dealt:
-                trainer._logger_connector.on_batch_start(own["batch"])  # self.log weights by its size
+                logs.begin_batch(own["batch"])
                 if is_last:
                     outputs = type(loop).run(loop, optimizer, batch_idx, own)
-                else:
-                    with self._ddp.no_sync():
-                        loop._make_closure(own, optimizer, batch_idx)()
+                    continue
+                lengths = _lengths(module) if steps.is_on_trial else None
+                with self._ddp.no_sync():
+                    loop._make_closure(own, optimizer, batch_idx)()
+                if lengths is not None and lengths != _lengths(module):
+                    steps.object(Objection.KEEPS, definition_site(module.training_step))
         return outputs
 
     def _begin(self, kwargs: Any) -> None:
         trainer = self._loop.trainer
         num_accumulated = trainer.accumulate_grad_batches
+        self._num_accumulated = num_accumulated
         self._model = trainer.strategy.model
         self._ddp = ddp_of(self._model)
         self._steps = None
@@ -90,11 +113,21 @@ class DeferredRun:
         if "batch" not in kwargs or not accumulates_enough(num_accumulated, leading_length(kwargs) or 1):
             return
         if hook := _own_hook([trainer.lightning_module, trainer.datamodule, *trainer.callbacks]):
-            self._session.notices.say_unmoved(f"{hook} expects each batch to run at once")
+            self._session.notices.say_unmoved(
+                f"{hook} expects each batch to run at once; do its work in training_step, or once per step in"
+                " on_before_optimizer_step"
+            )
             return
         num_batches = trainer.num_training_batches
         num_steps = -(-num_batches // num_accumulated) if isinstance(num_batches, int) else 0
         self._steps = WholeSteps(self._session, num_steps=num_steps)
+
+
+def _lengths(module: Any) -> list[int]:
+    """Return the lengths of a module's lists, also in its dicts: outputs may be kept there as Python numbers."""
+    values = list(vars(module).values())
+    values += [each for value in values if isinstance(value, dict) for each in value.values()]
+    return [len(each) for each in values if isinstance(each, list | deque) and len(each)]
 
 
 def _own_hook(owners: list[Any]) -> str:
@@ -105,5 +138,5 @@ def _own_hook(owners: list[Any]) -> str:
             module = getattr(hook, "__module__", None) or ""
             is_harmless = module.startswith(("lightning.", "pytorch_lightning.")) and not module.endswith(".spike")
             if hook is not None and not is_harmless:
-                return f"{type(owner).__name__}.{name}"
+                return f"{type(owner).__name__}.{name} ({definition_site(hook)})"
     return ""

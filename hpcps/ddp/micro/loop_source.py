@@ -1,7 +1,9 @@
 """Reads the source of a loop that uses ``accelerator.accumulate``, to see whether its number of iterations matters.
 
-It does not if nothing outside ``if accelerator.sync_gradients`` counts the iterations or keeps anything from one to the
-next. What is not recognized as harmless is an objection. Calls inside expressions are left to the trial.
+What happens to tensors is observed (``leftovers.py``). But such a loop makes another number of iterations than under
+torchrun, and no tensor shows a Python counter, or a branch that is taken only in the hundredth iteration. Outside ``if
+accelerator.sync_gradients`` it may therefore only compute values of its own iteration, call accelerate's objects and
+print. Any other statement is unknown, and keeps the micro-batches in place.
 """
 
 from __future__ import annotations
@@ -10,7 +12,6 @@ import ast
 import dis
 import functools
 import linecache
-import os
 from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Any, NamedTuple
@@ -19,8 +20,6 @@ __all__ = ["Loop", "read_loop"]
 
 _UNKNOWN = object()
 _SIMPLE = (ast.Assign, ast.AnnAssign, ast.AugAssign, ast.Delete, ast.Assert, ast.Pass)
-_ACCELERATOR_CALLS = ("backward", "clip_grad_norm_", "clip_grad_value_", "print")
-_STATELESS_CALLS = ("train", "eval", "print", "empty_cache")
 
 
 class Loop(NamedTuple):
@@ -54,9 +53,8 @@ def read_loop(frame: FrameType, loader: object) -> Loop | None:
     if accelerator is None:
         return None
     culprit = next(reader.culprits(loader, _scope(tree, loop)), None)
-    name = os.path.basename(path)
     objection = (
-        f"line {getattr(culprit, 'lineno', 0)} of {name} may depend on the number of iterations; put it under `if"
+        f"{path}:{getattr(culprit, 'lineno', 0)} may depend on the number of iterations; put it under `if"
         " accelerator.sync_gradients`, or use the adapter's Accelerator(micro_batches=True) if it does not"
     )
     return Loop(f"{path}:{loop.lineno}", accelerator, "" if culprit is None else objection)
@@ -73,6 +71,8 @@ class _Reader:
         """Names that this iteration has assigned."""
         self._stale: set[str] = set()
         """Names that it has read before that."""
+        self._borrowed: set[str] = set()
+        """Those of its names that may refer to an object from before the iteration."""
 
     def accelerator(self) -> Any:
         for node in ast.walk(self._loop):
@@ -110,8 +110,9 @@ class _Reader:
                 yield from self._in_block(statement.body, may_leave=may_leave)
             elif isinstance(statement, ast.For):
                 yield from self._in_simple(statement, [statement.iter, statement.target])
+                self._borrowed |= _names([statement.target], ast.Store)
                 yield from self._in_block([*statement.body, *statement.orelse], may_leave=False)
-            elif isinstance(statement, _SIMPLE) or self._is_harmless(statement):
+            elif isinstance(statement, _SIMPLE) or self._is_known(statement):
                 yield from self._in_simple(statement, [statement])
             elif not (
                 isinstance(statement, ast.Raise) or (may_leave and isinstance(statement, ast.Break | ast.Return))
@@ -140,13 +141,20 @@ class _Reader:
         self._stale |= read - inner - self._fresh
         written = (node for node in nodes if isinstance(node, ast.Attribute | ast.Subscript))
         if (stored - inner) & self._stale or any(
-            isinstance(node.ctx, ast.Store) and _root(node) not in self._fresh for node in written
+            isinstance(node.ctx, ast.Store) and not self._is_own(node) for node in written
         ):
             yield statement
+        value = statement.value if isinstance(statement, ast.Assign | ast.AnnAssign) else None
+        if isinstance(value, ast.Name | ast.Attribute | ast.Subscript) and not self._is_own(value):
+            self._borrowed |= stored
         self._fresh |= stored - inner
 
-    def _is_harmless(self, statement: ast.stmt) -> bool:
-        """Whether a statement is a call that keeps nothing for a later iteration."""
+    def _is_own(self, node: ast.expr) -> bool:
+        """Whether an expression is a part of the batch, or of an object that this iteration has computed."""
+        return _root(node) in self._fresh - self._borrowed
+
+    def _is_known(self, statement: ast.stmt) -> bool:
+        """Whether a statement calls accelerate's part of a micro-batch, prints, or changes an object of its own."""
         expression = statement.value if isinstance(statement, ast.Expr) else None
         if not isinstance(expression, ast.Call):
             return isinstance(expression, ast.Constant)
@@ -155,9 +163,8 @@ class _Reader:
             return self._value(function) is print
         owner = self._value(function.value)
         if hasattr(owner, "gradient_state") and hasattr(owner, "accumulate"):
-            return function.attr in _ACCELERATOR_CALLS
-        is_known = _waits_for_sync(owner) or _is_tqdm(type(owner).__module__)
-        return is_known or function.attr in _STATELESS_CALLS or _root(function) in self._fresh
+            return function.attr in ("backward", "print")
+        return _waits_for_sync(owner) or _is_tqdm(type(owner).__module__) or self._is_own(function)
 
     def _value(self, node: ast.expr) -> Any:
         """Return the value of a name or its attribute, if the loop does not assign that name."""

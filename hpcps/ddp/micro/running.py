@@ -2,12 +2,14 @@
 
 Once workers run different numbers of micro-batches, a collective between them would deadlock. During a trial the
 workers run in lockstep, so collectives really run and their call sites are recorded. Later, a collective at such a
-site gets a local result. One at a new site gets it only if a trace shows that it does not feed the gradient; otherwise
-the job ends with an error, because the other workers cannot join it.
+site gets a local result. One at a new site gets it only if a trace shows that it does not feed the gradient, or if it
+follows the backward pass, in which case the trial is repeated. Otherwise the job ends with an error, because the other
+workers cannot join it.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -17,8 +19,11 @@ import torch
 from hpcps.ddp.assignment_client import LoaderSize
 from hpcps.ddp.micro.collectives import Collective, intercept, num_collectives
 from hpcps.ddp.micro.flow import BatchFlow
-from hpcps.ddp.micro.trial import Objection, Trial, late_objection
+from hpcps.ddp.micro.leftovers import Leftovers
+from hpcps.ddp.micro.objections import Finding, Objection
+from hpcps.ddp.micro.trial import Trial, late_objection
 from hpcps.errors import DataError
+from hpcps.torch.intercept.sites import script_site
 from hpcps.worker.stopwatch import Span
 
 __all__ = ["MicroBatch", "Step"]
@@ -34,9 +39,12 @@ class Step:
         num_samples: samples of the micro-batches that it runs.
         shape: the loader size of the step of all workers, or None in the first trial.
         trial: collects evidence, if the step is part of one.
+        leftovers: observes what the micro-batches of such a step leave behind.
         sites: None if the workers run in lockstep; else where collectives are known to allow a local result.
         batches: the micro-batches that have begun.
         has_synced: the gradient has been reduced.
+        has_new_site: a collective at a new site has followed a backward pass, and may feed a later loss.
+        overhead_s: time that the trial has added since the last backward pass.
     """
 
     group: Any
@@ -44,9 +52,17 @@ class Step:
     num_samples: int
     shape: LoaderSize | None = None
     trial: Trial | None = None
+    leftovers: Leftovers | None = None
     sites: set[str] | None = None
     batches: list[MicroBatch] = field(default_factory=list)
     has_synced: bool = False
+    has_new_site: bool = False
+    overhead_s: float = 0.0
+
+    @property
+    def traces_next(self) -> bool:
+        """Whether the operators of the next micro-batch are recorded."""
+        return self.trial is not None and len(self.batches) < self.trial.num_traced
 
 
 class MicroBatch:
@@ -55,6 +71,7 @@ class MicroBatch:
     Attributes:
         work: the timed spans up to the end of each of its backward passes.
         overhead_s: the part of it that hpcps has spent.
+        is_traced: its operators are recorded, so its time does not show the worker's speed.
         calls: the sites of its collectives before its first backward pass, and after it.
     """
 
@@ -67,31 +84,34 @@ class MicroBatch:
         self.shape = step.shape
         self.work: list[Span] = []
         self.overhead_s = 0.0
+        self.is_traced = step.traces_next
         self.calls: tuple[list[str], list[str]] = [], []
         self._step = step
         self._index = len(step.batches)
         self._flow: BatchFlow | None = None
         self._inputs: object = None
         self._has_forward = False
-        self._new_site = ""
+        self._site = ""
+        """The script's file and line of its latest backward pass in a trial, or else of a collective at a new site."""
         self._num_collectives = 0
         """What the process group should have counted."""
 
     def begin(self, batch: object) -> None:
         """Run before the script gets the batch."""
         step = self._step
-        step.batches.append(self)
-        if step.trial is not None:
+        if step.trial is not None and step.leftovers is not None:
             self._num_collectives = num_collectives(step.group)
-            if self._index < step.trial.num_traced:
+            if self.is_traced:
                 self._flow = step.trial.flow
-                self._flow.begin(batch)
+                self._flow.begin(batch, own=step.leftovers.own, records_backward=not self.is_last)
+        step.batches.append(self)
         if step.trial is not None or step.sites is not None:
             intercept(self._on_collective)
 
     def end(self) -> None:
         """Run when the script is done with it, also after an exception."""
         intercept(None)
+        began_s = time.monotonic()
         trial = self._step.trial
         if trial is not None and not self.is_last:
             self._check_unseen(trial)
@@ -99,38 +119,54 @@ class MicroBatch:
             trial.end_traced(is_last=self.is_last)
         elif self._flow is not None:
             self._flow.read()
+        if self._step.leftovers is not None:
+            ops = self._flow.take_ops() if self._flow is not None else ()
+            self._step.leftovers.end_batch(ops, index=self._index, is_last=self.is_last)
+            self._step.overhead_s += time.monotonic() - began_s
+        if self._flow is not None:
+            self._step.overhead_s += self._flow.take_overhead_s()
         self._flow = None
 
     def begin_forward(self, inputs: object, *, syncs: bool) -> None:
         self._has_forward = True
         self._inputs = inputs if self._flow is not None else None
+        if self._step.leftovers is not None:
+            self._step.leftovers.begin_forward()
         if syncs and not self.is_last:
             self._object(Objection.SYNCS)
 
     def end_forward(self, outputs: object) -> None:
         if self._flow is not None and self._inputs is not None:
             self._flow.note_model(self._inputs, outputs)
+            if self._step.leftovers is not None and self._index:
+                self._step.leftovers.end_forward(script_site())
         self._inputs = None
 
     def begin_backward(self, losses: Sequence[torch.Tensor]) -> float:
         step = self._step
         flow = self._flow
         if step.trial is not None and not step.has_synced:
+            self._site = script_site()
             self._check_unseen(step.trial)
-        if flow is None:
-            return 0.0
-        flow.note_loss(losses)
-        if step.sites is not None:
+            if step.leftovers is not None:
+                step.leftovers.begin_backward(self._site)
+        if flow is not None:
+            flow.note_loss(losses)
+            step.overhead_s += flow.take_overhead_s()
+        if flow is not None and step.sites is not None:
             self._flow = None
             if late_objection(flow.read(), num_workers=step.group.size(), num_accumulated=step.num_drawn):
-                raise _too_late(f"the collective at {self._new_site} may feed the gradient")
-        overhead_s = flow.take_overhead_s()
+                raise _too_late(f"the collective at {self._site} may feed the gradient")
+        overhead_s = step.overhead_s
+        step.overhead_s = 0.0
         self.overhead_s += overhead_s
         return overhead_s
 
     def end_backward(self, work: Span, *, synced: bool) -> None:
         self.work.append(work)
         self._step.has_synced |= synced and self.is_last
+        if self._step.leftovers is not None:
+            self._step.leftovers.end_backward()
 
     def _on_collective(self, call: Collective) -> Any:
         step = self._step
@@ -138,10 +174,14 @@ class MicroBatch:
             return call.run()
         if step.sites is None:
             return self._watch(call)
-        if not call.has_local_result or (call.site not in step.sites and (self.work or not self._has_forward)):
-            raise _too_late(f"the script calls {call.name} at {call.site} between the micro-batches of a step")
-        if call.site not in step.sites and self._flow is None:
-            self._new_site = call.site
+        is_new = call.site not in step.sites
+        if not call.has_local_result or (is_new and not self._has_forward):
+            raise _too_late(f"the script calls {call.name} at {script_site()} between the micro-batches of a step")
+        if is_new and self.work:
+            step.sites.add(call.site)
+            step.has_new_site = True
+        elif is_new and self._flow is None:
+            self._site = script_site()
             self._flow = BatchFlow(is_late=True)
             self._flow.begin(())
         handle = call.run_locally()
@@ -151,6 +191,8 @@ class MicroBatch:
 
     def _watch(self, call: Collective) -> Any:
         self.calls[bool(self.work)].append(call.site)
+        if self._step.trial is not None:
+            self._step.trial.sites.setdefault(call.site, script_site())
         if not call.has_local_result:
             self._object(Objection.IRREGULAR)
         before = num_collectives(self._step.group)
@@ -164,14 +206,14 @@ class MicroBatch:
         """Find collectives from backward, compiled code or C++. DDP has its own in the first forward pass of a step."""
         found = num_collectives(self._step.group)
         if found != self._num_collectives and (self._index or self.work):
-            trial.object(Objection.IRREGULAR)
+            trial.object(Objection.IRREGULAR, self._site)
         self._num_collectives = found
 
     def _object(self, objection: Objection) -> None:
         if self._step.trial is not None:
-            self._step.trial.object(objection)
+            self._step.trial.object(objection, script_site())
         elif self._step.sites is not None:
-            raise _too_late(objection.value)
+            raise _too_late(str(Finding(objection, script_site())).partition(";")[0])
 
 
 def _too_late(reason: str) -> DataError:

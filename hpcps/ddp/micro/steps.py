@@ -9,9 +9,10 @@ If the first trial fails, the loop is left to the session, which may cut its bat
 
 from __future__ import annotations
 
+import os
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -20,13 +21,18 @@ from torch.nn.parallel import DistributedDataParallel
 from hpcps.ddp.assignment_client import LoaderSize
 from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard
 from hpcps.ddp.inspection import leading_length
+from hpcps.ddp.micro import constants
 from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
+from hpcps.ddp.micro.leftovers import Leftovers
+from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.running import MicroBatch, Step
-from hpcps.ddp.micro.trial import Objection, Trial
+from hpcps.ddp.micro.trial import Trial
+from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.policy.dealing import Floats
 from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.sites import script_site
 
 __all__ = ["WholeSteps", "accumulates_enough", "ddp_of", "with_last"]
 
@@ -35,7 +41,9 @@ _FINE_STEPS = 4
 """Accumulation steps from which whole batches balance about as well as batch sizes do."""
 _TRIAL_INTERVAL = 512
 """Steps after which the trial is repeated."""
-_OBJECTION, _IS_COMPLETE, _DIGEST, _SAMPLED = range(4)
+_FIRST_STEPS = 2
+"""Steps of the first trial. The second is the first with the optimizer's state, and with DDP's final buckets."""
+_OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _SAMPLED = range(4)
 _OBJECTIONS = (None, *Objection)
 
 
@@ -61,6 +69,7 @@ class WholeSteps:
         session: this worker's session.
         num_steps: steps per epoch; 0 if unknown.
         may_cut: False if the script has asked for batches that keep their size.
+        allows_totals: the script has asked for moving, so it may add up its losses.
 
     Attributes:
         is_active: False once the loop is left to the session.
@@ -68,7 +77,9 @@ class WholeSteps:
         has_moved: a batch has moved, so that a worker's losses are no longer a fixed share of the step's.
     """
 
-    def __init__(self, session: Session, *, num_steps: int = 0, may_cut: bool = True) -> None:
+    def __init__(
+        self, session: Session, *, num_steps: int = 0, may_cut: bool = True, allows_totals: bool = False
+    ) -> None:
         self.is_active = True
         self.is_uneven = False
         self.has_moved = False
@@ -76,9 +87,13 @@ class WholeSteps:
         self._worker = session.job.loop.worker
         self._num_steps = num_steps
         self._may_cut = may_cut
+        self._allows_totals = allows_totals
         self._dealer = Dealer(self._worker)
+        self._hand: Hand | None = None
         self._replicas = DriftGuard()
-        self._trial: Trial | None = Trial(self._worker.num_workers)
+        self._trial: Trial | None = Trial(self._worker.num_workers, num_steps=_FIRST_STEPS)
+        self._wants_trial = False
+        self._total_site = ""
         self._has_begun = False
         self._shape: LoaderSize | None = None
         """Known once it is decided that the batches stay whole."""
@@ -92,10 +107,24 @@ class WholeSteps:
         found = (each for each in reversed(self._session.ddp_models) if {id(each), id(each.module)} & parts)
         return next(found, None)
 
-    def object(self, objection: Objection) -> None:
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether the current step is observed."""
+        return self._trial is not None
+
+    def object(self, objection: Objection, where: str = "") -> None:
         """Record an objection that the caller has found, if a trial is running."""
         if self._trial is not None:
-            self._trial.object(objection)
+            self._trial.object(objection, where)
+
+    def send_back(self, results: Sequence[list[Any]], model: DistributedDataParallel) -> dict[int, Any]:
+        """Exchange a result of each micro-batch of the last step for those of the batches that this worker has drawn.
+
+        Collective over the workers; see `Dealer.send_back`.
+        """
+        if self._hand is None:
+            return dict(enumerate(results))
+        return self._dealer.send_back(self._hand, results, model)
 
     def running(
         self, drawn: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel, *, count: int
@@ -119,6 +148,7 @@ class WholeSteps:
         self, drawn: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel, count: int
     ) -> Generator[tuple[_Batch, bool], None, None]:
         self.is_uneven = False
+        self._hand = None
         if not (self.is_active and torch.is_grad_enabled() and self._session.may_move_batches(model)):
             yield from drawn
         elif not self._has_begun:
@@ -128,39 +158,42 @@ class WholeSteps:
             step = Step(group=model.process_group, num_drawn=count, num_samples=0, trial=self._trial)
             yield from self._run(step, drawn, model)
         elif batches := [batch for batch, _ in drawn]:
-            step, hand = self._deal(batches, model)
-            placed = with_last(hand.batches, len(hand.sizes))
+            step = self._deal(batches, model)
+            hand = self._hand
+            placed = with_last(batches, len(batches)) if hand is None else with_last(hand.batches, len(hand.sizes))
             yield from self._run(step, placed, model) if self.is_active else placed
 
     @uncompiled
-    def _deal(self, batches: list[_Batch], model: DistributedDataParallel) -> tuple[Step, Hand]:
+    def _deal(self, batches: list[_Batch], model: DistributedDataParallel) -> Step:
         if self._session.loaders.cuts_active():
             self.object(Objection.UNEVEN)
-        offers = self._dealer.offer(batches, self._extras())
+        offers = self._dealer.offer(batches, self._extras(), device=model.device)
         self._check_replicas(offers)
         if self._trial is not None:
             self._judge(self._trial, offers)
-        elif self._may_move and not self._num_dealt % _TRIAL_INTERVAL:
+        elif self._may_move and (not self._num_dealt % _TRIAL_INTERVAL or offers.extras[:, _WANTS_TRIAL].any()):
+            self._wants_trial = False
             self._trial = Trial(self._worker.num_workers)
         if self._shape is not None:
             self._session.loaders.forget_passes()
-        hand = Hand(iter(batches), [leading_length(batch) or 1 for batch in batches], has_moved=False)
+        sizes = [leading_length(batch) or 1 for batch in batches]
         step = Step(group=model.process_group, num_drawn=len(batches), num_samples=0, trial=self._trial)
         if self._trial is None and self._may_move:
             self._num_dealt += 1
-            hand = self._dealer.hand(offers, model, speeds=self._session.fixed_partition)
-            self._explain(hand)
+            self._hand = self._dealer.hand(offers, model, speeds=self._session.fixed_partition)
+            self._explain(self._hand)
+            sizes = self._hand.sizes
             self.is_uneven = self.has_moved
             step.sites = self._sites if self.is_uneven else None
         step.shape = self._shape
-        step.num_samples = sum(hand.sizes)
-        return step, hand
+        step.num_samples = sum(sizes)
+        return step
 
     def _extras(self) -> list[float]:
         trial = self._trial
-        head = [0, 0, 0] if trial is None else [_OBJECTIONS.index(trial.objection), trial.is_complete, trial.digest]
+        head = [0, 0] if trial is None else [_OBJECTIONS.index(trial.objection), trial.is_complete]
         sampled = self._replicas.sample(is_uneven=self.has_moved)
-        return [*head, *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
+        return [*head, self._wants_trial, *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
 
     def _check_replicas(self, offers: Offers) -> None:
         try:
@@ -175,23 +208,22 @@ class WholeSteps:
     def _judge(self, trial: Trial, offers: Offers) -> None:
         """End the trial if the workers' evidence allows that."""
         notices = self._session.notices
-        objection = _OBJECTIONS[int(offers.extras[:, _OBJECTION].max())]
-        if objection is None and np.ptp(offers.extras[:, _DIGEST]):
-            objection = Objection.NUMBER
-        if objection is None and not offers.can_be_sent:
-            objection = Objection.UNSENDABLE
-        if objection is None and not offers.extras[:, _IS_COMPLETE].all():
+        finding = self._agree(trial, offers.extras[:, _OBJECTION])
+        if finding is None and not offers.can_be_sent:
+            finding = Finding(Objection.UNSENDABLE, self._dealer.unsendable)
+        if finding is None and not offers.extras[:, _IS_COMPLETE].all():
             return
+        finding = finding or self._compare_constants(trial)
         self._trial = None
-        self._sites |= trial.sites
-        if objection is not None:
-            detail = self._unsendable() if objection is Objection.UNSENDABLE else ""
+        self._sites.update(trial.sites)
+        self._total_site = trial.total_site
+        if finding is not None:
             late = "; the gradients of earlier steps may differ from torchrun's" if self.has_moved else ""
             self._may_move = False
             if self._shape is None and not self._may_cut:
                 self._shape = LoaderSize(offers.num_samples, self._num_steps)
             self.is_active = self._shape is not None
-            notices.say_unmoved(f"{objection.value}{detail}{late}", may_cut=not self.is_active)
+            notices.say_unmoved(f"{finding}{late}", may_cut=not self.is_active)
         elif self._shape is None:
             self._shape = LoaderSize(offers.num_samples, self._num_steps, True)
             notices.say(
@@ -199,13 +231,40 @@ class WholeSteps:
                 " per step, and their losses need no weights"
             )
 
-    def _unsendable(self) -> str:
-        return f": it holds {self._dealer.unsendable}; collate only tensors, arrays, numbers and text"
+    def _agree(self, trial: Trial, objections: Floats) -> Finding | None:
+        """Return the weightiest of the workers' findings. Collective over the workers."""
+        objection = _OBJECTIONS[int(objections.max())]
+        if objection is None:
+            return None
+        own = trial.finding.where if trial.finding is not None else ""
+        with self._worker.metrics.waiting():
+            where = self._worker.client.broadcast_bytes(os.fsencode(own), source=int(objections.argmax()))
+        return Finding(objection, os.fsdecode(where))
+
+    def _compare_constants(self, trial: Trial) -> Finding | None:
+        """Compare what the workers compute their losses with. Collective over the workers."""
+        client = self._worker.client
+        own = trial.constants
+        if len(client.grouping.groups) > 1:  # whatever follows the model differs between groups on purpose
+            own = [each for each in own if each.role is not constants.Role.TENSOR]
+        with self._worker.metrics.waiting():
+            found = constants.find_difference(own, constants.decode(client.broadcast_bytes(constants.encode(own))))
+            if found is not None:
+                trial.object(Objection.TENSOR if found.role is constants.Role.TENSOR else Objection.NUMBER, found.site)
+            objections = client.gather([_OBJECTIONS.index(trial.objection)], "the other workers' micro-batches")
+        return self._agree(trial, objections[:, 0])
 
     def _explain(self, hand: Hand) -> None:
         self.has_moved |= hand.has_moved
+        self._session.has_moved_batches |= hand.has_moved
         if self._dealer.unsendable:
-            self._session.notices.warn(f"a micro-batch stays on its worker{self._unsendable()}", is_local=True)
+            cause = str(Finding(Objection.UNSENDABLE, self._dealer.unsendable)).partition(":")[2]
+            self._session.notices.warn(f"a micro-batch stays on its worker:{cause}", is_local=True)
+        if self.has_moved and self._total_site:
+            self._session.notices.say(
+                f"the values that the script adds up or keeps at {self._total_site} cover the micro-batches that this"
+                " worker runs, and a faster worker runs more; only their sum over all ranks is torchrun's"
+            )
         if self.has_moved and self._sites:
             self._session.notices.say(
                 "collectives inside a micro-batch do not feed the gradient, and are completed locally: the metrics that"
@@ -217,8 +276,13 @@ class WholeSteps:
         self, step: Step, placed: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel
     ) -> Iterator[tuple[_Batch, bool]]:
         features = []
+        if step.trial is not None:
+            models = self._session.ddp_models
+            step.leftovers = Leftovers(models, is_alive=step.trial.flow.is_alive, allows_totals=self._allows_totals)
         try:
-            for batch, is_last in placed:
+            for drawn, is_last in placed:
+                # Only the script refers to a copy, so a part of it that survives is one that the script has kept.
+                batch = snapshot(drawn) if step.traces_next and not is_last else drawn
                 size = leading_length(batch) or 1
                 step.num_samples = step.num_samples or size * step.num_drawn
                 features.append(features_of(batch))  # the script may take the batch apart
@@ -242,9 +306,14 @@ class WholeSteps:
         if step.trial is not None and step.batches[-1].is_last:
             step.trial.end_step([each.calls for each in step.batches])
             if not step.has_synced:
-                step.trial.object(Objection.SYNCS)
+                step.trial.object(Objection.SYNCS, script_site())
+        if step.trial is not None and step.leftovers is not None:
+            step.trial.total_site = step.trial.total_site or step.leftovers.total_site
+            for finding in step.leftovers.findings:
+                step.trial.object(*finding)
+        self._wants_trial |= step.has_new_site
         if step.has_synced:  # so the device has finished, and reading the times does not wait
             seconds = np.array([sum(span.seconds() for span in each.work) - each.overhead_s for each in step.batches])
-            seconds[0] *= self._worker.metrics.num_steps > 1  # the first one loads kernels
+            seconds[[each.is_traced for each in step.batches]] = 0.0  # among them is the first, which loads kernels
             self._dealer.learn(np.array(features), seconds, device=model.device)
         step.batches.clear()  # they refer to the step

@@ -7,6 +7,7 @@ deferred: the last one of a step runs the calls that this worker is dealt.
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
@@ -17,6 +18,8 @@ from hpcps.core import patching
 from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
 from hpcps.ddp.session import Session
+from hpcps.torch.intercept.sites import definition_site
+from hpcps.torch.trace.op_trace import untraced
 
 __all__ = ["deferred_steps", "patch"]
 
@@ -66,6 +69,7 @@ class _DeferredStep:
         self._attach = attach
         self._model: Any = None
         self._steps = WholeSteps(session)
+        self._is_asked = bool(getattr(trainer, "_micro_batches", None))
         self._calls: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
 
     def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
@@ -73,6 +77,13 @@ class _DeferredStep:
         if model is not self._model:  # auto_find_batch_size starts again with another
             self._begin(model)
         if self._ddp is None or not (self._steps.is_active and self._session.may_move_batches(self._ddp)):
+            return self.__wrapped__(model, *args, **kwargs)
+        if not (self._calls or self._is_asked) and (hook := _substep_hook(trainer)):
+            self._steps.is_active = False
+            self._session.notices.say_unmoved(
+                f"{hook} expects each micro-batch to run at once; use on_step_end, or the adapter's"
+                " Trainer(micro_batches=True) if it does not"
+            )
             return self.__wrapped__(model, *args, **kwargs)
         self._calls.append((args, kwargs))  # num_items_in_batch may differ between workers, and moves with the batch
         loss = torch.zeros((), device=trainer.args.device)
@@ -84,7 +95,9 @@ class _DeferredStep:
             for (own_args, own_kwargs), is_last in dealt:
                 trainer.accelerator.gradient_state._set_sync_gradients(is_last)
                 with nullcontext() if is_last else self._ddp.no_sync():
-                    loss = loss + self.__wrapped__(model, *own_args, **own_kwargs)
+                    own_loss = self.__wrapped__(model, *own_args, **own_kwargs)
+                with untraced():  # this total is not the script's
+                    loss = loss + own_loss
         # A worker's own sum grows with its number of micro-batches, and the Trainer reports it as the loss.
         return trainer.accelerator.reduce(loss, "mean") if self._steps.has_moved else loss
 
@@ -96,6 +109,16 @@ class _DeferredStep:
         self._model = model
         self._ddp = ddp_of(model)
         num_steps = state.max_steps // state.num_train_epochs if has_epochs else 0
-        may_cut = not getattr(self._trainer, "_micro_batches", None)
-        self._steps = WholeSteps(self._session, num_steps=num_steps, may_cut=may_cut)
+        is_asked = self._is_asked
+        self._steps = WholeSteps(self._session, num_steps=num_steps, may_cut=not is_asked, allows_totals=is_asked)
         self._calls = []
+
+
+def _substep_hook(trainer: Any) -> str:
+    """Name a callback that runs between the micro-batches of a step; "" if there is none."""
+    default = sys.modules["transformers.trainer_callback"].TrainerCallback.on_substep_end
+    for callback in trainer.callback_handler.callbacks:
+        hook = getattr(callback, "on_substep_end", default)
+        if getattr(hook, "__func__", hook) is not default:
+            return f"{type(callback).__name__}.on_substep_end ({definition_site(hook)})"
+    return ""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 import sys
 import sysconfig
+from collections.abc import Callable
 from types import FrameType
 
 import torch
 
-__all__ = ["is_script_file", "script_site"]
+__all__ = ["definition_site", "is_script_file", "script_site"]
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _PLUMBING = tuple(each + os.sep for each in (_PACKAGE, os.path.dirname(torch.__file__)))
@@ -32,6 +34,12 @@ def script_site() -> str:
             in_library = f"{path}:{frame.f_lineno}"
         frame = frame.f_back
     return in_library
+
+
+def definition_site(function: Callable[..., object]) -> str:
+    """Return ``file:line`` of a function or method, or its ``repr`` if it has no source."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return repr(function) if code is None else f"{code.co_filename}:{code.co_firstlineno}"
 
 
 @functools.cache

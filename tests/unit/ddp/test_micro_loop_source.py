@@ -95,10 +95,14 @@ def test_a_loop_that_keeps_nothing_between_iterations_is_accepted(tmp_path, part
         "if loss > 3: break",
         "if done: continue",
         "while True: pass",
+        "accelerator.clip_grad_norm_(model.parameters(), 1.0)",
+        "for meter in meters: meter.update(1)",
+        "for group in optimizer.param_groups: group['lr'] = 0.1",
+        "meter = args.meter; meter.update(1)",
     ],
 )
 def test_a_statement_that_outlives_its_iteration_is_named(tmp_path, extra):
-    assert loop_of(tmp_path, extra=extra).objection.startswith("line 12 of train.py")
+    assert loop_of(tmp_path, extra=extra).objection.startswith(f"{tmp_path}/train.py:12 ")
 
 
 @pytest.mark.parametrize(
@@ -106,7 +110,7 @@ def test_a_statement_that_outlives_its_iteration_is_named(tmp_path, extra):
     [("step, batch in enumerate(loader)", 12), ("batch, step in zip(loader, range(9))", 3)],
 )
 def test_a_loop_that_counts_its_batches_is_named(tmp_path, header, line):
-    assert loop_of(tmp_path, header, "print(step)").objection.startswith(f"line {line} of")
+    assert loop_of(tmp_path, header, "print(step)").objection.startswith(f"{tmp_path}/train.py:{line} ")
 
 
 def test_a_loop_without_accumulation_and_a_call_of_next_are_no_training_loops():

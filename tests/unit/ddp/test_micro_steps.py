@@ -3,64 +3,20 @@
 from __future__ import annotations
 
 import itertools
+import re
+import threading
 import time
 
 import pytest
 import torch
 import torch.distributed as dist
-from ddp_ranks import NUM_CLASSES, NUM_FEATURES, Rank, flat, make_model, with_hpcps, with_torch
+from ddp_ranks import flat, make_model, with_hpcps, with_torch
+from micro_scripts import NUM_ACCUMULATED, compare, plain, stream, training
 from torch.nn.functional import cross_entropy
 
 from hpcps.ddp.micro import dealer, steps
 from hpcps.ddp.micro.own_loop import run_step
 from hpcps.errors import DataError
-
-NUM_ACCUMULATED = 4
-NUM_STEPS = 7
-
-
-def stream(rank: Rank, sizes=(1, 2, 3)):
-    generator = torch.Generator().manual_seed(rank.index)
-    while True:
-        size = sizes[torch.randint(len(sizes), (), generator=generator)]
-        inputs = torch.randn(size, NUM_FEATURES, generator=generator, dtype=torch.float64)
-        yield {"x": inputs, "y": torch.randint(NUM_CLASSES, (size,), generator=generator)}
-
-
-def plain(rank, model, batch, state):
-    return cross_entropy(model(batch["x"]), batch["y"]) / NUM_ACCUMULATED
-
-
-def training(loss_of=plain, *, source=stream, after=None, before_step=None, middle=(), **options):
-    def script(rank: Rank):
-        model = rank.wrap(make_model(*(make() for make in middle)), **options)
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
-        batches = source(rank)
-        state = {"optimizer": optimizer, "count": 0, "log": []}
-        for state["step"] in range(NUM_STEPS):
-            drawn = list(itertools.islice(batches, NUM_ACCUMULATED))
-            if before_step is not None:
-                before_step(rank, drawn, state)
-            for batch in run_step(drawn, model, session=rank.session, site=""):
-                loss = loss_of(rank, model, batch, state)
-                rank.backward(loss)
-                state["count"] += 1
-                if after is not None:
-                    after(rank, loss.detach(), state)
-            optimizer.step()
-            optimizer.zero_grad()
-        return flat(model), state["count"], state["log"]
-
-    return script
-
-
-def compare(script, num_workers=2, **settings):
-    run = with_hpcps(script, num_workers, **settings)
-    for ours, theirs in zip(run.results, with_torch(script, num_workers), strict=True):
-        torch.testing.assert_close(ours[0], theirs[0], atol=1e-6, rtol=0)
-    counts = [each[1] for each in run.results]
-    assert sum(counts) == num_workers * NUM_ACCUMULATED * NUM_STEPS
-    return run, counts
 
 
 @pytest.mark.slow
@@ -223,6 +179,7 @@ def test_batches_stay_with_a_reason(script, reason):
     run, counts = compare(script)
     assert counts[0] == counts[1]
     assert reason in run.notes and reason in run.warnings
+    assert "cannot be sent" in reason or re.search(r"\(\S+/tests/\S+\.py:\d+\)", run.warnings)
 
 
 def test_one_batch_that_cannot_be_sent_stays_alone():
@@ -283,6 +240,29 @@ def test_a_repeated_trial_that_passes_lets_batches_move_again(monkeypatch):
     monkeypatch.setattr(steps, "_TRIAL_INTERVAL", 2)
     _, counts = compare(training(source=lambda rank: stream(rank, (2,))))
     assert counts == [3 * 4 + 4 * 6, 3 * 4 + 4 * 2]
+
+
+@pytest.mark.slow
+def test_a_metric_that_first_follows_a_later_backward_pass_repeats_the_trial():
+    def logs_now_and_then(rank, loss, state):
+        if state["step"] == 3:
+            logs_after(rank, loss, state)
+
+    _, counts = compare(training(after=logs_now_and_then, source=lambda rank: stream(rank, (2,))))
+    assert counts == [3 * 4 + 4 * 6, 3 * 4 + 4 * 2]
+
+
+def test_a_memory_limit_falls_with_the_headroom(monkeypatch):
+    def source(rank):
+        return stream(rank, (2 + rank.index,))
+
+    def after(rank, loss, state):
+        headroom[threading.get_ident()] = 1.2 if state["step"] else 1.6  # the optimizer's state takes the rest
+
+    headroom = {}
+    monkeypatch.setattr(dealer, "activation_headroom", lambda _: headroom[threading.get_ident()])
+    _, counts = compare(training(source=source, after=after))
+    assert counts[0] == counts[1]
 
 
 @pytest.mark.slow(quick=1)

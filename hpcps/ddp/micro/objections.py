@@ -1,0 +1,57 @@
+"""The reasons to leave every worker its own micro-batches, each with what the script can do about it."""
+
+from __future__ import annotations
+
+import enum
+from typing import NamedTuple
+
+__all__ = ["Finding", "Objection"]
+
+_ONCE = "do that once per optimizer step"
+
+
+class Objection(enum.Enum):
+    """A reason, with a place for the script's file and line. Where several hold, the last one is given."""
+
+    KEEPS = (
+        "a micro-batch keeps a result{at} for later; reduce it to a Python number or log it, and do not keep the tensor"
+    )
+    WRITES = f"a micro-batch updates a tensor that outlives it{{at}}, such as a moving average or a total; {_ONCE}"
+    NUMBER = (
+        "the loss uses a number that differs between micro-batches or workers{at}, and does not come from the batch;"
+        " put it into the batch"
+    )
+    TENSOR = (
+        "the loss uses a tensor that differs between workers{at}, and is not part of the batch; give all workers the"
+        " same values, or put it into the batch"
+    )
+    NOT_FROM_BATCH = "the loss{at} is not computed from the tensors of the batch; let the loader yield the tensors"
+    CARRIES = "the loss{at} depends on an earlier micro-batch; carry a state only from one optimizer step to the next"
+    FETCHES = "the script reads another batch inside a micro-batch{at}; let one loader yield both"
+    GRADIENT = f"the script reads or changes the gradient between the micro-batches of a step{{at}}; {_ONCE}"
+    UPDATES = f"parameters or learning rates change between the micro-batches of a step{{at}}; {_ONCE}"
+    UNEVEN = "the local batch sizes are already uneven"
+    UNSENDABLE = "a batch cannot be sent: it holds {what}; collate only tensors, arrays, numbers and text"
+    IRREGULAR = (
+        "the script runs a collective between the micro-batches of a step{at} that is not a gather or a sum in each of"
+        " them; run it once per step"
+    )
+    FEEDS = (
+        "the result of a collective{at} feeds the gradient, so all workers need the same number of micro-batches;"
+        " compute it before the step's first micro-batch"
+    )
+    SYNCS = (
+        "the gradients are not reduced exactly in the last micro-batch of each step{at}; reduce them there and only"
+        " there"
+    )
+    NO_LOSS = "no loss was seen; start the script with --ddp, or write weighted(loss).backward()"
+
+
+class Finding(NamedTuple):
+    """An objection, and the script's file and line that has caused it, or else the object that has."""
+
+    objection: Objection
+    where: str = ""
+
+    def __str__(self) -> str:
+        return self.objection.value.format(at=f" ({self.where})" if self.where else "", what=self.where)
