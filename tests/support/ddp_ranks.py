@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import threading
 import types
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -22,6 +23,10 @@ from hpcps.ddp import gathers
 from hpcps.ddp.session import Session
 
 NUM_FEATURES, NUM_CLASSES, BATCH = 6, 4, 8
+_RECENT_GROUPS = deque(maxlen=32)
+"""A gloo thread needs the GIL to free its last collective, and the group's destructor waits for it with the GIL held.
+So a group is freed only after many later ones have run.
+"""
 
 
 def make_dataset(size: int = 200, seed: int = 0) -> TensorDataset:
@@ -118,6 +123,7 @@ def _rank(store: dist.Store, index: int, size: int) -> Rank:
     group, gloo = dist.ProcessGroup(store, index, size), dist.ProcessGroup.BackendType.GLOO
     group._set_default_backend(gloo)
     group._register_backend(torch.device("cpu"), gloo, dist.ProcessGroupGloo(store, index, size, options))
+    _RECENT_GROUPS.append(group)
     return Rank(index, size, group)
 
 
