@@ -70,6 +70,7 @@ class Balancer:
         weighs: a loader has been balanced, so every backward pass needs weights.
         is_uneven: an uneven partition has been scheduled.
         feeds: the latest batch was from a balanced loader, and has advanced the `AssignmentClient`.
+        may_activate: False while the steps must stay even for another reason than the loss.
         replicas: notices parameters that drift apart.
         fixed_partition: proportions that replace the coordinator's proposals, for ``hpcps compare``.
     """
@@ -86,6 +87,7 @@ class Balancer:
         self.weighs = False
         self.is_uneven = False
         self.feeds = False
+        self.may_activate = True
         self.replicas = DriftGuard()
         self.fixed_partition: tuple[int, ...] = ()
         self._passes = PassGuard()
@@ -268,7 +270,7 @@ class Balancer:
             veto = None if loader.global_batch else self._check(source)
             if veto is not None:
                 reason = veto.value
-            elif verdict.is_safe:
+            elif verdict.is_safe and self.may_activate:
                 reason = self._activate(source, loss)
         if reason and loader.status is not Status.EVEN:
             loader.status = Status.EVEN

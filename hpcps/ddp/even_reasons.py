@@ -37,4 +37,8 @@ class EvenReason(enum.Enum):
         "a worker has skipped a batch after rows had moved, so that step has other samples than under torchrun; filter"
         " inside the dataset"
     )
+    PARTIAL = (
+        "the script changes the gradient between the backward passes of a step, when it is still that of the local"
+        " samples; clip or scale it only after the last one"
+    )
     TRANSFER = "it has no sampler, and moving rows between the workers takes longer than it saves"

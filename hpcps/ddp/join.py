@@ -31,6 +31,7 @@ def join(process: ProcessState) -> Session:
     if process.ddp_session is None:
         from hpcps.ddp.lightning_hosts import allow_unequal_hosts
         from hpcps.ddp.session import Session
+        from hpcps.ddp.shared_state import process_objects
         from hpcps.torch.device.devices import gpu_identities
 
         job = hpcps.init(ddp=True)
@@ -52,7 +53,9 @@ def join(process: ProcessState) -> Session:
         )
         if len(set(Counter(hosts).values())) > 1:
             allow_unequal_hosts(hosts.count(hosts[index]))
-        process.ddp_session = Session(job)
+        session = Session(job)
+        session.compare_state(process_objects)
+        process.ddp_session = session
         unbuffer_output()
         if process.channel is not None:
             process.script_connections = ScriptConnections(store_port=port)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.assignment_client import AssignmentClient
 from hpcps.ddp.balancer import Balancer
+from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.even_steps import explain_even, report_even
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.guards import DriftGuard
@@ -33,9 +34,11 @@ from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.micro_batch_slot import MicroBatchSlot
 from hpcps.ddp.models import Model, Models, ModelState, objection
 from hpcps.ddp.notices import Notices
+from hpcps.ddp.partial_gradients import PartialGradients
 from hpcps.ddp.phases import Event, Phase
 from hpcps.ddp.reduction import Reduction, needs_torch
 from hpcps.ddp.shadows import balanced_copy
+from hpcps.ddp.shared_state import SharedState
 from hpcps.ddp.streams import Streams
 from hpcps.ddp.timing import Timing
 from hpcps.ddp.update_guard import UpdateGuard
@@ -60,12 +63,14 @@ class Session(LoopHooks):
     Attributes:
         job: the worker's job.
         notices: what the user is told.
+        shared_state: compares the script's state between the workers, if `compare_state` has asked for that.
         has_moved_batches: the workers have run different numbers of micro-batches.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self.has_moved_batches = False
+        self.shared_state: SharedState | None = None
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
         self.notices.say_unused_settings()
@@ -83,6 +88,7 @@ class Session(LoopHooks):
         self.streams = Streams(worker, self.loaders, agree=self._balancer.agree_on_draw)
         self._models = Models(worker, self.notices)
         self._local = LocalSteps(job.loop, self.notices, before_regroup=self._balancer.before_regroup)
+        self._partial_gradients = PartialGradients()
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)
         self._phase = Phase.BETWEEN_BATCHES
@@ -121,6 +127,11 @@ class Session(LoopHooks):
                 param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
         if any(isinstance(layer, BatchNorm) for layer in model.module.modules()):
             self.loaders.min_batch_size = max(2, self.loaders.min_batch_size)
+
+    def compare_state(self, find: Callable[[], Iterable[Any]]) -> None:
+        """Check that the tensors among some objects stay equal on all workers, if they are in the even steps."""
+        if self._balances and self._worker.config.sync_mode == "sync":  # groups differ on purpose
+            self.shared_state = SharedState(self._worker, find)
 
     # --- a batch ---------------------------------------------------------------------------------------
 
@@ -169,6 +180,8 @@ class Session(LoopHooks):
             with unintercepted(), untraced():
                 self._start(model, state, reason)
         self._local.begin_forward(model, state)
+        if self.shared_state is not None:
+            self.shared_state.begin_forward()
         if self._place is not None:
             self._place.begin_forward(inputs, syncs=syncs)
         continues = self._phase.has_open_batch and self._is_same_batch()
@@ -199,6 +212,7 @@ class Session(LoopHooks):
     def weigh(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
         release_stopped_traces()
+        self._partial_gradients.begin_backward()
         waiting = self._models.awaiting(losses)
         if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
             self._note_backward_without_model()
@@ -210,6 +224,11 @@ class Session(LoopHooks):
             with untraced():
                 if is_scaled(losses):
                     self._models.exchange.note_scaled()
+        if self.shared_state is not None and any(state.syncs for state in waiting):
+            self.shared_state.begin_backward()
+        if self._partial_gradients.is_changed and self._batch.source is not None:
+            self._batch.source.loader.veto = EvenReason.PARTIAL
+        self._balancer.may_activate = self.shared_state is None or self.shared_state.has_baseline
         if self._place is not None:
             self._timing.discount(self._place.begin_backward(losses))
         elif self._balances and self._balancer.wants(self._batch):
@@ -276,6 +295,8 @@ class Session(LoopHooks):
         state.is_started = True
         self._local.start(model, state, needs_torch=reason)
         self._weighting.note_new_model()
+        if isinstance(model, ShardedModel) or getattr(model, "_comm_hooks", None):
+            self.shared_state = None  # the ranks' states may differ on purpose
         if isinstance(model, ShardedModel):
             self._replace_guard(UpdateGuard(model))
         elif not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
@@ -322,6 +343,7 @@ class Session(LoopHooks):
             raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
         if self._balances:
             self._balances = False
+            self.shared_state = None
             self.notices.warn_even(f"nothing is balanced: {reason}")
 
     def _is_same_batch(self) -> bool:
@@ -369,6 +391,9 @@ class Session(LoopHooks):
     def _end_compute(self) -> None:
         """Run at the end of backward, before DDP waits for its own all-reduce."""
         synced = [state for state in self._in_backward if state.syncs]
+        if self._balances and self._place is None and not synced:
+            replicated = (state for state in self._in_backward if not self._models.has_sharded)
+            self._partial_gradients.end_backward(param for state in replicated for param in state.params.values())
         for hook in self._weights:
             hook.remove()
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph
@@ -399,6 +424,8 @@ class Session(LoopHooks):
     def _end_step(self) -> None:
         num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
+        if self.shared_state is not None:
+            self.shared_state.end_step(is_uneven=self._is_uneven)
         if self._update_guard is not None:
             self._update_guard.note_gradients(self._batch)
         loader = self._batch.source.loader if self._batch.source is not None else None
