@@ -94,18 +94,15 @@ def _balance_faults(choices: Choices, run: Run) -> Iterator[str]:
     sizes = run.sizes
     if len(sizes) < NUM_EPOCHS * STEPS_PER_EPOCH:
         yield f"only {len(sizes)} steps are reported"
-    uneven = [number for number, step in enumerate(sizes) if len(set(step)) > 1]
-    has_moved = bool(uneven) and any(text.startswith("balancing whole micro-batches") for text in run.notices)
-    is_cut = bool(uneven) and not has_moved
+    is_uneven = any(len(set(step)) > 1 for step in sizes)
+    has_moved = is_uneven and any(text.startswith("balancing whole micro-batches") for text in run.notices)
+    is_cut = is_uneven and not has_moved
     if has_moved and choices.moving is Permission.FORBIDDEN:
         yield "micro-batches have moved, although they leave something behind"
     if is_cut and choices.cutting is Permission.FORBIDDEN:
         yield "batches were cut, although their samples depend on each other"
-    if (num_steps := run.steps_before_pooling) is not None:
-        if not LOSSES[choices.loss].count:
-            yield "hpcps warns of a count that differs between samples, and the loss has none"
-        elif uneven and num_steps > uneven[0]:
-            yield "the mean is weighted by its count only after batches were cut"
+    if run.count_warning and not LOSSES[choices.loss].count:
+        yield "hpcps warns of a count that differs between samples, and the loss has none"
     late = [step for step in sizes if sum(step) >= sum(sizes[-3])][-STEPS_PER_EPOCH // 2 :]
     gain = choices.num_workers * sum(step[0] for step in late) / sum(map(sum, late))
     if gain >= _MIN_GAIN:

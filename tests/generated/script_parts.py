@@ -234,7 +234,9 @@ def _model(choices: Choices) -> str:
 def _criterion(choices: Choices, pooled_from: int | None) -> list[str]:
     loss = LOSSES[choices.loss]
     head = "def criterion(out, y, labels, mask):"
-    body = block("logits" in loss.code and "logits = out.mean(1)", loss.code)
+    # Among these lines, hpcps's warning shows the batch from which it weights by the count.
+    progress = 'if RANK == 0:\n    print(f"batch of {len(y)}", file=sys.stderr)'
+    body = block(loss.count and progress, "logits" in loss.code and "logits = out.mean(1)", loss.code)
     if pooled_from is None:
         return [indented(head, body, "return loss")]
     weight = f"""

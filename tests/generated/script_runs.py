@@ -9,6 +9,7 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -36,10 +37,11 @@ _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A job of hpcps: the result of each rank of the script, and the events of all ranks."""
+    """A job of hpcps: the result of each rank of the script, and the events and the output of all ranks."""
 
     results: list[Result]
     events: list[dict[str, Any]]
+    output: str
 
     def of_event(self, name: str) -> list[dict[str, Any]]:
         return [each for each in self.events if each.get("event") == name]
@@ -56,29 +58,30 @@ class Run:
         return list(zip(*([each["num_samples"] for each in steps if each["rank"] == r] for r in ranks), strict=True))
 
     @property
-    def steps_before_pooling(self) -> int | None:
-        """The steps that had ended when hpcps warned that it weights a mean by its count; None without that warning."""
-        warnings = [each for each in self.of_event("script") if each.get("warning") == BY_COUNT]
-        if not warnings:
+    def count_warning(self) -> str:
+        """The warning that a mean is weighted by its count, if there is one."""
+        return next((each["text"] for each in self.of_event("script") if each.get("warning") == BY_COUNT), "")
+
+    def pooled_from(self, batch: int) -> int | None:
+        """Return the micro-batch at which that warning was given, or an earlier one that was cut; None without it."""
+        if not self.count_warning:
             return None
-        first = warnings[0]
-        return sum(each["rank"] == first["rank"] and each["t_s"] < first["t_s"] for each in self.of_event("step"))
+        before = re.split(rf" r001/.*{re.escape(self.count_warning)}", self.output)[0]
+        sizes = [int(size) for size in re.findall(r"batch of (\d+)\b", before)]
+        return next((number for number, size in enumerate(sizes) if size != batch), len(sizes) - 1)
 
 
 def run_both(choices: Choices, folder: Path) -> tuple[Run, list[Result]]:
     """Return the job of hpcps, and the oracle's result on each rank. A crash or a hang is an `AssertionError`.
 
-    The oracle is the same script under torchrun. After a warning that a mean is weighted by its count, it divides by
+    The oracle is the same script under torchrun. From a warning that a mean is weighted by its count, it divides by
     the count of the global batch, as one process would.
     """
     if not LOSSES[choices.loss].count:
         with _oracle(choices, None, folder / "torchrun") as oracle:
             return _under_hpcps(choices, folder / "hpcps"), oracle()
     run = _under_hpcps(choices, folder / "hpcps")
-    num_steps = run.steps_before_pooling
-    num_dummies = choices.extra_batch == "dummy"
-    pooled_from = None if num_steps is None else (num_steps - num_dummies) * choices.accumulation
-    with _oracle(choices, pooled_from, folder / "torchrun") as oracle:
+    with _oracle(choices, run.pooled_from(choices.batch), folder / "torchrun") as oracle:
         return run, oracle()
 
 
@@ -90,7 +93,7 @@ def _under_hpcps(choices: Choices, folder: Path) -> Run:
     with _started(words, choices, source(choices), folder) as finish:
         results = finish()
     lines = [line for path in sorted(folder.rglob("*.jsonl")) for line in path.read_text().splitlines()]
-    return Run(results, [json.loads(line) for line in lines])
+    return Run(results, [json.loads(line) for line in lines], (folder / "output.txt").read_text())
 
 
 @contextlib.contextmanager

@@ -18,6 +18,7 @@ _IMPORTS = {
     "functools": "import functools",
     "itertools": "import itertools",
     "os": "import os",
+    "sys": "import sys",
     "torch": "import torch",
     "dist": "import torch.distributed as dist",
     "F": "import torch.nn.functional as F",

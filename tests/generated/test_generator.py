@@ -100,15 +100,15 @@ def test_a_loss_is_coupled_if_weights_cannot_pool_it(name: str, monkeypatch: pyt
     assert (distance(first + second, pooled) > 1e-5) == LOSSES[name].is_coupled
 
 
-def job(sizes: tuple[int, int], *notices: str, results: list[Result], warning: str = "") -> Run:
-    """A job with even batches in its first three steps, after which it gives some notices."""
+def job(sizes: tuple[int, int], *notices: str, results: list[Result]) -> Run:
+    """A job with even batches in its first three steps."""
     events = [
-        {"event": "step", "rank": rank, "t_s": step, "num_samples": size if step > 2 else sum(sizes) // 2}
+        {"event": "step", "rank": rank, "num_samples": size if step > 2 else sum(sizes) // 2}
         for rank, size in enumerate(sizes, start=1)
         for step in range(NUM_STEPS)
     ]
-    events += [{"event": "script", "rank": 1, "t_s": 4.5, "text": text, "warning": warning} for text in notices]
-    return Run(results, events)
+    events += [{"event": "script", "text": text} for text in notices]
+    return Run(results, events, "")
 
 
 def oracle() -> list[Result]:
@@ -137,10 +137,12 @@ def test_the_balance_is_judged(changes: dict, sizes: tuple[int, int], notice: st
     assert len(found) == bool(expected) and expected in "".join(found)
 
 
-def test_a_warning_does_not_excuse_steps_that_were_cut_before_it() -> None:
-    run = job((24, 8), "weighted by that count", results=oracle(), warning=BY_COUNT)
-    found = faults(dataclasses.replace(BASE, loss="masked_mean"), run, oracle())
-    assert found == ["the mean is weighted by its count only after batches were cut"]
+@pytest.mark.parametrize(("sizes", "expected"), [((4,), 0), ((4, 4, 4), 2), ((4, 6, 6), 1)])
+def test_a_warning_excuses_no_batch_that_was_cut_before_it(sizes: tuple[int, ...], expected: int) -> None:
+    lines = ["W r000/003 server: by count", *(f"batch of {size}" for size in sizes), "W r001/003 worker: by count"]
+    event = {"event": "script", "text": "by count", "warning": BY_COUNT}
+    assert Run([], [event], "\n".join([*lines, "batch of 6"])).pooled_from(4) == expected
+    assert Run([], [], "\n".join(lines)).pooled_from(4) is None
 
 
 @pytest.mark.parametrize(
