@@ -4,6 +4,7 @@ Every script accumulates, clips, scales its loss, has DataLoader workers, and re
 """
 
 import functools
+import re
 import sys
 from pathlib import Path
 
@@ -96,14 +97,32 @@ def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun
 def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, torchrun):
     flags = ["--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.warmup_steps=1000"]
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / "train_whole.py"))
-    for text in ("completed locally", "feeds the gradient", "may depend on the number of iterations"):
-        assert text in job.output
+    for text in (
+        "completed locally",
+        "feeds the gradient",
+        r"train_whole.py:\d+ may depend on the number of iterations",
+    ):
+        assert re.search(text, job.output)
     found = results(run_mpi.folder, 2)
     fast, slow = (each.pop("counts") for each in found)
     even = {"whitening", "counting", "stashing", "spikes"}
     assert {name for name in fast if fast[name] == slow[name]} == even
     assert all(fast[name] > 1.8 * slow[name] for name in fast.keys() - even)
     for ours, theirs in zip(found, torchrun("whole", 2), strict=True):
+        torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(2 * LIMIT_S)
+def test_side_effects_between_micro_batches_are_torchruns(run_mpi, torchrun):
+    flags = ["--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.warmup_steps=1000"]
+    job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / "train_side_effects.py"))
+    for reason in ("updates a tensor that outlives it", "GradientNorms.on_substep_end", "keeps a result"):
+        assert re.search(rf"{reason} \(\S+/train_side_effects.py:\d+\)", job.output), job.output
+    found = results(run_mpi.folder, 2)
+    fast, slow = (each.pop("counts") for each in found)
+    assert {name for name in fast if fast[name] > 1.5 * slow[name]} == {"average_per_step", "logging", "schedule"}
+    for ours, theirs in zip(found, torchrun("side_effects", 2), strict=True):
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 
 

@@ -1,0 +1,135 @@
+"""Unchanged loops that accumulate single samples, and do something else between their micro-batches."""
+
+import os
+
+import common
+import lightning
+import torch
+import transformers
+from accelerate import Accelerator
+from lightning.pytorch.callbacks import GradientAccumulationScheduler
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, Subset
+
+NUM_ACCUMULATED = 4
+DATA = Subset(common.make_dataset(), range(80))
+results = {}
+counts = {}
+
+
+def counted(name):
+    model = common.make_model()
+    counts[name] = 0
+    model.register_forward_pre_hook(lambda *_: counts.update({name: counts[name] + 1}))
+    return model
+
+
+def averaging(name, *, in_each_iteration):
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=NUM_ACCUMULATED)
+    model = counted(name)
+    average = common.flat(model)
+    model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), DataLoader(DATA))
+    for x, y in loader:
+        with accelerator.accumulate(model):
+            accelerator.backward(cross_entropy(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
+        if in_each_iteration:
+            _ = average.lerp_(common.flat(model), 0.1)
+        if accelerator.sync_gradients:
+            average.lerp_(common.flat(model), 0.1)
+    results[name] = average
+
+
+class Classifier(torch.nn.Module):
+    def __init__(self, name):
+        super().__init__()
+        self.layers = counted(name)
+
+    def forward(self, x, labels):
+        return {"loss": cross_entropy(self.layers(x), labels)}
+
+
+class GradientNorms(transformers.TrainerCallback):
+    def __init__(self):
+        self.norms = []
+
+    def on_substep_end(self, args, state, control, model, **kwargs):
+        self.norms.append(next(model.parameters()).grad.norm().item())
+
+
+def with_substep_callback(name):
+    options = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": NUM_ACCUMULATED, "max_steps": 6}
+    arguments = transformers.TrainingArguments(
+        name, use_cpu=True, ddp_backend="gloo", save_strategy="no", disable_tqdm=True, report_to=[], **options
+    )
+    callback = GradientNorms()
+    rows = [{"x": x, "labels": y} for x, y in DATA]
+    transformers.Trainer(Classifier(name), arguments, train_dataset=rows, callbacks=[callback]).train()
+    results[name] = torch.tensor(callback.norms)
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, name):
+        super().__init__()
+        self.layers = counted(name)
+        self.kept = []
+        self.seen = []
+
+    def training_step(self, batch, batch_idx):
+        return cross_entropy(self.layers(batch[0]), batch[1])
+
+    def configure_optimizers(self):
+        return common.make_optimizer(self)
+
+
+class Logging(Module):
+    def training_step(self, batch, batch_idx):
+        loss = super().training_step(batch, batch_idx)
+        self.log_dict({"own": loss, "label": float(batch[1])}, on_epoch=True)
+        self.log("largest", loss, on_step=False, on_epoch=True, reduce_fx=torch.max)
+        if batch_idx % 10 == 9:
+            self.log("pooled", loss, sync_dist=True)
+        return loss
+
+    def on_train_epoch_end(self):
+        self.seen += [float(value) for _, value in sorted(self.trainer.callback_metrics.items())]
+
+
+class Keeping(Module):
+    def training_step(self, batch, batch_idx):
+        self.kept.append(self.part_of(batch))
+        return super().training_step(batch, batch_idx)
+
+    def part_of(self, batch):
+        return batch[1]
+
+    def on_train_epoch_end(self):
+        self.seen += self.all_gather(torch.tensor(self.kept)).flatten().tolist()
+        self.kept.clear()
+
+
+class KeepingNumbers(Keeping):
+    def part_of(self, batch):
+        return batch[1].item()
+
+
+def with_lightning(name, kind, **options):
+    module = kind(name)
+    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+    options = options or {"accumulate_grad_batches": NUM_ACCUMULATED, "max_epochs": 2}
+    devices = int(os.environ["WORLD_SIZE"])
+    lightning.Trainer(accelerator="cpu", devices=devices, strategy="ddp", **quiet, **options).fit(
+        module, DataLoader(DATA)
+    )
+    results[name] = torch.cat([common.flat(module), torch.tensor(module.seen)])
+
+
+averaging("average_per_step", in_each_iteration=False)
+averaging("average_per_iteration", in_each_iteration=True)
+with_substep_callback("callback")
+with_lightning("logging", Logging)
+with_lightning("keeping", Keeping)
+with_lightning("keeping_numbers", KeepingNumbers)
+with_lightning("schedule", Module, callbacks=[GradientAccumulationScheduler({0: 1, 1: NUM_ACCUMULATED})], max_epochs=3)
+common.save(**results, counts=counts)
