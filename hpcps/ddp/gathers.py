@@ -12,7 +12,7 @@ from torch.distributed import distributed_c10d
 from hpcps.errors import DataError
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["fill_output", "gather_parts", "refusal", "uneven_lengths"]
+__all__ = ["equal_parts", "fill_output", "gather_parts", "refusal", "uneven_lengths"]
 
 
 def refusal(name: str, reason: str) -> DataError:
@@ -46,6 +46,18 @@ def gather_parts(tensor: torch.Tensor, lengths: Sequence[int]) -> list[torch.Ten
     return [part[:length] for part, length in zip(parts, lengths, strict=True)]
 
 
+def equal_parts(parts: Sequence[torch.Tensor], *, name: str) -> list[torch.Tensor]:
+    """Split the gathered rows equally, for a caller that stacks the parts: they then have torchrun's shape.
+
+    Raises:
+        DataError: their number does not allow that.
+    """
+    whole = torch.cat(list(parts))
+    if len(whole) % len(parts):
+        raise refusal(name, f"its result stacks them, but {len(whole)} rows cannot be split among {len(parts)} ranks")
+    return list(whole.chunk(len(parts)))
+
+
 def fill_output(output: torch.Tensor | list[torch.Tensor], parts: Sequence[torch.Tensor], *, name: str) -> None:
     """Resize the output of an ``all_gather`` to the gathered parts, and copy them into it.
 
@@ -53,9 +65,8 @@ def fill_output(output: torch.Tensor | list[torch.Tensor], parts: Sequence[torch
         DataError: it cannot be resized.
     """
     if torch.is_tensor(output):
-        if output.dim() not in (1, parts[0].dim()):
-            raise refusal(name, "its output stacks them")
-        whole = torch.cat(list(parts))
+        is_stacked = output.dim() not in (1, parts[0].dim())
+        whole = torch.stack(equal_parts(parts, name=name)) if is_stacked else torch.cat(list(parts))
         parts = [whole.flatten() if output.dim() == 1 else whole]
         output = [output]
     with torch.no_grad():

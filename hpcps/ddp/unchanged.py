@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from hpcps.ddp import sharded
-from hpcps.ddp.gathers import fill_output, refusal
+from hpcps.ddp.gathers import equal_parts, fill_output
 from hpcps.ddp.micro.frameworks import watch_frameworks
 from hpcps.ddp.session import Session
 from hpcps.ddp.shadows import Shadows
@@ -37,8 +37,8 @@ def _gather(session: Session, name: str, output: Any, tensor: torch.Tensor, grou
     is_differentiable = name == patches.DIFFERENTIABLE_GATHER
     name = f"torch.distributed.{name}"
     parts = session.gather(tensor, name=name) if dist.get_world_size(group) == session.job.num_workers else None
-    if parts is not None and is_differentiable:
-        raise refusal(name, "its backward pass and Lightning's all_gather need equal sizes")
+    if parts is not None and is_differentiable:  # Lightning stacks them; a loss that uses them is refused later
+        parts = equal_parts(parts, name=name)
     if parts is not None and (torch.is_tensor(output) or output):
         fill_output(output, parts, name=name)
     return parts is not None

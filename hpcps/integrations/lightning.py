@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.gathers import refusal
+from hpcps.ddp.gathers import equal_parts, refusal
 from hpcps.ddp.micro.lightning_loop import DeferredRun
 from hpcps.errors import NotBuiltError
 from hpcps.integrations import ddp
@@ -43,6 +43,9 @@ class DDPStrategy(strategies.DDPStrategy):  # type: ignore[misc]
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> Any:
         is_world = group is None or torch.distributed.get_world_size(group) == self.world_size
-        if ddp.SESSION is not None and is_world and ddp.SESSION.gather(tensor, name="all_gather") is not None:
-            raise refusal("all_gather", "Lightning stacks them")
-        return super().all_gather(tensor, group=group, sync_grads=sync_grads)
+        parts = ddp.SESSION.gather(tensor, name="all_gather") if ddp.SESSION is not None and is_world else None
+        if parts is None:
+            return super().all_gather(tensor, group=group, sync_grads=sync_grads)
+        if sync_grads:
+            raise refusal("all_gather", "sync_grads=True needs equal sizes")
+        return torch.stack(equal_parts(parts, name="all_gather"))

@@ -105,22 +105,23 @@ class Keeping(Module):
         return batch[1]
 
     def on_train_epoch_end(self):
-        self.seen += self.all_gather(torch.tensor(self.kept)).flatten().tolist()
+        gathered = self.all_gather(torch.cat([torch.as_tensor(each) for each in self.kept]))
+        self.seen += [*gathered.shape, *sorted(gathered.flatten().tolist())]
         self.kept.clear()
 
 
 class KeepingNumbers(Keeping):
     def part_of(self, batch):
-        return batch[1].item()
+        return batch[1].tolist()
 
 
-def with_lightning(name, kind, **options):
+def with_lightning(name, kind, *, batch_size=1, **options):
     module = kind(name)
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     options = options or {"accumulate_grad_batches": NUM_ACCUMULATED, "max_epochs": 2}
     devices = int(os.environ["WORLD_SIZE"])
     lightning.Trainer(accelerator="cpu", devices=devices, strategy="ddp", **quiet, **options).fit(
-        module, DataLoader(DATA)
+        module, DataLoader(DATA, batch_size)
     )
     results[name] = torch.cat([common.flat(module), torch.tensor(module.seen)])
 
@@ -130,6 +131,7 @@ averaging("average_per_iteration", in_each_iteration=True)
 with_substep_callback("callback")
 with_lightning("logging", Logging)
 with_lightning("keeping", Keeping)
+with_lightning("keeping_cut", Keeping, batch_size=4)
 with_lightning("keeping_numbers", KeepingNumbers)
 with_lightning("schedule", Module, callbacks=[GradientAccumulationScheduler({0: 1, 1: NUM_ACCUMULATED})], max_epochs=3)
 common.save(**results, counts=counts)

@@ -53,7 +53,14 @@ def test_outputs_of_a_gather_are_resized():
 @pytest.mark.parametrize("output", [torch.empty(2, 3, 2), list(torch.empty(6, 2).chunk(2))])
 def test_an_output_that_cannot_be_resized_is_refused(output):
     with pytest.raises(DataError, match="cannot run all_gather"):
-        fill_output(output, [torch.ones(3, 2), torch.zeros(1, 2)], name="all_gather")
+        fill_output(output, [torch.ones(3, 2), torch.zeros(2, 2)], name="all_gather")
+
+
+def test_a_stacked_output_gets_all_rows_in_the_shape_of_even_batches():
+    parts = [torch.ones(3, 2), torch.zeros(1, 2)]
+    output = torch.empty(2, 3, 2)
+    fill_output(output, parts, name="all_gather")
+    assert torch.equal(output, torch.cat(parts).view(2, 2, 2))
 
 
 @pytest.mark.parametrize(
