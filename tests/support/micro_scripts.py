@@ -26,13 +26,13 @@ def plain(rank, model, batch, state):
     return cross_entropy(model(batch["x"]), batch["y"]) / NUM_ACCUMULATED
 
 
-def training(loss_of=plain, *, source=stream, after=None, before_step=None, middle=(), **options):
+def training(loss_of=plain, *, source=stream, after=None, before_step=None, middle=(), num_steps=NUM_STEPS, **options):
     def script(rank: Rank):
         model = rank.wrap(make_model(*(make() for make in middle)), **options)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
         batches = source(rank)
         state = {"model": model, "optimizer": optimizer, "count": 0, "log": []}
-        for state["step"] in range(NUM_STEPS):
+        for state["step"] in range(num_steps):
             drawn = list(itertools.islice(batches, NUM_ACCUMULATED))
             if before_step is not None:
                 before_step(rank, drawn, state)

@@ -127,17 +127,18 @@ class BatchFlow:
 
     Args:
         is_late: it begins in the middle of a micro-batch, so what it has not recorded came before any collective.
+        notes_values: the tensors that were made beforehand are read, which waits for the device.
 
     Attributes:
         prior_numbers: the numbers that were used before the first collective, and therefore cannot come from one.
     """
 
-    def __init__(self, *, is_late: bool = False) -> None:
+    def __init__(self, *, is_late: bool = False, notes_values: bool = True) -> None:
         self.prior_numbers: set[float] = set()
         self._ops: list[Op] = []
         self._is_late = is_late
         self._trace = _BatchTrace()
-        self._trace.notes_values = not is_late
+        self._trace.notes_values = notes_values and not is_late
         self._trace.stop()
         self._origins: dict[int, _Origin] = {}
         self._makers: dict[int, str] = {}

@@ -39,12 +39,14 @@ class Step:
         num_samples: samples of the micro-batches that it runs.
         shape: the loader size of the step of all workers, or None in the first trial.
         trial: collects evidence, if the step is part of one.
-        leftovers: observes what the micro-batches of such a step leave behind.
+        flow: records the operators of the first micro-batches, in a trial and now and then between two.
+        num_traced: how many those are.
+        leftovers: observes what they leave behind.
         sites: None if the workers run in lockstep; else where collectives are known to allow a local result.
         batches: the micro-batches that have begun.
         has_synced: the gradient has been reduced.
         has_new_site: a collective at a new site has followed a backward pass, and may feed a later loss.
-        overhead_s: time that the trial has added since the last backward pass.
+        overhead_s: time that recording has added since the last backward pass.
     """
 
     group: Any
@@ -52,6 +54,8 @@ class Step:
     num_samples: int
     shape: LoaderSize | None = None
     trial: Trial | None = None
+    flow: BatchFlow | None = None
+    num_traced: int = 0
     leftovers: Leftovers | None = None
     sites: set[str] | None = None
     batches: list[MicroBatch] = field(default_factory=list)
@@ -62,7 +66,7 @@ class Step:
     @property
     def traces_next(self) -> bool:
         """Whether the operators of the next micro-batch are recorded."""
-        return self.trial is not None and len(self.batches) < self.trial.num_traced
+        return len(self.batches) < self.num_traced
 
 
 class MicroBatch:
@@ -88,22 +92,23 @@ class MicroBatch:
         self.calls: tuple[list[str], list[str]] = [], []
         self._step = step
         self._index = len(step.batches)
-        self._flow: BatchFlow | None = None
+        self._flow = step.flow if self.is_traced else None
+        self._late_flow: BatchFlow | None = None
+        """Follows a collective at a new site to the loss."""
         self._inputs: object = None
         self._has_forward = False
-        self._site = ""
-        """The script's file and line of its latest backward pass in a trial, or else of a collective at a new site."""
+        self._backward_site = ""
+        self._new_site = ""
         self._num_collectives = 0
         """What the process group should have counted."""
 
     def begin(self, batch: object) -> None:
         """Run before the script gets the batch."""
         step = self._step
-        if step.trial is not None and step.leftovers is not None:
+        if step.trial is not None:
             self._num_collectives = num_collectives(step.group)
-            if self.is_traced:
-                self._flow = step.trial.flow
-                self._flow.begin(batch, own=step.leftovers.own, records_backward=not self.is_last)
+        if self._flow is not None and step.leftovers is not None:
+            self._flow.begin(batch, own=step.leftovers.own, records_backward=not self.is_last)
         step.batches.append(self)
         if step.trial is not None or step.sites is not None:
             intercept(self._on_collective)
@@ -119,6 +124,8 @@ class MicroBatch:
             trial.end_traced(is_last=self.is_last)
         elif self._flow is not None:
             self._flow.read()
+        if self._late_flow is not None:
+            self._late_flow.read()
         if self._step.leftovers is not None:
             ops = self._flow.take_ops() if self._flow is not None else ()
             self._step.leftovers.end_batch(ops, index=self._index, is_last=self.is_last)
@@ -126,6 +133,7 @@ class MicroBatch:
         if self._flow is not None:
             self._step.overhead_s += self._flow.take_overhead_s()
         self._flow = None
+        self._late_flow = None
 
     def begin_forward(self, inputs: object, *, syncs: bool) -> None:
         self._has_forward = True
@@ -145,18 +153,19 @@ class MicroBatch:
     def begin_backward(self, losses: Sequence[torch.Tensor]) -> float:
         step = self._step
         flow = self._flow
+        if step.leftovers is not None and not step.has_synced:
+            self._backward_site = script_site()
+            step.leftovers.begin_backward(self._backward_site)
         if step.trial is not None and not step.has_synced:
-            self._site = script_site()
             self._check_unseen(step.trial)
-            if step.leftovers is not None:
-                step.leftovers.begin_backward(self._site)
         if flow is not None:
             flow.note_loss(losses)
             step.overhead_s += flow.take_overhead_s()
-        if flow is not None and step.sites is not None:
-            self._flow = None
-            if late_objection(flow.read(), num_workers=step.group.size(), num_accumulated=step.num_drawn):
-                raise _too_late(f"the collective at {self._site} may feed the gradient")
+        if (late := self._late_flow) is not None:
+            self._late_flow = None
+            late.note_loss(losses)
+            if late_objection(late.read(), num_workers=step.group.size(), num_accumulated=step.num_drawn):
+                raise _too_late(f"the collective at {self._new_site} may feed the gradient")
         overhead_s = step.overhead_s
         step.overhead_s = 0.0
         self.overhead_s += overhead_s
@@ -180,13 +189,13 @@ class MicroBatch:
         if is_new and self.work:
             step.sites.add(call.site)
             step.has_new_site = True
-        elif is_new and self._flow is None:
-            self._site = script_site()
-            self._flow = BatchFlow(is_late=True)
-            self._flow.begin(())
+        elif is_new and self._late_flow is None:
+            self._new_site = script_site()
+            self._late_flow = BatchFlow(is_late=True)
+            self._late_flow.begin(())
         handle = call.run_locally()
-        if self._flow is not None:
-            self._flow.note_collective(call.outputs)
+        if self._late_flow is not None:
+            self._late_flow.note_collective(call.outputs)
         return handle
 
     def _watch(self, call: Collective) -> Any:
@@ -206,7 +215,7 @@ class MicroBatch:
         """Find collectives from backward, compiled code or C++. DDP has its own in the first forward pass of a step."""
         found = num_collectives(self._step.group)
         if found != self._num_collectives and (self._index or self.work):
-            trial.object(Objection.IRREGULAR, self._site)
+            trial.object(Objection.IRREGULAR, self._backward_site)
         self._num_collectives = found
 
     def _object(self, objection: Objection) -> None:

@@ -23,6 +23,7 @@ from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard
 from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.micro import constants
 from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
+from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.leftovers import Leftovers
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.running import MicroBatch, Step
@@ -41,6 +42,9 @@ _FINE_STEPS = 4
 """Accumulation steps from which whole batches balance about as well as batch sizes do."""
 _TRIAL_INTERVAL = 512
 """Steps after which the trial is repeated."""
+_FIRST_PROBE = 8
+"""From this step on, one micro-batch is traced whenever the number of steps has doubled, because a side effect may
+begin after a warm-up. That needs no lockstep, and what it finds starts a trial."""
 _FIRST_STEPS = 2
 """Steps of the first trial. The second is the first with the optimizer's state, and with DDP's final buckets."""
 _OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _SAMPLED = range(4)
@@ -218,7 +222,11 @@ class WholeSteps:
         self._sites.update(trial.sites)
         self._total_site = trial.total_site
         if finding is not None:
-            late = "; the gradients of earlier steps may differ from torchrun's" if self.has_moved else ""
+            late = (
+                "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
+                if self.has_moved
+                else ""
+            )
             self._may_move = False
             if self._shape is None and not self._may_cut:
                 self._shape = LoaderSize(offers.num_samples, self._num_steps)
@@ -272,13 +280,23 @@ class WholeSteps:
                 " worker's times their number, so it is too high on a fast worker"
             )
 
+    def _observe(self, step: Step) -> None:
+        is_due = _FIRST_PROBE <= self._num_dealt < _TRIAL_INTERVAL and self._num_dealt.bit_count() == 1
+        if step.trial is not None:
+            step.flow = step.trial.flow
+            step.num_traced = step.trial.num_traced
+        elif is_due and self.is_uneven and self._hand is not None and len(self._hand.sizes) > 1:
+            step.flow = BatchFlow(notes_values=False)
+            step.num_traced = 1
+        if step.flow is not None:
+            models = self._session.ddp_models
+            step.leftovers = Leftovers(models, is_alive=step.flow.is_alive, allows_totals=self._allows_totals)
+
     def _run(
         self, step: Step, placed: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel
     ) -> Iterator[tuple[_Batch, bool]]:
         features = []
-        if step.trial is not None:
-            models = self._session.ddp_models
-            step.leftovers = Leftovers(models, is_alive=step.trial.flow.is_alive, allows_totals=self._allows_totals)
+        self._observe(step)
         try:
             for drawn, is_last in placed:
                 # Only the script refers to a copy, so a part of it that survives is one that the script has kept.
@@ -311,6 +329,8 @@ class WholeSteps:
             step.trial.total_site = step.trial.total_site or step.leftovers.total_site
             for finding in step.leftovers.findings:
                 step.trial.object(*finding)
+        elif step.leftovers is not None:
+            self._wants_trial |= bool(step.leftovers.findings)
         self._wants_trial |= step.has_new_site
         if step.has_synced:  # so the device has finished, and reading the times does not wait
             seconds = np.array([sum(span.seconds() for span in each.work) - each.overhead_s for each in step.batches])

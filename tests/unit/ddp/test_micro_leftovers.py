@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from ddp_ranks import NUM_CLASSES, NUM_FEATURES
+from ddp_ranks import NUM_CLASSES, NUM_FEATURES, with_hpcps
 from micro_scripts import compare, plain, stream, training
 from torch import nn
 from torch.nn.functional import cross_entropy, scaled_dot_product_attention
@@ -143,6 +143,20 @@ def test_a_loss_with_a_side_effect_or_a_constant_of_its_worker_stays(loss_of, re
     run, counts = compare(training(loss_of, before_step=make_own_weights))
     assert counts[0] == counts[1]
     assert reason in run.warnings
+
+
+def test_a_side_effect_that_begins_after_a_warm_up_ends_the_moving_with_a_warning():
+    def after_warm_up(rank, loss, state):
+        if state["step"] >= 5:
+            average_in_place(rank, loss, state)
+
+    def note_count(rank, drawn, state):
+        start(rank, drawn, state)
+        state["log"].append(state["count"])
+
+    run = with_hpcps(training(after=after_warm_up, before_step=note_count, num_steps=14))
+    assert "earlier steps may differ" in run.warnings and names_a_line_of(average_in_place, run)
+    assert [count - log[-3] for _, count, log in run.results] == [12, 12]
 
 
 def adds_up(rank, loss, state):
