@@ -21,6 +21,7 @@ from hpcps.cli.launch_command import (
     expected_layout,
     host_command,
     job_command,
+    num_ranks_of,
     relays_signals,
     wants_reports,
 )
@@ -28,6 +29,8 @@ from hpcps.cli.options import Request
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import LAUNCH_VARIABLE
 from hpcps.core.paths import absolute_path
+from hpcps.launch.exit_report import EXIT_WATCH_VARIABLE
+from hpcps.launch.exit_watch import ExitWatch, exit_timeout_s
 from hpcps.launch.host_monitor import HostMonitor
 from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout, replace_lost
 from hpcps.launch.signal_relay import ADDRESS_VARIABLE, JobConnection
@@ -207,13 +210,21 @@ class _Hosts:
 
 def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Outcome:
     config = request.resolved.config
-    command = job_command(request, environ, explains=False)
-    variables = command.environment(environ)
+    is_local = not (config.server_endpoints or any(name in environ for name in ALLOCATIONS))
     before = _newest(request)
-    with contextlib.ExitStack() as stack:
+    watch = ExitWatch(
+        num_ranks_of(request, environ),
+        limit_s=exit_timeout_s(environ),
+        is_local=is_local,
+        tolerates_loss=config.fault_tolerant,
+        say=_say,
+    )
+    with contextlib.closing(watch), contextlib.ExitStack() as stack:
+        watched = dataclasses.replace(request, variables={**request.variables, EXIT_WATCH_VARIABLE: watch.address})
+        command = job_command(watched, environ, explains=False)
+        variables = command.environment(environ)
         connection = None
         if wants_reports(request, environ):
-            is_local = not (config.server_endpoints or any(name in environ for name in ALLOCATIONS))
             connection = stack.enter_context(contextlib.closing(JobConnection(is_local=is_local)))
             connection.start()
             variables[ADDRESS_VARIABLE] = connection.address
@@ -223,9 +234,10 @@ def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Ou
             saves=config.checkpoint.is_on,
             connection=connection if relays_signals(request) else None,
             lost_hosts=hosts.watcher(connection),
+            watch=watch,
         )
     hosts.note_report(connection)
-    may_hide_loss = Path(command.argv[0]).name != "srun" and not config.fault_tolerant
+    may_hide_loss = Path(command.argv[0]).name != "srun" and not (config.fault_tolerant or watch.is_overdue)
     if not code and may_hide_loss and connection is not None and _is_cut_short(connection, hosts):
         _say("the launcher has reported success, but the job did not reach its end")
         code = LOST

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from hpcps.core.config import REQUEUE
 
 if TYPE_CHECKING:
+    from hpcps.launch.exit_watch import ExitWatch
     from hpcps.launch.signal_relay import JobConnection
 
 __all__ = ["FAILED", "LOST", "OUT_OF_MEMORY", "run_child", "set_mask"]
@@ -36,7 +37,7 @@ _KILL_S = 1.0
 """Time that a launcher gets to end the ranks that it still reaches."""
 
 _ABORT_S = 5.0
-"""Time after the grace period in which a job ends by itself."""
+"""Time in which a job ends by itself: after the grace period, or after its launcher was terminated."""
 
 _LIBC = ctypes.CDLL(None)
 _PR_SET_PDEATHSIG = 1
@@ -57,6 +58,7 @@ def run_child(
     saves: bool = False,
     connection: JobConnection | None = None,
     lost_hosts: Callable[[], Sequence[str]] | None = None,
+    watch: ExitWatch | None = None,
 ) -> tuple[int, bool]:
     """Run a child process to completion, and forward signals to it.
 
@@ -69,6 +71,8 @@ def run_child(
             period, or by a further Ctrl-C.
         lost_hosts: returns the hosts of the job that have stopped responding. The child is then ended, because
             launchers wait for such a host.
+        watch: finds that the job stalls after its scripts have ended. The child is then ended, and the exit code is
+            that of the scripts.
 
     Returns: its exit code, and whether the exit was intended.
     """
@@ -84,6 +88,7 @@ def run_child(
     lost: list[str] = []
     child: subprocess.Popen[bytes] | None = None
     deadline: threading.Timer | None = None
+    watcher: threading.Thread | None = None
     has_own_group = saves or connection is not None
 
     def send(child: subprocess.Popen[bytes], number: int) -> None:
@@ -130,10 +135,16 @@ def run_child(
         child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
         if lost_hosts is not None:
             threading.Thread(target=_end_on_loss, args=[child, lost_hosts, received, lost], daemon=True).start()
+        if watch is not None:
+            watcher = threading.Thread(target=_end_on_stall, args=[child, watch], daemon=True)
+            watcher.start()
         forward()
         set_mask(mask)
         relay(child)
         code = child.wait()
+        if watch is not None and watcher is not None:
+            watcher.join()
+            code = watch.code if watch.is_overdue else code
     except OSError as error:
         print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)
         return 1, True
@@ -181,12 +192,24 @@ def _end_on_loss(
         if (found := lost_hosts()) and set(received).isdisjoint(_TERMINATING):
             lost += found
             print(f"hpcps launch: {', '.join(found)} stopped responding; ending this attempt", file=sys.stderr)
-            child.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                child.wait(_KILL_S)
-            child.kill()
+            _end(child, _KILL_S)
             return
         time.sleep(_POLL_S)
+
+
+def _end_on_stall(child: subprocess.Popen[bytes], watch: ExitWatch) -> None:
+    while child.returncode is None:
+        if watch.poll(_POLL_S):
+            _end(child, _ABORT_S)
+            return
+
+
+def _end(child: subprocess.Popen[bytes], seconds: float) -> None:
+    """Terminate the child, which then kills its ranks, and kill it after some time."""
+    child.terminate()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        child.wait(seconds)
+    child.kill()
 
 
 def set_mask(mask: Iterable[int]) -> None:

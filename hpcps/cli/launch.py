@@ -79,7 +79,9 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         from hpcps.cli.attempts import run_attempts
         from hpcps.cli.implied_flags import read_launch_request
         from hpcps.cli.launch_command import job_command
+        from hpcps.launch.exit_watch import exit_timeout_s
 
+        exit_timeout_s(environ)  # refuses a wrong value before any effect
         request, notes = read_launch_request(parser, arguments, environ)
         if request.requeue:
             request = _with_requeue_defaults(request, environ)

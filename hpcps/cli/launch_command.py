@@ -21,7 +21,15 @@ from hpcps.launch.signal_relay import ADDRESS_VARIABLE
 from hpcps.launch.slurm import components
 from hpcps.launch.step_resources import inherited_requests
 
-__all__ = ["ALLOCATIONS", "expected_layout", "host_command", "job_command", "relays_signals", "wants_reports"]
+__all__ = [
+    "ALLOCATIONS",
+    "expected_layout",
+    "host_command",
+    "job_command",
+    "num_ranks_of",
+    "relays_signals",
+    "wants_reports",
+]
 
 ALLOCATIONS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "PE_HOSTFILE")
 """Variables of the schedulers from which a launcher takes its hosts."""
@@ -111,6 +119,11 @@ def expected_layout(request: Request, environ: Mapping[str, str]) -> Layout:
     names = [each.strip().partition(":")[0] for each in _endpoints(config, num_ranks)]
     names = names or list(itertools.islice(itertools.cycle(tasks), num_ranks))
     return Layout(workers=tuple(names[config.server_num :]), servers=tuple(names[: config.server_num]))
+
+
+def num_ranks_of(request: Request, environ: Mapping[str, str]) -> int:
+    """The number of ranks that `job_command` starts."""
+    return _ranks(request, environ)[0]
 
 
 def _forwarded(environ: Mapping[str, str]) -> list[str]:

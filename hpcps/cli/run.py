@@ -71,11 +71,14 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         if is_first:
             print_settings(request)
         return 0
+    from hpcps.launch.exit_report import EXIT_WATCH_VARIABLE
     from hpcps.runtime.process import PROCESS
 
     PROCESS.cli_layers = request.layers
     PROCESS.default_layers = (defaults,)
     PROCESS.start_dir = os.getcwd()
+    # Processes that the script starts are no ranks.
+    PROCESS.exit_report.connect(os.environ.pop(EXIT_WATCH_VARIABLE, ""), rank=0 if hint is None else hint.rank or 0)
     if request.resolved.config.checkpoint.is_on:
         from hpcps.checkpoint.signals import interrupts
 
@@ -175,11 +178,11 @@ def _execute(program: Sequence[str], config: RunConfig) -> None:
             os.chdir(directory)
             multiprocessing.set_start_method(None, force=True)
     except BaseException as error:
+        leave_script(PROCESS, error)
         exit_if_fault_tolerant(error)
-        leave_script(PROCESS)
         raise
-    exit_if_fault_tolerant()
     leave_script(PROCESS)
+    exit_if_fault_tolerant()
 
 
 def _run_once(program: Sequence[str], config: RunConfig) -> bool:

@@ -23,7 +23,7 @@ __all__ = ["Command", "HostSlots", "Launcher", "build_command", "find_launcher",
 
 _SRUN_WAIT_S = 300
 """Seconds after the first rank's exit until srun ends the rest, which would wait forever for a rank that died before it
-joined. Work after the job has closed does not count, because the other ranks wait for it in MPI_Finalize.
+joined. Work after the job has closed does not count, because no rank exits before all scripts have ended.
 """
 _SHARED_TASKS = "a host may get more ranks than the job has tasks there"
 

@@ -111,6 +111,7 @@ def run_server(context: RankContext) -> None:
         _join_detector(
             context, waits_for=lambda: "" if server.busy else "work", checkpoint_dir=lambda: server.state_dir
         )
+        context.process.exit_report.serve(lambda: server.busy)
         with frozen_heap(num_workers=len(roles.workers)):
             server.serve()
         context.events.end()
@@ -259,6 +260,7 @@ def _supervisor(context: RankContext) -> Supervisor | None:
     """The supervisor, if this rank is the first server."""
 
     def abort(code: int) -> None:
+        context.process.exit_report.end(code, aborts=True)
         context.detector.leave()
         context.channel.abort(code)
 

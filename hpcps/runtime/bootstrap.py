@@ -132,6 +132,7 @@ def begin_attempt(process: ProcessState) -> None:
     Collective: all remaining ranks, from the second attempt on.
     """
     process.attempt += 1
+    process.exit_report.run()
     process.servers_exited = False
     if process.attempt == 1:
         process.first_attempt_s = time.monotonic()
@@ -211,13 +212,15 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
     exceed = local_size(os.environ, hint.size) > usable_cores()
     os.environ.update(mpi_defaults(os.environ, has_fabric=has_fabric(), ranks_exceed_cores=exceed))
     raise_limit(2 * hint.size)  # MPI's start-up may already connect ranks
-    from hpcps.transport.world import open_world
+    from hpcps.transport.world import open_world, synchronize_finalize
 
     with warn_of_silent_peers(hint.rank or 0, after_s=_CONNECT_WARNING_S):
         world = open_world(versions=versions, gpus=gpus, settings=settings, component=component_of(os.environ))
     install_hooks(process, rank=world.rank, abort=world.abort if world.size > 1 else None)
     if process.attempt <= 1:
         check_world(hint, mpi_size=world.size, library=world.library)
+    if hint.launcher == "srun" and process.exit_report.is_watched and process.wait_for_ranks is None:
+        process.wait_for_ranks = synchronize_finalize()
     return world
 
 

@@ -21,7 +21,7 @@ from typing import NoReturn, TypeGuard
 
 from hpcps.comm.channel import Channel
 from hpcps.core.patching import patch
-from hpcps.errors import ConfigError, HpcpsError, LaunchError, RankLost
+from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError, RankLost
 from hpcps.launch.environment import is_fault_tolerant, kill_launcher, launcher_hint, notify_launcher
 from hpcps.launch.signal_relay import GRACE_S
 from hpcps.runtime.interpreter import exit_code, finish_script, flush_files
@@ -106,6 +106,7 @@ def intercept_os_exit(process: ProcessState) -> None:
             try:
                 _announce_end(process, status % 256)
                 process.job.close()
+                _stay_if_given_up(process)
                 finalize()
             except BaseException as error:
                 abort_with_error(process, error)
@@ -156,7 +157,7 @@ def end_job(channel: Channel, lost_rank: bool) -> None:
 
 def disconnect(process: ProcessState, channel: Channel) -> None:
     """Close the channel and the failure detector at the normal end of a job."""
-    channel.close()
+    _close_channel(process, channel)
     process.channel = None
     process.shutdown = None
     process.at_disconnect.close()
@@ -191,11 +192,47 @@ def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
     os._exit(exit_code(error))
 
 
-def leave_script(process: ProcessState) -> None:
-    """After the script's main thread has ended, finalize MPI if the script has told mpi4py not to."""
-    if is_manual():
+def leave_script(process: ProcessState, error: BaseException | None = None) -> None:
+    """After the script's main thread has ended, let the rest of the script end, and report that to ``hpcps launch``.
+
+    Args:
+        process: the state of this process.
+        error: the exception that ended the script, if any.
+    """
+    report = process.exit_report
+    if not (report.is_watched or is_manual()):
+        return
+    if not isinstance(error, SystemExit | None):  # Python prints the traceback before it runs the exit handlers
+        return
+    if not process.is_exiting:
         _finish_script(process)
+    report.end(exit_code(error))
+    _stay_if_given_up(process)
+    if process.wait_for_ranks is not None:
+        process.wait_for_ranks()
+    if not is_fault_tolerant(os.environ):
         finalize_if_manual()
+
+
+def _close_channel(process: ProcessState, channel: Channel) -> None:
+    """Close the channel, unless ``hpcps launch`` finds that this stalls: the script may still have to save results."""
+    report = process.exit_report
+    stalled = ChannelError("the job does not close", rank=channel.rank)
+    report.close(partial(channel.interrupt, stalled))
+    try:
+        channel.close()
+    except ChannelError as error:
+        if error.__cause__ is not stalled:
+            raise
+        report.has_given_up = True
+        process.servers_exited = True
+    report.run()
+
+
+def _stay_if_given_up(process: ProcessState) -> None:
+    """Wait to be killed if the job has not closed: a crash in ``MPI_Finalize`` would end the other scripts."""
+    if process.exit_report.has_given_up:
+        threading.Event().wait()
 
 
 def _finish_script(process: ProcessState) -> None:
@@ -212,6 +249,7 @@ def _finish_script(process: ProcessState) -> None:
 def _announce_end(process: ProcessState, code: int) -> None:
     """Let the other ranks notice that this script has ended. Returns only if the job can close normally."""
     shutdown = process.shutdown
+    process.exit_report.end(code)
     if threading.current_thread() is threading.main_thread():
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
             if shutdown is not None and signal.getsignal(number) != signal.SIG_DFL:  # its handlers have ended with it
@@ -229,6 +267,7 @@ def _announce_end(process: ProcessState, code: int) -> None:
 
 def _abort(process: ProcessState, code: int) -> None:
     os._exit = _OS_EXIT  # the last resort of an abort
+    process.exit_report.end(code, aborts=True)
     if process.detector is not None:
         process.detector.leave()
     if process.aborter is not None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from hpcps.core.settings import Layer, file_layers
+from hpcps.launch.exit_report import ExitReport
 
 if TYPE_CHECKING:
     from hpcps.comm.channel import Channel
@@ -46,6 +47,8 @@ class ProcessState:
         shutdown: this rank's part in ending the job; None without a detector, and if signals request checkpoints.
         at_disconnect: what is closed together with the channel.
         script_connections: the connections of a DDP script that has other ranks.
+        exit_report: tells ``hpcps launch`` when the script has ended.
+        wait_for_ranks: waits until all ranks finalize MPI; None where ``MPI_Finalize`` does so itself.
         has_joined: this process has been part of a job.
         is_exiting: Python's exit handlers run, or have run.
         servers_exited: the server processes exit with the current job, so no other job can follow.
@@ -65,6 +68,8 @@ class ProcessState:
     shutdown: RankShutdown | None = None
     at_disconnect: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     script_connections: ScriptConnections | None = None
+    exit_report: ExitReport = field(default_factory=ExitReport)
+    wait_for_ranks: Callable[[], None] | None = None
     has_joined: bool = False
     is_exiting: bool = False
     servers_exited: bool = False

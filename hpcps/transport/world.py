@@ -13,7 +13,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -39,13 +39,14 @@ __all__ = [
     "shrink_to_survivors",
     "load_library",
     "open_world",
+    "synchronize_finalize",
 ]
 
 _T = TypeVar("_T")
 
 _COLLECT_DATA = struct.pack("=512sI4xH6x?23x", b"pmix.collect", 0, 1, True)
 """A pmix_info_t of PMIx 2 to 5: key, flags, type of the value (1 is bool), value."""
-
+_FINALIZE_POLL_S = 0.01
 
 _survivors: MPI.Intracomm | None = None
 """The surviving ranks, after a rank has died."""
@@ -222,6 +223,29 @@ def leave_launcher() -> None:
         pmix.PMIx_Finalize(None, ctypes.c_size_t(0))
 
 
+def synchronize_finalize() -> Callable[[], None]:
+    """Make ``MPI_Finalize`` wait for all ranks, whoever calls it. Slurm lets each node pass its empty fence alone.
+
+    The first node would then close connections that others still use, and start the clock of ``srun --wait``.
+
+    Returns: a function that waits now instead. Call it before Python shuts down, because no callback runs after that.
+    """
+    mpi = import_mpi()
+    has_waited = False
+
+    def wait(*_: object) -> None:
+        nonlocal has_waited
+        if not has_waited:
+            has_waited = True
+            arrival = all_ranks().Ibarrier()  # unlike a fence it has no timeout, and a script may run for hours
+            while not arrival.Test():
+                time.sleep(_FINALIZE_POLL_S)
+            _wait_for_all()
+
+    mpi.COMM_SELF.Set_attr(mpi.Comm.Create_keyval(delete_fn=wait), True)  # MPI_Finalize deletes it first of all
+    return wait
+
+
 def abort_world(code: int) -> None:
     """Terminate all ranks of the job from a rank that has not opened the world. Returns only if MPI is missing."""
     with contextlib.suppress(ImportError, RuntimeError):
@@ -229,7 +253,7 @@ def abort_world(code: int) -> None:
 
 
 def _wait_for_all() -> None:
-    """Wait until every rank has left MPI_Init, without sending an MPI message. Collective: all ranks.
+    """Wait for all ranks, as until they have left MPI_Init, without sending an MPI message. Collective: all ranks.
 
     Open MPI crashes in MPI_Init if a message arrives too early. Its final PMIx fence should prevent that, but it
     carries no data, and Slurm lets ranks pass such a fence independently. A fence that collects data blocks them. This

@@ -270,3 +270,42 @@ def test_an_unchanged_ddp_script_runs_as_a_batch_job(slurm: Slurm) -> None:
     assert code == 0, output
     assert "balancing the loader" in output and output.count("accuracy 0.9") == 1
     assert not list(slurm.run.folder.glob("hpcps-checkpoints-*"))
+
+
+LATE_WORKER = """
+import os, pathlib, time, hpcps
+from mpi4py.MPI import Finalize
+
+pathlib.Path(f"pid-{{os.getpid()}}").touch()
+with hpcps.init() as job:
+    pass
+if not job.is_first:
+    time.sleep(6)
+    print("ranks alive:", sum(os.path.exists(f"/proc/{{each.name[4:]}}") for each in pathlib.Path().glob("pid-*")))
+{last_line}
+"""
+STUCK_SERVER = """
+import threading, hpcps
+from hpcps.server.loop import ServerLoop
+
+ServerLoop.close = lambda self: threading.Event().wait()
+with hpcps.init():
+    pass
+print("saved")
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("last_line", ["", "Finalize()"])
+def test_no_node_leaves_before_the_last_script_has_ended(slurm: Slurm, last_line: str) -> None:
+    job = slurm.submit(*ON_GPUS, str(JOBS / "train.sbatch"), slurm.run.script(LATE_WORKER.format(last_line=last_line)))
+    assert slurm.wait(job) == "COMPLETED" and "ranks alive: 3" in slurm.output(job), slurm.output(job)
+
+
+@pytest.mark.full
+def test_a_job_with_a_stalled_server_gives_its_nodes_back(slurm: Slurm) -> None:
+    limit = "--export=ALL,HPCPS_EXIT_TIMEOUT_S=3"
+    job = slurm.submit(*ON_GPUS, limit, str(JOBS / "train.sbatch"), slurm.run.script(STUCK_SERVER))
+    assert slurm.wait(job) == "COMPLETED", slurm.output(job)
+    assert slurm.output(job).count("saved\n") == 2 and "is still serving" in slurm.output(job)
+    assert slurm.leaves_nothing(job)

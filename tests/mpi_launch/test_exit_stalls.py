@@ -1,0 +1,106 @@
+"""A job ends when its scripts have ended, whatever stalls after that. No part of a script is cut short."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+from launching import Job, RunMpi
+
+LIMIT_S = 3
+STOPPED_SERVER = """
+import os, signal
+from pathlib import Path
+from mpi4py import MPI
+
+MPI.COMM_WORLD.Barrier()
+for pid in filter(str.isdigit, os.listdir("/proc")):
+    try:
+        variables = set(Path("/proc", pid, "environ").read_bytes().split(b"\\0"))
+    except OSError:
+        continue
+    is_of_job = f"HPCPS_TEST_MARK={os.environ['HPCPS_TEST_MARK']}".encode() in variables
+    if is_of_job and variables & {b"OMPI_COMM_WORLD_RANK=0", b"PMI_RANK=0"}:
+        os.kill(int(pid), signal.SIGSTOP)
+"""
+STUCK_SERVER = """
+import threading, hpcps
+from hpcps.server.loop import ServerLoop
+
+ServerLoop.close = lambda self: threading.Event().wait()
+with hpcps.init() as job:
+    pass
+print("saved")
+"""
+FINALIZE = """
+import ctypes, sys, hpcps
+
+with hpcps.init() as job:
+    pass
+if job.is_first:  # runs before mpi4py's handler, so that the other ranks wait in MPI_Finalize
+    ctypes.pythonapi.Py_AtExit(ctypes.CDLL(None).pause)
+    sys.exit(3)
+"""
+SLOW_PARTS = f"""
+import atexit, threading, time, hpcps
+
+def work(name):
+    time.sleep({LIMIT_S + 1})
+    print(name, "done")
+
+{{start}}
+if is_first:
+    threading.Thread(target=work, args=["thread"]).start()
+    atexit.register(work, "handler")
+"""
+OPEN_OUTPUT = """
+import subprocess
+subprocess.Popen(["sleep", "600"])
+"""
+
+
+def launch(run_mpi: RunMpi, text: str, *flags: str, num_ranks: int = 3) -> Job:
+    words = [sys.executable, "-m", "hpcps", "launch", "-n", str(num_ranks), *flags, run_mpi.script(text)]
+    return run_mpi.finish(*run_mpi.start(words, {"HPCPS_EXIT_TIMEOUT_S": str(LIMIT_S)}), timeout_s=90)
+
+
+@pytest.mark.full
+def test_a_ddp_job_ends_without_its_server(run_mpi: RunMpi) -> None:
+    job = launch(run_mpi, STOPPED_SERVER, "--ddp")
+    assert job.rc == 0 and "is still serving; ranks 1 on" in job.output, job.output
+    assert job.wait_until_gone(10) == []
+
+
+@pytest.mark.slow
+def test_a_native_script_runs_to_its_end_if_the_job_does_not_close(run_mpi: RunMpi) -> None:
+    job = launch(run_mpi, STUCK_SERVER)
+    assert job.rc == 0 and job.output.count("saved\n") == 2 and "is still serving" in job.output, job.output
+    assert job.wait_until_gone(10) == []
+
+
+@pytest.mark.full
+def test_a_stall_in_mpi_finalize_keeps_the_exit_code(run_mpi: RunMpi) -> None:
+    job = launch(run_mpi, FINALIZE)
+    assert job.rc == 3 and "MPI_Finalize; ending it with exit code 3" in job.output, job.output
+    assert job.wait_until_gone(10) == []
+
+
+@pytest.mark.full
+def test_a_process_that_keeps_the_output_open_does_not_keep_the_job(run_mpi: RunMpi) -> None:
+    job = launch(run_mpi, OPEN_OUTPUT, num_ranks=1)
+    assert job.rc == 0, job.output
+    print(job.output)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("start", "flags"),
+    [
+        ("import os\nis_first = os.environ['RANK'] == '0'", ["--ddp"]),
+        ("with hpcps.init() as job:\n    is_first = job.is_first", []),
+    ],
+    ids=["ddp", "native"],
+)
+def test_threads_and_exit_handlers_take_any_time(run_mpi: RunMpi, start: str, flags: list[str]) -> None:
+    job = launch(run_mpi, SLOW_PARTS.format(start=start), *flags)
+    assert job.rc == 0 and "thread done" in job.output and "handler done" in job.output, job.output
