@@ -198,6 +198,7 @@ def build_single_process(
 def _register(process: ProcessState, job: Job) -> Job:
     """Make the job the current one of the process, and start measuring its device memory and compilations."""
     from hpcps.torch.device.devices import memory_meter, oom_counter
+    from hpcps.torch.device.info import warn_of_missing_kernels
     from hpcps.torch.intercept.compiler import count_graphs
 
     process.job = job
@@ -207,6 +208,7 @@ def _register(process: ProcessState, job: Job) -> Job:
     else:
         job.loop.metrics.watch_memory(memory_meter(job.device), oom_counter(job.device))
     job.loop.metrics.watch_compiler(count_graphs)
+    warn_of_missing_kernels()
     return job
 
 

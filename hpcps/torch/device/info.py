@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Sequence
 
@@ -10,7 +11,9 @@ import torch
 from hpcps.torch.device.devices import accelerator, gpu_identities
 from hpcps.torch.device.precision import fastest_precision
 
-__all__ = ["gpus", "kernel_problem", "missing_kernels", "torch_versions"]
+__all__ = ["gpus", "kernel_problem", "missing_kernels", "torch_versions", "warn_of_missing_kernels"]
+
+logger = logging.getLogger(__name__)
 
 _INDEX = "https://download.pytorch.org/whl"
 _OLDEST_IN_CUDA_13 = (7, 5)
@@ -44,6 +47,17 @@ def missing_kernels() -> list[str]:
     kinds = {torch.cuda.get_device_name(index): torch.cuda.get_device_capability(index) for index in range(count)}
     problems = (kernel_problem(name, capability, torch.cuda.get_arch_list()) for name, capability in kinds.items())
     return list(filter(None, problems))
+
+
+def warn_of_missing_kernels() -> None:
+    """Warn of `missing_kernels` once CUDA has started. That is no error, because a script may train on the CPU."""
+
+    def warn() -> None:
+        for problem in missing_kernels():
+            logger.warning("%s", problem)
+
+    if torch.version.cuda:
+        torch.cuda._lazy_call(warn)  # type: ignore[no-untyped-call]
 
 
 def kernel_problem(name: str, capability: tuple[int, int], architectures: Sequence[str]) -> str:

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from hpcps.torch.device.devices import device_name, gpu_identities
-from hpcps.torch.device.info import kernel_problem
+from hpcps.torch.device.info import kernel_problem, warn_of_missing_kernels
 
 CUDA_13 = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120"]
 CUDA_12_6 = ["sm_50", "sm_60", "sm_70", "sm_75", "sm_80", "sm_86", "sm_90"]
@@ -56,3 +56,14 @@ def test_a_gpu_is_selected_when_cuda_starts_unless_the_script_has_chosen_others(
 def test_missing_kernels_come_with_the_install_command(capability, architectures, remedy):
     problem = kernel_problem("GPU", capability, architectures)
     assert problem.endswith(remedy) and bool(problem) == bool(remedy)
+
+
+def test_a_worker_warns_of_missing_kernels_when_cuda_starts(cuda, monkeypatch, caplog):
+    _, deferred = cuda
+    warn_of_missing_kernels()
+    monkeypatch.setattr(torch.cuda, "get_device_name", ["A100", "V100"].__getitem__)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", [(8, 0), (7, 0)].__getitem__)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: CUDA_13)
+    assert not caplog.messages
+    deferred.pop()()
+    assert [message.partition(",")[0] for message in caplog.messages] == ["torch has no kernels for V100 (sm_70)"]
