@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 
-__all__ = ["torchrun_environment"]
+__all__ = ["connection_variables", "torchrun_environment"]
 
 _LAUNCHER_NAMES = {
     "RANK": ("OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"),
@@ -13,6 +14,16 @@ _LAUNCHER_NAMES = {
     "LOCAL_WORLD_SIZE": ("OMPI_COMM_WORLD_LOCAL_SIZE", "MV2_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS"),
 }
 """Variables from which scripts for mpirun and srun take the same values."""
+_CONNECTION = re.compile(r"PMIX_(?!MCA_|INSTALL_)|PMI_(FD|PORT|ID)$|OMPI_MCA_(ess|orte)")
+
+
+def connection_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the variables by which MPI finds its launcher.
+
+    A child process of the script that initializes MPI would pose as its parent, and hang. Without them it is a world of
+    one, as under torchrun.
+    """
+    return list(filter(_CONNECTION.match, environ))
 
 
 def torchrun_environment(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 import hpcps
 from hpcps.core.patching import leave_out, unused_patches
-from hpcps.ddp.environment import torchrun_environment
+from hpcps.ddp.environment import connection_variables, torchrun_environment
 from hpcps.runtime.failures import intercept_os_exit
 from hpcps.runtime.interpreter import unbuffer_output
 from hpcps.runtime.process import ProcessState
@@ -51,6 +51,8 @@ def join(process: ProcessState) -> Session:
         os.environ.update(
             torchrun_environment(os.environ, hosts=hosts, worker=index, port=port, gpus=gpus, address=address)
         )
+        for name in connection_variables(os.environ) if process.channel is not None else ():
+            del os.environ[name]
         if len(set(Counter(hosts).values())) > 1:
             allow_unequal_hosts(hosts.count(hosts[index]))
         session = Session(job)
