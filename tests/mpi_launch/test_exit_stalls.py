@@ -88,8 +88,7 @@ def test_a_stall_in_mpi_finalize_keeps_the_exit_code(run_mpi: RunMpi) -> None:
 @pytest.mark.full
 def test_a_process_that_keeps_the_output_open_does_not_keep_the_job(run_mpi: RunMpi) -> None:
     job = launch(run_mpi, OPEN_OUTPUT, num_ranks=1)
-    assert job.rc == 0, job.output
-    print(job.output)
+    assert job.rc == 0 and "all ranks have exited, but the launcher has not" in job.output, job.output
 
 
 @pytest.mark.full
