@@ -13,6 +13,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -23,12 +24,14 @@ from hpcps.core.events import BY_COUNT
 from hpcps.ddp import weights
 from hpcps.ddp.gathers import refusal
 from hpcps.ddp.loaders import Match, Status
+from hpcps.ddp.matching import PartMatching
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.prediction import Prediction
-from hpcps.ddp.weights import NUM_FACTS, Floats, Part, Weight
+from hpcps.ddp.weights import KEY, NUM_FACTS, Floats, Part, Weight
 from hpcps.errors import DataError
 from hpcps.torch.loss.graph import LossTerm, TermKind, read_terms
 from hpcps.torch.loss.proof import Count
+from hpcps.torch.loss.python_numbers import local_number
 from hpcps.torch.loss.trial import LossTrial, Objection
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.trace.padding_trial import ObservedBatch
@@ -79,6 +82,7 @@ class LossWeighting:
         self._setting = worker.config.loss
         self._trial = LossTrial(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
         self._prediction = Prediction()
+        self._matching = PartMatching()
         self._tried_loader: Callable[[], object] = lambda: None
         self._observed: ObservedBatch | None = None
         self._gather_name = ""
@@ -96,6 +100,7 @@ class LossWeighting:
     def note_new_model(self) -> None:
         """Learn the weights again, because another model may have another loss."""
         self._prediction = Prediction()
+        self._matching = PartMatching()
         self._own_multipliers.clear()
         self._counted.clear()
         self._verified = b""
@@ -166,11 +171,11 @@ class LossWeighting:
         return [*head, *loss.facts[: _NUM_INLINE * NUM_FACTS]]
 
     def verdict(self, columns: Floats) -> Verdict:
-        """Judge all workers' `columns`."""
+        """Judge all workers' `columns`. Collective over the workers."""
         objection = _OBJECTIONS[int(columns[:, _OBJECTION].max())]
         digests = columns[:, _NUMBERS]
         if objection is None and columns[:, _HAS_READ].any() and digests.all() and np.ptp(digests):
-            objection = Objection.NUMBER
+            objection = None if self._local_number() is None else Objection.NUMBER
         if objection is not None:
             return Verdict(False, objection.value)
         return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
@@ -239,10 +244,10 @@ class LossWeighting:
         self._check(columns)
         if columns[:, _IN_DOUBT : _OBJECTION + 1].any() and not loss.batch.is_uneven:
             return []  # as under torchrun
-        table = self._all_facts(loss, columns)
+        table = self._matching.unify(self._all_facts(loss, columns))
         found = []
-        for part in loss.parts:
-            is_part = table[:, :, 0] == part.key
+        for part, key in zip(loss.parts, table[self._worker.worker_index, :, KEY], strict=False):
+            is_part = table[:, :, KEY] == key
             facts = np.where(is_part[:, :, None], table, 0.0).sum(axis=1)
             if weights.has_own_multiplier(facts, samples=samples):
                 self._own_multipliers.add(part.key)
@@ -250,17 +255,27 @@ class LossWeighting:
             if part.count is Count.NOTHING and weight.is_by_count and weight.is_known:
                 self._counted.add(part.key)
             found.append((part, weight))
-        if np.ptp(table[:, :, 0], axis=0).any():
+        if np.ptp(table[:, :, KEY], axis=0).any():
             self._prediction.has_failed = True
         else:
             self._prediction.note(found, samples=samples, shares=shares, is_uneven=loss.batch.is_uneven)
-        if not all(weight.is_known for _, weight in found):
+        # Workers that reduce the same loss in different ways would weight it as two losses.
+        is_matched = columns[:, _HAS_PASSED].all() or weights.have_common_part(table)
+        if not (is_matched and all(weight.is_known for _, weight in found)):
             if loss.batch.is_uneven:
                 raise _too_late(Objection.UNKNOWN)
             self._trial.objection = Objection.UNKNOWN
             return []
         self._explain(found)
         return found
+
+    def _local_number(self) -> int | None:
+        """Return the place of a Python number that comes from a local batch. Collective over the workers."""
+        row = self._trial.used_numbers.row()
+        gather = partial(self._worker.client.gather, what="the other workers to reach backward")
+        with self._worker.metrics.waiting():
+            width = int(gather([len(row)]).max())
+            return local_number(gather([*row, *[0.0] * (width - len(row))]).tolist())
 
     def _check(self, columns: Floats) -> None:
         is_late = columns[:, _IS_LATE] > 0

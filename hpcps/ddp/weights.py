@@ -22,12 +22,27 @@ from hpcps.torch.loss.form import is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 from hpcps.torch.loss.proof import Count
 
-__all__ = ["NUM_FACTS", "Floats", "Part", "Weight", "describe", "facts_of", "has_own_multiplier", "is_close", "weigh"]
+__all__ = [
+    "FAMILY",
+    "KEY",
+    "NUM_FACTS",
+    "Floats",
+    "Part",
+    "Weight",
+    "describe",
+    "facts_of",
+    "has_own_multiplier",
+    "have_common_part",
+    "is_close",
+    "weigh",
+]
 
 Floats = npt.NDArray[np.float64]
 
-NUM_FACTS = 4
-"""Numbers per part: its key, what its mean is over, its divisor and its multiplier."""
+NUM_FACTS = 5
+"""Numbers per part: its key, its kind of reduction, what its mean is over, its divisor and its multiplier."""
+KEY = 0
+FAMILY = 1
 _SAME_FRAC = 1e-5
 """Relative difference below which two float32 constants count as equal."""
 
@@ -85,14 +100,22 @@ def facts_of(parts: Sequence[Part], *, num_samples: int, has_graph: bool) -> lis
     for index, part in enumerate(parts):
         (count,), divisors, multipliers = values[3 * index : 3 * index + 3]
         is_clamped = has_graph and _may_be_clamped(part, divisors) and is_empty(part.terms[0])
-        facts += [part.key, count, 0.0 if is_clamped else math.prod(divisors), math.prod(multipliers)]
+        family = 2 * part.terms[0].kind.value + part.terms[0].is_mean
+        facts += [part.key, family, count, 0.0 if is_clamped else math.prod(divisors), math.prod(multipliers)]
     return facts
 
 
 def has_own_multiplier(facts: Floats, *, samples: Floats) -> bool:
     """Return whether the multipliers of a part differ between workers with equal batches, as random ones do."""
-    keys, _, _, multipliers = facts.T
+    keys, _, _, _, multipliers = facts.T
     return _is_constant(samples) and not _is_constant(multipliers[keys > 0])
+
+
+def have_common_part(table: Floats) -> bool:
+    """Return whether the workers that have a loss share a part of it, other than a penalty on parameters."""
+    is_data = (table[:, :, KEY] > 0) & (table[:, :, FAMILY] // 2 != TermKind.PARAMETERS.value)
+    keys = [set(facts[own, KEY]) for facts, own in zip(table, is_data, strict=True) if own.any()]
+    return not keys or bool(set.intersection(*keys))
 
 
 def weigh(part: Part, facts: Floats, *, samples: Floats, keeps_multiplier: bool = False) -> Weight:
@@ -104,7 +127,7 @@ def weigh(part: Part, facts: Floats, *, samples: Floats, keeps_multiplier: bool 
         samples: the local batch size of each worker.
         keeps_multiplier: the multiplier is known not to follow the batch size.
     """
-    keys, counts, divisors, multipliers = facts.T
+    keys, _, counts, divisors, multipliers = facts.T
     has_part = keys > 0
     by_samples = _relative(samples)
     if not np.isfinite(facts).all():  # the gradient is not finite either, and a loss scaler skips the step

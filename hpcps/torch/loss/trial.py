@@ -12,7 +12,6 @@ import logging
 import math
 import sys
 import time
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import FrameType
@@ -22,10 +21,11 @@ import torch
 
 from hpcps.torch.loss.graph import LossTerm
 from hpcps.torch.loss.proof import Count, Rule, assumed_rule, mixes_samples, prove, term_key
-from hpcps.torch.trace.loss_trace import LossTrace
+from hpcps.torch.loss.python_numbers import UsedNumbers
+from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GATHERED, OUTPUTS, LossTrace
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import OpTrace, views_in
-from hpcps.torch.trace.sample_flow import BACKWARD, FORWARD, GATHERED, OUTPUTS, SampleFlow, is_multiple
+from hpcps.torch.trace.sample_flow import SampleFlow, is_multiple
 from hpcps.torch.trace.sample_labels import Cause
 
 __all__ = ["NUM_BATCHES", "LossTrial", "Objection", "TriedBatch"]
@@ -107,6 +107,7 @@ class LossTrial:
         mixes_samples: the script has clearly made the loss of one sample depend on another.
         has_read_statistic: it has read a statistic of its batch into Python during the first trial.
         numbers_digest: a digest of the Python numbers behind the loss in that trial's last batch; 0 outside that batch.
+        used_numbers: those numbers, and those of its first batch.
         num_items: the ``num_items_in_batch`` that transformers has passed to the last forward pass.
     """
 
@@ -120,6 +121,7 @@ class LossTrial:
         self.mixes_samples = False
         self.has_read_statistic = False
         self.numbers_digest = 0
+        self.used_numbers = UsedNumbers()
         self.num_items: torch.Tensor | int | None = None
         self._num_workers = num_workers
         self._checks_terms = checks_terms
@@ -213,6 +215,7 @@ class LossTrial:
             self.stop()
         self.has_passed = False
         self.objection = None
+        self.used_numbers = UsedNumbers()
         self._rules.clear()
         self._assumed.clear()
         self._factors.clear()
@@ -281,7 +284,10 @@ class LossTrial:
         if not self._checks_terms or not trace.is_complete:
             return
         numbers = flow.numbers.numbers_of(views_in(trace.describe([*losses])))
-        self._check_factors(flow.factors, numbers - {abs(each) for each in _own_numbers(keys)}, batch)
+        if not self.has_passed:
+            self.used_numbers.add(numbers, is_first=self._num_batches < NUM_BATCHES)
+        values = frozenset(each.value for each in numbers) - {0, 1}
+        self._check_factors(flow.factors, values - {abs(each) for each in _own_numbers(keys)}, batch)
         self.is_in_doubt = False
         if self._num_batches < NUM_BATCHES:
             self.is_in_doubt = not self.has_passed and any((flow.input_cause, *(each.cause for each in rules.values())))
@@ -293,7 +299,7 @@ class LossTrial:
             self._object(Objection.CARRIED)
         if not self.has_passed and not flow.reorders_inputs:  # each rank draws its own factor for mixup
             self.has_read_statistic = flow.has_read_statistic
-            self.numbers_digest = 1 + zlib.crc32(repr(sorted(map(float, numbers))).encode())
+            self.numbers_digest = self.used_numbers.digest
         self.mixes_samples |= any(mixes_samples(term, flow) for term in keys)
         if flow.input_cause and not self.has_passed:
             is_sliced = flow.input_cause is Cause.UNTRACKED

@@ -1,17 +1,36 @@
-"""The trace of a loss's trial: an `OpTrace` that also says which tensors are the gradients of parameters."""
+"""The trace of a loss's trial: an `OpTrace` that also marks gradients, and gives each Python number a place.
+
+A *place* is a digest of an operator and of the operators that have made its operands. It is the same for the same step
+of a computation in other batches and on other workers, whatever else they run.
+"""
 
 from __future__ import annotations
 
+import zlib
+from collections import Counter
 from typing import Any
 
 import torch
 
-from hpcps.torch.trace.op_trace import OpTrace
+from hpcps.torch.trace.op_trace import Op, OpTrace, views_in
 
-__all__ = ["GRADIENTS", "LossTrace"]
+__all__ = ["BACKWARD", "FORWARD", "GATHERED", "GRADIENTS", "OUTPUTS", "LossTrace", "takes_numbers"]
 
+FORWARD = "<forward>"
+"""Marks a model's inputs. Its argument ``is_new`` says whether a new batch begins."""
+OUTPUTS = "<outputs>"
+"""Marks a model's outputs. Its argument ``is_opaque`` says whether compiled or custom code has made one of them."""
+BACKWARD = "<backward>"
+"""Marks the start of a backward pass that is weighted."""
+GATHERED = "<gathered>"
+"""Marks the result of a gather."""
 GRADIENTS = "<gradients>"
 """Marks the gradients that a backward pass has left in parameters."""
+
+_LITERALS = ("lift_fresh", "scalar_tensor", "full", "full_like", "new_full", "fill", "masked_fill")
+_COPIES = ("_to_copy", "clone")
+_MAX_ORDINAL = 4
+"""The layers of a model repeat their places; counting them all would make each tensor depend on thousands."""
 
 
 class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
@@ -19,12 +38,39 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
 
     def __init__(self) -> None:
         self._trained: dict[int, torch.Tensor] = {}
+        self._producers: dict[int, str] = {}
+        self._counts: Counter[int] = Counter()
         super().__init__()
+
+    def mark(self, name: str, tensors: object = (), **args: Any) -> None:
+        if name in (FORWARD, BACKWARD):  # places must not depend on where the trace has begun
+            self._producers.clear()
+            self._counts.clear()
+        super().mark(name, tensors, **args)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if not self._is_stopped:
             self._watch_gradients()
         return super().__torch_dispatch__(func, types, args, kwargs)
+
+    def _before(self, op: Op, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        if not op.is_backward and takes_numbers(op):
+            operands = [
+                (self._producers.get(view.storage, ""), len(view.shape), view.requires_grad)
+                for view in views_in(op.args.values())
+            ]
+            op.place = 1 + zlib.crc32(repr((op.name, operands)).encode())
+            op.ordinal = min(self._counts[op.place], _MAX_ORDINAL)
+            self._counts[op.place] += 1
+        return args, kwargs
+
+    def _after(self, op: Op) -> None:
+        if op.is_backward:
+            return
+        name = op.name
+        if name in _COPIES:  # they come and go with the device, the precision and the layout
+            name = next((self._producers.get(view.storage, "") for view in views_in(op.args.values())), "")
+        self._producers.update((view.storage, name) for view in op.outputs if not view.is_parameter)
 
     def _watch_gradients(self) -> None:
         if torch._C._current_graph_task_id() != -1:
@@ -35,3 +81,9 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
             params = self._trained
             self._trained = {}
             self.mark(GRADIENTS, [each.grad for each in params.values() if type(each.grad) is torch.Tensor])
+
+
+def takes_numbers(op: Op) -> bool:
+    """Return whether a Python number enters the values of an operator's result."""
+    has_number = any(type(each) in (int, float) and (name, each) != ("alpha", 1) for name, each in op.args.items())
+    return op.name in _LITERALS or (op.is_pointwise and has_number)

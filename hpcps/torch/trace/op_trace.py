@@ -53,6 +53,9 @@ class Op:
         site: the script's file and line that called it, for messages; "" in a backward pass.
         node: the sequence number of its autograd node; -1 without one.
         value: the number that it has returned to Python or taken from it, or the count of a mean NLL loss.
+        place: tells it from other operators that take a Python number (``loss_trace.py``); 0 without such a number.
+        ordinal: the number of earlier operators with its place in the same pass, up to a limit.
+        is_pinnable: the trace could replace that number (``pins.py``).
     """
 
     name: str
@@ -62,6 +65,9 @@ class Op:
     site: str = ""
     node: int = -1
     value: Any = None
+    place: int = 0
+    ordinal: int = 0
+    is_pinnable: bool = False
     is_pointwise: bool = False
     is_collective: bool = False
     is_backward: bool = False
@@ -163,17 +169,26 @@ class OpTrace(TorchDispatchMode):
         op.written = list(views_in(op.args.get(name) for name in schema.written))
         if torch.is_grad_enabled() and any(view.requires_grad for view in views_in(op.args.values())):
             op.node = torch._C._autograd._get_sequence_nr() - 1  # autograd has just made the node
+        args, kwargs = self._before(op, args, kwargs)
         self.overhead_s += time.monotonic() - began_s
         result = func(*args, **kwargs)
         began_s = time.monotonic()
         op.outputs = list(views_in([self.describe(result)])) or op.written
         _keep_value(op, result)
+        self._after(op)
         if len(self._ops) < _MAX_OPS:
             self._ops.append(op)
         else:
             self.is_complete = False
         self.overhead_s += time.monotonic() - began_s
         return result
+
+    def _before(self, op: Op, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """Let a subclass add to a record, and return the arguments with which its operator runs."""
+        return args, kwargs
+
+    def _after(self, op: Op) -> None:
+        """Let a subclass see the complete record."""
 
 
 @contextmanager

@@ -11,21 +11,12 @@ import math
 from collections.abc import Iterable, Sequence
 
 from hpcps.torch.trace.carried_rows import CarriedRows
-from hpcps.torch.trace.loss_trace import GRADIENTS
+from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GRADIENTS, OUTPUTS
 from hpcps.torch.trace.number_flow import NumberFlow
 from hpcps.torch.trace.op_trace import Op, View, views_in
 from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label, Operand, label_of_rows, label_of_totals, mixed
 
-__all__ = ["BACKWARD", "FORWARD", "GATHERED", "OUTPUTS", "SampleFlow", "is_multiple"]
-
-FORWARD = "<forward>"
-"""Marks a model's inputs. Its argument ``is_new`` says whether a new batch begins."""
-OUTPUTS = "<outputs>"
-"""Marks a model's outputs. Its argument ``is_opaque`` says whether compiled or custom code has made one of them."""
-BACKWARD = "<backward>"
-"""Marks the start of a backward pass that is weighted."""
-GATHERED = "<gathered>"
-"""Marks the result of a gather."""
+__all__ = ["SampleFlow", "is_multiple"]
 
 _FACTORIES = ("empty", "zeros", "ones", "full", "rand", "new_", "lift_fresh", "scalar_tensor", "normal")
 _LAYERS = ("mm", "addmm", "convolution", "embedding")

@@ -5,6 +5,7 @@ import torch
 import torch.nn.functional as F
 from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
 from loss_verdicts import try_loss
+from ranks import seeded
 from torch import nn
 
 
@@ -122,3 +123,73 @@ def test_a_compiled_loss_is_weighted_by_its_count_like_an_eager_one(name):
         return run.results[0]
 
     torch.testing.assert_close(gradient(CompiledFunction.apply), gradient(lambda each, count: each.sum() / count))
+
+
+class Attends(nn.Module):
+    """Attends over a sample's 6 features, by the fused kernel or by the operators that the math kernel consists of."""
+
+    def __init__(self, kernel):
+        super().__init__()
+        self.kernel = kernel
+        with seeded(0):
+            self.embed = nn.Linear(1, 4).double()
+
+    def forward(self, x):
+        tokens = self.embed(x[:, None, :, None])
+        if self.kernel == "fused":
+            return F.scaled_dot_product_attention(tokens, tokens, tokens)[:, 0, 0]
+        if self.kernel == "math":
+            return torch.ops.aten._scaled_dot_product_attention_math(tokens, tokens, tokens)[0][:, 0, 0]
+        return ((tokens @ tokens.mT * 0.5).softmax(-1) @ tokens)[:, 0, 0]
+
+
+def attends(rank):
+    return Attends(("fused", "math", "eager")[rank.index])
+
+
+def logged(loss_of):
+    def with_log(out, y, rank):
+        (out.argmax(1) == y).double().mean().item()
+        return loss_of(out, y)
+
+    return with_log
+
+
+ANY_KERNEL = {
+    "a mean": F.cross_entropy,
+    "a sum over the local size": lambda out, y: out.sum() / len(y),
+    "two terms of one kind": lambda out, y: out.sum() / len(y) + 0.1 * out[:, 0].sum(),
+    "a sum over a count": lambda out, y: out.sum() / (y >= 0).sum(),
+}
+
+
+@pytest.mark.parametrize("name", ANY_KERNEL)
+def test_workers_may_run_different_kernels(name):
+    run = run_like_torch(train(logged(ANY_KERNEL[name]), num_steps=8, model_of=attends), 3)
+    assert run.is_uneven and not run.warnings
+
+
+def test_a_mean_over_targets_is_one_term_whatever_the_kernels():
+    loss_of = logged(lambda out, y: F.cross_entropy(out, y, ignore_index=0))
+    same = with_hpcps(train(loss_of, num_steps=8, model_of=lambda rank: Attends("fused")))
+    run = with_hpcps(train(loss_of, num_steps=8, model_of=attends))
+    assert run.is_uneven
+    torch.testing.assert_close(run.results[0], same.results[0], atol=1e-10, rtol=0)
+
+
+@pytest.mark.parametrize("number", [lambda y, rank: 0.1 * y.sum().item(), lambda y, rank: 2.5 + rank.index])
+def test_a_local_number_is_found_among_those_of_different_kernels(number):
+    def loss_of(out, y, rank):
+        return logged(F.cross_entropy)(out * number(y, rank), y, rank)
+
+    run = run_like_torch(train(lambda out, y, rank: loss_of(out.tanh(), y, rank), num_steps=6, model_of=attends))
+    assert not run.is_uneven and "in Python" in run.warnings
+
+
+def test_workers_that_reduce_their_loss_in_different_ways_keep_equal_batches():
+    def loss_of(out, y, rank):
+        if rank.index:
+            return F.cross_entropy(out, y, ignore_index=0)
+        return (F.cross_entropy(out, y, reduction="none") * (y > 0)).sum() / (y > 0).sum()
+
+    assert not run_like_torch(train(loss_of, num_steps=6)).is_uneven
