@@ -121,10 +121,10 @@ def _label_of_term(term: LossTerm, flow: SampleFlow) -> Label | None:
 
 def _label_of_constant(constant: Constant, flow: SampleFlow, trace: OpTrace) -> Label:
     if not isinstance(constant, torch.Tensor):
-        return flow.label_of_number(constant)
+        return flow.read.label(constant)
     label = flow.label(trace.describe(constant))
     if label.kind is Kind.SHARED and constant.is_cpu:  # autograd wraps Python numbers in tensors
-        return flow.label_of_number(constant.item())
+        return flow.read.label(constant.item())
     return label
 
 

@@ -33,6 +33,8 @@ __all__ = ["NUM_BATCHES", "LossTrial", "Objection", "TriedBatch"]
 logger = logging.getLogger(__name__)
 
 NUM_BATCHES = 2
+_MAX_BATCHES = 12
+"""A trial lasts up to this long while a number of the loss may equal a logged one by chance."""
 _RETRIAL_BATCHES = 512
 """Uneven batches between trials. A traced batch takes up to three times as long."""
 _MAX_TRIALS = 4
@@ -129,6 +131,7 @@ class LossTrial:
         self._trace: OpTrace | None = None
         self._flow = SampleFlow(num_workers)
         self._num_batches = 0
+        self._num_wanted = NUM_BATCHES
         self._size = 0
         self._rules: dict[int, Count] = {}
         self._first_rules: dict[int, Count] = {}
@@ -151,7 +154,7 @@ class LossTrial:
 
     def begin_forward(self, inputs: object, batch: TriedBatch, *, node_counts: Iterable[int] = ()) -> None:
         """Run before a training forward pass; `SampleFlow` describes ``node_counts``."""
-        if batch.is_new and self._trace is not None and self._num_batches >= NUM_BATCHES:
+        if batch.is_new and self._trace is not None and self._num_batches >= self._num_wanted:
             self._finish(self._trace)
         is_other_size = batch.is_uneven and self._factors_size not in (0, batch.size)
         self._num_untraced += batch.is_new and batch.is_uneven
@@ -239,6 +242,7 @@ class LossTrial:
             self._trace = LossTrace()
             self._flow = SampleFlow(self._num_workers)
             self._num_batches = 0
+            self._num_wanted = NUM_BATCHES
             self._is_scheduled = self._num_untraced >= _RETRIAL_BATCHES
             if self._is_scheduled:
                 self._num_untraced = 0
@@ -284,12 +288,18 @@ class LossTrial:
         if not self._checks_terms or not trace.is_complete:
             return
         numbers = flow.numbers.numbers_of(views_in(trace.describe([*losses])))
-        if not self.has_passed:
+        if not self.has_passed and self._num_batches <= NUM_BATCHES:
             self.used_numbers.add(numbers, is_first=self._num_batches < NUM_BATCHES)
         values = frozenset(each.value for each in numbers) - {0, 1}
         self._check_factors(flow.factors, values - {abs(each) for each in _own_numbers(keys)}, batch)
+        # Each rank draws its own factor for mixup.
+        if not self.has_passed and self._num_batches == NUM_BATCHES and not flow.reorders_inputs:
+            self.has_read_statistic = flow.has_read_statistic
+            self.numbers_digest = self.used_numbers.digest
         self.is_in_doubt = False
-        if self._num_batches < NUM_BATCHES:
+        if flow.read.has_round_match and any(each.cause for each in rules.values()):
+            self._num_wanted = min(self._num_batches + 1, _MAX_BATCHES)
+        if self._num_batches < self._num_wanted:
             self.is_in_doubt = not self.has_passed and any((flow.input_cause, *(each.cause for each in rules.values())))
             self._first_rules = {keys[term]: rule.count for term, rule in rules.items() if not rule.cause}
             if not self.has_passed:
@@ -297,9 +307,6 @@ class LossTrial:
             return
         if flow.carried.is_found and not self.has_passed:
             self._object(Objection.CARRIED)
-        if not self.has_passed and not flow.reorders_inputs:  # each rank draws its own factor for mixup
-            self.has_read_statistic = flow.has_read_statistic
-            self.numbers_digest = self.used_numbers.digest
         self.mixes_samples |= any(mixes_samples(term, flow) for term in keys)
         if flow.input_cause and not self.has_passed:
             is_sliced = flow.input_cause is Cause.UNTRACKED

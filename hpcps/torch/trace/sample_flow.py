@@ -14,6 +14,7 @@ from hpcps.torch.trace.carried_rows import CarriedRows
 from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GRADIENTS, OUTPUTS
 from hpcps.torch.trace.number_flow import NumberFlow
 from hpcps.torch.trace.op_trace import Op, View, views_in
+from hpcps.torch.trace.read_numbers import ReadNumbers
 from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label, Operand, label_of_rows, label_of_totals, mixed
 
 __all__ = ["SampleFlow", "is_multiple"]
@@ -40,6 +41,7 @@ class SampleFlow:
         factors: the Python numbers that have scaled batch data since then, apart from those of its ``visible`` nodes.
         input_cause: why an input of a model was mixed since then, if one was.
         numbers: the Python numbers behind each tensor, apart from the divisors of ``visible`` nodes.
+        read: the numbers that the script has read from tensors.
         carried: finds rows that one batch hands to the next.
         has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
         has_batch_norm: batch statistics have normalized a layer.
@@ -53,6 +55,7 @@ class SampleFlow:
         self.factors: set[float] = set()
         self.input_cause = Cause.NONE
         self.numbers = NumberFlow()
+        self.read = ReadNumbers()
         self.carried = CarriedRows()
         self.has_read_statistic = False
         self.has_batch_norm = False
@@ -68,8 +71,6 @@ class SampleFlow:
         self._sources: dict[int, int] = {}
         """For each unchanged copy of a tensor from outside the trace, as on another device: that tensor's storage."""
         self._outside: set[int] = set()
-        self._read: dict[float, Label] = {}
-        """The fractions that the script has read from tensors. Whole numbers equal a constant too often."""
         self._unweighted: set[int] = set()
         self._differentiable: set[int] = set()
         self._visible: frozenset[int] = frozenset()
@@ -94,6 +95,7 @@ class SampleFlow:
         self._visible = frozenset(visible)
         self._cleared = frozenset(cleared)
         self.factors = set()
+        self.read.has_round_match = False
         self.input_cause = Cause.NONE
         for op in ops:
             if op.name.startswith("<"):
@@ -123,11 +125,6 @@ class SampleFlow:
                 return label._replace(dim=dim, inner=stride // step)
         return SHARED if label.is_guess else mixed(Cause.UNTRACKED)  # a part of the rows
 
-    def label_of_number(self, number: float) -> Label:
-        """Return the label of the tensor from which the script has read a number, or its inverse."""
-        inverse = 1 / number if number else 0.0
-        return self._read.get(number) or self._read.get(round(inverse, 9)) or SHARED
-
     def _on_mark(self, op: Op) -> None:
         if op.name == FORWARD:
             if op.args["is_new"]:
@@ -153,6 +150,7 @@ class SampleFlow:
             self._awaits_backward = True
             self._is_in_batch = False
             self.carried.begin_backward()
+            self.read.begin_backward()
         elif op.name == GRADIENTS:  # their shapes say nothing about samples
             for view in op.outputs:
                 self._store(view, SHARED)
@@ -238,9 +236,7 @@ class SampleFlow:
 
     def _on_read(self, value: object, operands: Sequence[Operand]) -> None:
         for _, view, label in operands:
-            if isinstance(value, float) and not value.is_integer():
-                self._read[value] = label
-                self._read[round(value, 9)] = label
+            self.read.add(value, label)
             is_local = label.kind is not Kind.SHARED and not label.is_guess and not isinstance(value, bool)
             self.has_read_statistic |= is_local and view.storage not in self._differentiable
 
@@ -314,7 +310,7 @@ class SampleFlow:
         if not isinstance(number, int | float):
             return None
         if math.prod(output.shape) == 1:
-            label = self.label_of_number(number)
+            label = self.read.label(number)
             return label._replace(literal=number) if label.kind is Kind.SHARED else label
         return mixed(Cause.SIZE) if self._is_size(number, output) else None
 
@@ -323,7 +319,7 @@ class SampleFlow:
         if self._depth or not op.is_pointwise:
             return []
         numbers = [(name, each) for name, each in op.args.items() if isinstance(each, float)]
-        found = [(name, self.label_of_number(each)) for name, each in numbers]
+        found = [(name, self.read.label(each)) for name, each in numbers]
         scalar = op.outputs[0]._replace(shape=(), strides=(), requires_grad=False)
         return [Operand(name, scalar, label) for name, label in found if label.kind is not Kind.SHARED]
 

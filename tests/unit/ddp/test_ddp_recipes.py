@@ -193,3 +193,22 @@ def test_workers_that_reduce_their_loss_in_different_ways_keep_equal_batches():
         return (F.cross_entropy(out, y, reduction="none") * (y > 0)).sum() / (y > 0).sum()
 
     assert not run_like_torch(train(loss_of, num_steps=6)).is_uneven
+
+
+@pytest.mark.parametrize("num_equal", [1, 2, 4])
+def test_a_logged_accuracy_may_equal_a_constant_of_the_loss(num_equal):
+    def loss_of(out, y, rank):
+        num_right = len(y) // 2 if len(rank.sizes) <= num_equal else 3
+        ((y >= 0).double() * (y.cumsum(0) * 0 + torch.arange(len(y)) < num_right)).mean().item()
+        return (0.5 * out.square() + out).mean()
+
+    run = run_like_torch(train(loss_of, num_steps=10))
+    assert run.is_uneven and not run.warnings
+
+
+def test_a_round_mean_that_feeds_the_loss_is_still_found():
+    def loss_of(out, y, rank):
+        return (out - F.one_hot(y, 4).double().mean().item()).square().mean()
+
+    run = run_like_torch(train(loss_of))
+    assert not run.is_uneven and "statistic" in run.warnings
