@@ -65,6 +65,9 @@ _LOADER = "torch.utils.data.dataloader"
 _FSDP = "torch.distributed.fsdp._fully_shard"
 _FABRICS = ("lightning.fabric", "lightning_fabric")
 _LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
+_PEAKS = (
+    "_cuda_memoryStats", "_cuda_resetPeakMemoryStats", "_accelerator_getDeviceStats", "_accelerator_resetPeakStats",
+)  # fmt: skip
 _WAITS = "Keeps waits for other ranks out of a worker's measured speed"
 _SHARD_WAITS = "Keeps the transfer of shards out of the measured speed and of the check of the loss"
 _LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
@@ -109,6 +112,9 @@ PATCHES = (
     Patch("torch.distributed:Reducer", ("_rebuild_buckets", "_delay_all_reduce"), _TIMING, _WAITS),
     Patch("torch.distributed", ("_broadcast_coalesced", "_verify_params_across_processes"), _TIMING, _WAITS),
     Patch("torch._C:Future", ("wait",), _TIMING, _WAITS),
+    Patch("torch._C", _PEAKS, Use.DDP | Use.NATIVE,
+          "Hides hpcps's resets of a GPU's peak memory counters from the script; only on a GPU", optional=_PEAKS),
+    Patch("torch.amp:GradScaler", ("step",), Use.HYBRID, "Finds the loss scale, which the members of a group share"),
     Patch("torch.nn:Module", ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__"),
           Use.HYBRID, "Merges the groups before the script saves or evaluates its model"),
     Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_pre_forward", "_post_forward", "_pre_backward"), Use.DDP,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+import functools
 import threading
 import weakref
 from collections.abc import Callable, Sequence
@@ -11,12 +11,16 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.optimizer_hooks import AFTER_STEP
 from hpcps.torch.model.trained_model import restore_dtypes_
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["ScriptOptimizers"]
+
+_scalers: weakref.WeakKeyDictionary[Optimizer, torch.amp.GradScaler] = weakref.WeakKeyDictionary()
+"""The scaler that has stepped each optimizer. Nothing else points to it."""
 
 
 class ScriptOptimizers:
@@ -35,6 +39,7 @@ class ScriptOptimizers:
         self._scalers: list[torch.amp.GradScaler] = []
         self._objection = ""
         AFTER_STEP.add(self._on_step)
+        patch(torch.amp.GradScaler, "step", _noting_scaler)
 
     def own(self) -> list[Optimizer]:
         """Return those that have stepped some of the parameters."""
@@ -81,9 +86,15 @@ class ScriptOptimizers:
             return
         if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
             self._objection = "ZeroRedundancyOptimizer divides one update among all workers"
-        frame: Any = sys._getframe()
-        while frame is not None:  # a scaler calls the optimizer's step, and nothing else points to it
-            caller = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
-            if isinstance(caller, torch.amp.GradScaler) and caller not in self._scalers:
-                self._scalers.append(caller)
-            frame = frame.f_back
+        scaler = _scalers.get(optimizer)
+        if scaler is not None and scaler not in self._scalers:
+            self._scalers.append(scaler)
+
+
+def _noting_scaler(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def step(scaler: torch.amp.GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        _scalers[optimizer] = scaler
+        return original(scaler, optimizer, *args, **kwargs)
+
+    return step

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
+from hpcps.torch.device.peaks import own_peaks
 from hpcps.worker.observer import released_memory
 
 __all__ = [
@@ -21,6 +22,7 @@ __all__ = [
     "activation_headroom",
     "device_name",
     "gpu_identities",
+    "is_capturing",
     "is_event_done",
     "oom_counter",
     "memory_meter",
@@ -117,6 +119,12 @@ def pin(flat: torch.Tensor, device: torch.device) -> None:
                 torch.zeros(1, device=device).add_(1)
 
 
+def is_capturing(device: torch.device) -> bool:
+    """Return whether the current stream of a device is being captured into a graph."""
+    check = None if device.type == "cpu" else getattr(accelerator(device), "is_current_stream_capturing", None)
+    return check is not None and bool(check())
+
+
 class DeviceClock:
     """Times device work with events. It blocks only when a result is read before the work has finished."""
 
@@ -142,7 +150,9 @@ class DeviceClock:
         return not self._is_capturing() and bool(event.query())
 
     def seconds(self, since: Any, until: Any) -> float:
-        """Return the time between two events; waits for them."""
+        """Return the time between two events; waits for them. It is 0 during a capture, which allows no wait."""
+        if self._is_capturing():
+            return 0.0
         for event in (until, since):  # they may be on different streams
             if not event.query():
                 event.synchronize()
@@ -159,12 +169,14 @@ def memory_meter(name: str) -> Callable[[], tuple[int, int] | None]:
     module = accelerator(device)
 
     def measure() -> tuple[int, int] | None:
-        if not hasattr(module, "mem_get_info"):
+        if not hasattr(module, "mem_get_info") or is_capturing(device):
             return None
-        peak_bytes = _last_peaks[device] = module.max_memory_allocated(device)
+        with own_peaks():
+            peak_bytes = module.max_memory_allocated(device)
+            module.reset_peak_memory_stats(device)
+        _last_peaks[device] = peak_bytes
         free_bytes, _ = module.mem_get_info(device)
         total_bytes = free_bytes + module.memory_reserved(device)
-        module.reset_peak_memory_stats(device)
         return peak_bytes, total_bytes
 
     return measure
@@ -200,7 +212,8 @@ def available_memory(device: torch.device, of_host: Callable[[], int], *, at_pea
         return None
     used_bytes = module.memory_stats(device).get("allocated_bytes.all.current", 0)
     if at_peak:
-        used_bytes = max(module.max_memory_allocated(device), _last_peaks.get(device, 0))
+        with own_peaks():
+            used_bytes = max(module.max_memory_allocated(device), _last_peaks.get(device, 0))
     return int(module.mem_get_info(device)[0] + module.memory_reserved(device) - used_bytes)
 
 
