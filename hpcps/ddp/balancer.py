@@ -4,11 +4,14 @@ Each worker contributes one row of numbers. Every decision follows from the rows
 
 Several groups must not wait for each other, so they rebalance only now and then. The rows of the backward passes
 between two partitions are *postponed*: sent at once, and checked at the next partition. That needs predicted weights.
+An even and steady job skips most agreements (``quiet_passes.py``).
 """
 
 from __future__ import annotations
 
 import enum
+import math
+import weakref
 import zlib
 from collections import deque
 from collections.abc import Sequence
@@ -17,13 +20,16 @@ from dataclasses import dataclass
 import numpy as np
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.ddp.agreement_rows import Column, is_unpooled, lacks_rows, mixes_cuts
 from hpcps.ddp.assignment_client import AssignmentClient, LoaderSize
 from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
+from hpcps.ddp.kept_batches import Reuse
 from hpcps.ddp.loaders import LoaderPass, Loaders, Match, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.padding import agree_on_padding
+from hpcps.ddp.quiet_passes import QuietPasses
 from hpcps.ddp.weighting import NUM_COLUMNS, LossReading, LossWeighting
 from hpcps.errors import DataError
 from hpcps.worker.client import Array, RequestHandle
@@ -35,9 +41,6 @@ _MAX_SHARED = 3
 """Backward passes in a row before which several loaders were read. From then on they count as read together."""
 _REBALANCE_INTERVAL = 32
 """Backward passes between two rebalancings of several groups. The first come sooner, while speeds are measured."""
-_STATE, _SYNCS, _SIZE, _IS_NEW, _PASS, _DRAWN, _ORDER, _PROPOSAL, _VETO, _SHARE, _LENGTHS, _SAMPLED = range(12)
-_LOSS = _SAMPLED + NUM_SAMPLED
-"""Columns of the row."""
 
 
 class _State(enum.IntEnum):
@@ -73,6 +76,8 @@ class Balancer:
         may_activate: False while the steps must stay even for another reason than the loss.
         replicas: notices parameters that drift apart.
         fixed_partition: proportions that replace the coordinator's proposals, for ``hpcps compare``.
+        may_move: the script's model allows whole micro-batches to run on other workers.
+        quiet: the passes without an agreement.
     """
 
     def __init__(
@@ -90,6 +95,9 @@ class Balancer:
         self.may_activate = True
         self.replicas = DriftGuard()
         self.fixed_partition: tuple[int, ...] = ()
+        self.may_move = True
+        self.quiet = QuietPasses()
+        self._cut_loaders: weakref.WeakSet[ScriptLoader] = weakref.WeakSet()
         self._passes = PassGuard()
         self._worker = worker
         self._loaders = loaders
@@ -119,6 +127,9 @@ class Balancer:
         """
         self.start_deferred()  # of an earlier loss of the same backward pass
         self.finish_deferred()
+        if self.quiet.num_left:
+            self.pass_quietly(batch)
+            return self._weighting.apply_predicted(loss)
         agreement = _Agreement(loss, batch, syncs)
         if loss.is_predicted:
             self._deferred = agreement
@@ -129,9 +140,24 @@ class Balancer:
         rows = self._finish(agreement, rebalances=self._is_rebalance_due(batch))
         # A mean over a count is weighted from the first batch on, so that it has one meaning in the whole run.
         is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
-        if not (self.weighs or is_on_trial) or _is_unpooled(batch, rows):
+        if not (self.weighs or is_on_trial) or is_unpooled(batch, rows):
             return []
-        return self._weighting.apply(loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
+        shares = rows[:, Column.SHARE]
+        if batch.needs_sizes and rows[:, Column.KEPT].all():  # each worker has only guessed how the batch was cut
+            shares = rows[:, Column.SIZE] / rows[:, Column.SIZE].mean()
+            loss.batch = batch._replace(is_uneven=bool(np.ptp(shares)))
+        return self._weighting.apply(loss, rows[:, Column.LOSS :], samples=rows[:, Column.SIZE], shares=shares)
+
+    def pass_quietly(self, batch: Match) -> None:
+        """Count one of the `quiet` passes."""
+        assert self._feed.shape is not None
+        self.quiet.take()
+        self._loaders.take_active()
+        self._loaders.num_agreements += 1
+        if batch.source is not None:
+            batch.source.num_trained += batch.is_new
+            _note_replay(batch)
+        self._feed.advance(self._feed.shape)
 
     def start_deferred(self) -> None:
         """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
@@ -164,12 +190,12 @@ class Balancer:
         Raises:
             DataError: another worker is not drawing one.
         """
-        return self._receive(*self._send([_State.DRAWING, 0, *row]))[:, _SIZE : _SIZE + len(row)]
+        return self._receive(*self._send([_State.DRAWING, 0, *row]))[:, Column.SIZE : Column.SIZE + len(row)]
 
     def close(self) -> None:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
         self._check_postponed()
-        if self._has_gathered:
+        if self._has_gathered and not self.quiet.num_left:
             self._receive(*self._send([_State.ENDED]))
 
     @property
@@ -190,10 +216,10 @@ class Balancer:
     def _checked_rows(self, agreement: _Agreement) -> Array:
         assert agreement.sent is not None
         rows = self._receive(*agreement.sent)
-        self.replicas.check_group(rows[:, _SAMPLED:_LOSS], self._worker.client)
-        check_lengths(rows[:, _LENGTHS])
-        if self.is_uneven:
-            self._passes.note(rows[:, _IS_NEW])
+        self.replicas.check_group(rows[:, Column.SAMPLED : Column.LOSS], self._worker.client)
+        check_lengths(rows[:, Column.LENGTHS])
+        if self.is_uneven and not rows[:, Column.KEPT].any():  # a worker without batches may run dummies
+            self._passes.note(rows[:, Column.IS_NEW])
         return rows
 
     def _count(self, batch: Match) -> None:
@@ -207,8 +233,10 @@ class Balancer:
                 self._feed.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
 
     def _verify(self, agreement: _Agreement, rows: Array) -> None:
-        if self.weighs and not _is_unpooled(agreement.batch, rows):
-            self._weighting.verify(agreement.loss, rows[:, _LOSS:], samples=rows[:, _SIZE], shares=rows[:, _SHARE])
+        if self.weighs and not is_unpooled(agreement.batch, rows):
+            self._weighting.verify(
+                agreement.loss, rows[:, Column.LOSS :], samples=rows[:, Column.SIZE], shares=rows[:, Column.SHARE]
+            )
 
     def _start(self, agreement: _Agreement) -> None:
         """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the partition."""
@@ -217,8 +245,22 @@ class Balancer:
         sampled = self.replicas.sample(is_uneven=self.is_uneven) if is_checked else []
         sampled += [0.0] * (NUM_SAMPLED - len(sampled))
         self._loaders.lock.acquire()
-        head = self._head(agreement.batch, syncs=agreement.syncs)
-        agreement.sent = self._send([*head, agreement.batch.share, agreement.batch.digest, *sampled, *loss_columns])
+        batch = agreement.batch
+        head = self._head(batch, syncs=agreement.syncs)
+        kept = 1 + batch.number if batch.reuse is Reuse.AFTER_END else 0
+        offer = self.quiet.offer(limit=self._quiet_limit(agreement))
+        agreement.sent = self._send([*head, batch.share, batch.digest, kept, offer, *sampled, *loss_columns])
+
+    def _quiet_limit(self, agreement: _Agreement) -> float:
+        """Return how many of the next passes are sure to be on even batches, whose gradient is torchrun's as it is."""
+        source = agreement.batch.source
+        if source is None or not agreement.loss.is_predicted or agreement.batch.is_uneven:
+            return 0
+        if self._cut_loaders or any(part.total for part in source.parts) or self._worker.config.wants_local_steps:
+            return 0
+        if source.loader.kept.cut_totals:  # after its end the script may return to those batches
+            return source.loader.num_batches - source.schedule.num_drawn - 1
+        return math.inf
 
     def _finish(self, agreement: _Agreement, *, rebalances: bool) -> Array:
         """Return the rows of all workers, and schedule the next partition if it ``rebalances``."""
@@ -230,8 +272,15 @@ class Balancer:
                 self._count(agreement.batch)
                 return rows
             self._loaders.num_agreements += 1
-            if source is not None and not np.ptp(rows[:, _PASS]):
+            if source is not None and not np.ptp(rows[:, Column.PASS]):
                 self._rebalance(source, rows, agreement.loss)
+            is_steady = (
+                (rows[:, Column.STATE] == _State.BALANCED).all()
+                and rows[:, Column.IS_NEW].all()
+                and rows[:, Column.QUIET].all()
+            )
+            is_even = not (np.ptp(rows[:, Column.PASS]) or (source is not None and source.loader.is_cut))
+            self.quiet.agree(rows[:, Column.QUIET], is_steady=bool(is_steady and is_even and self.feeds))
         finally:
             self._loaders.lock.release()
         return rows
@@ -243,6 +292,7 @@ class Balancer:
         state = _State.OTHER
         if source is None:
             return [state, syncs, batch.size, batch.is_new, -1, 0, 0, 0, 0]
+        _note_replay(batch)
         veto = source.loader.veto
         if source.loader.status is Status.UNDECIDED:
             self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
@@ -257,21 +307,24 @@ class Balancer:
     def _rebalance(self, source: LoaderPass, rows: Array, loss: LossReading) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
         loader = source.loader
-        start = int(rows[:, _DRAWN].max())
-        veto = _VETOES[int(rows[:, _VETO].max())]
-        if len(set(rows[:, _ORDER]) - {0}) > 1:
+        start = int(rows[:, Column.DRAWN].max())
+        veto = _VETOES[int(rows[:, Column.VETO].max())]
+        if len(set(rows[:, Column.ORDER]) - {0}) > 1:
             veto = EvenReason.ORDER
-        if loader.is_stream and _lacks_rows(rows):
+        if loader.is_stream and lacks_rows(rows) and not rows[:, Column.KEPT].any():
             veto = EvenReason.SKIPS
-        source.num_trained += bool(rows[0, _IS_NEW])
-        verdict = self._weighting.verdict(rows[:, _LOSS:])
-        reason = verdict.reason if veto is None else veto.value
-        if not reason and (rows[:, _STATE] == _State.READY).all():
+        if mixes_cuts(loader, rows):
+            veto = EvenReason.REPLAYED
+        source.is_ending |= loader.is_stream and bool(rows[:, Column.KEPT].any() and not rows[:, Column.KEPT].all())
+        source.num_trained += bool(rows[0, Column.IS_NEW])
+        verdict = self._weighting.verdict(rows[:, Column.LOSS :])
+        if veto is None and not verdict.reason and (rows[:, Column.STATE] == _State.READY).all():
             veto = None if loader.global_batch else self._check(source)
-            if veto is not None:
-                reason = veto.value
-            elif verdict.is_safe and self.may_activate:
-                reason = self._activate(source, loss)
+            if veto is None and verdict.is_safe and self.may_activate:
+                veto = self._activate(source, loss)
+        reason = verdict.reason
+        if veto is not None:
+            reason = f"at {loader.site}, {veto.explain(may_move=self.may_move, unmoved=self._notices.unmoved)}"
         if reason and loader.status is not Status.EVEN:
             loader.status = Status.EVEN
             source.use((), start=start)
@@ -280,13 +333,14 @@ class Balancer:
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
             shape = LoaderSize(loader.global_batch, loader.num_batches, True)
-            partition = tuple(map(int, rows[:, _PROPOSAL]))
+            partition = tuple(map(int, rows[:, Column.PROPOSAL]))
             partition = self.fixed_partition or partition
             if shape == self._feed.shape:
                 source.use(partition, start=start)
                 self.is_uneven |= loader.is_cut
-            if rows[0, _IS_NEW] or shape != self._feed.shape:
+            if rows[0, Column.IS_NEW] or shape != self._feed.shape:
                 self._feed.advance(shape)
+        (self._cut_loaders.add if loader.is_cut else self._cut_loaders.discard)(loader)
 
     def _check(self, source: LoaderPass) -> EvenReason | None:
         """Check that all workers see the same global batch of the same data. Collective over the workers."""
@@ -313,6 +367,7 @@ class Balancer:
         faithful, orders, sizes, digests, num_batches = self._exchange(row).T
         loader.global_batch = len(pooled)
         loader.num_batches = int(num_batches.min())
+        loader.ends_unequally = bool(np.ptp(num_batches))
         ignores_rank = len(set(map(repr, source.first.parts or ()))) == 1  # it has chosen its samples in __init__
         vetoes = {
             EvenReason.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
@@ -322,7 +377,7 @@ class Balancer:
         }
         return next((veto for veto, holds in vetoes.items() if holds), None)
 
-    def _activate(self, source: LoaderPass, loss: LossReading) -> str:
+    def _activate(self, source: LoaderPass, loss: LossReading) -> EvenReason | None:
         """Begin to balance a loader, or return the reason against it. Collective over the workers."""
         assert source.first is not None
         loader = source.loader
@@ -331,7 +386,7 @@ class Balancer:
         loader.is_uniform = padding.is_uniform
         loader.by_length = padding.cut
         if not (padding.is_uniform or padding.cut) and len(set(map(len, source.first.parts or ()))) > 1:
-            return EvenReason.VARIES.value
+            return EvenReason.VARIES
         loader.status = Status.BALANCED
         self.weighs = True
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
@@ -340,30 +395,30 @@ class Balancer:
             self._notices.say("the batches are padded, and are cut by length as well as speed")
         elif padding.reason:
             self._notices.say(f"the batches are padded, but are not cut by length: {padding.reason}")
-        return ""
+        return None
 
     def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
         self._has_gathered = True
-        rows = np.zeros((self._worker.num_workers, _LOSS + NUM_COLUMNS))
+        rows = np.zeros((self._worker.num_workers, Column.LOSS + NUM_COLUMNS))
         rows[self._worker.worker_index, : len(row)] = row
         return rows, self._worker.client.allreduce(rows.reshape(-1), everyone=True)
 
     def _receive(self, rows: Array, handle: RequestHandle) -> Array:
         with self._worker.metrics.waiting():
             self._worker.client.control.wait("the other workers to reach backward", handles=(handle,))
-        ended = rows[:, _STATE] == _State.ENDED
+        ended = rows[:, Column.STATE] == _State.ENDED
         index = self._worker.worker_index
         if ended.any() and not ended[index]:
             raise DataError(
                 f"cannot continue training on worker {index}: the script of worker {ended.argmax()} has ended; make"
                 " the same number of steps on all workers"
             )
-        if np.ptp(np.where(rows[:, _STATE] == _State.DRAWING, 1, 0)) and not ended.any():
+        if np.ptp(np.where(rows[:, Column.STATE] == _State.DRAWING, 1, 0)) and not ended.any():
             raise DataError(
                 f"cannot move rows of the stream on worker {index}: some workers draw a batch while others train, as"
                 " when a script skips batches; filter inside the dataset, or pass --heterogeneous off"
             )
-        if np.ptp(rows[:, _SYNCS]) and not ended.any():
+        if np.ptp(rows[:, Column.SYNCS]) and not ended.any():
             raise DataError(
                 f"cannot weight the loss on worker {index}: some workers are inside no_sync() and others are not;"
                 " accumulate the same number of batches on all workers, or pass --heterogeneous off"
@@ -379,16 +434,10 @@ def _is_undecided(batch: Match) -> bool:
     return batch.source is not None and batch.source.loader.status is Status.UNDECIDED
 
 
-def _lacks_rows(rows: Array) -> bool:
-    """Whether the workers' batches are not the parts of one cut."""
-    return not np.isclose(rows[:, _SHARE].mean(), 1.0)
-
-
-def _is_unpooled(batch: Match, rows: Array) -> bool:
-    """Whether a stream's batches differ by its ends or by a skip. They then count as they do under torchrun."""
-    if batch.source is None or not batch.source.loader.is_stream:
-        return False
-    return _lacks_rows(rows) or bool(np.ptp(rows[:, _SIZE]) and not np.ptp(rows[:, _SHARE]))
+def _note_replay(batch: Match) -> None:
+    if batch.source is not None and batch.reuse is Reuse.REPLAY:
+        loader = batch.source.loader
+        loader.veto = loader.veto or (EvenReason.REPLAYED if loader.kept.cut_totals else EvenReason.REPLAYS)
 
 
 def _name(loader: ScriptLoader) -> str:

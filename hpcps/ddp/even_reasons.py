@@ -1,16 +1,21 @@
-"""The reasons to keep a loader's batches even that do not come from its loss."""
+"""The reasons to keep a loader's batches even that do not come from its loss, each with a remedy."""
 
 from __future__ import annotations
 
 import enum
 
-__all__ = ["EvenReason"]
+__all__ = ["MICRO_BATCHES", "EvenReason"]
+
+MICRO_BATCHES = "hpcps.integrations.ddp.micro_batches"
 
 
 class EvenReason(enum.Enum):
     """A reason to keep a loader's batches even."""
 
-    LOADERS = "the script trains on several loaders at once"
+    LOADERS = (
+        "the script trains on several loaders at once; let one dataset return a sample of each, and read it with one"
+        " loader"
+    )
     SAMPLER = (
         "a copy of its sampler does not yield the same indices; use a DistributedSampler, or let __iter__ choose them"
         " by the attributes rank and num_replicas"
@@ -24,15 +29,18 @@ class EvenReason(enum.Enum):
     )
     VARIES = (
         "its batches differ in their number of samples and the samples in their size, so another cut might not fit in"
-        " memory"
+        " memory; give all batches the same number of samples"
     )
-    SMALL = (
-        "its batches are too small to be cut; raise the batch size, or accumulate gradients, in a hand-written loop"
-        " with hpcps.integrations.ddp.micro_batches"
+    SMALL = "its batches are too small to be cut; raise the batch size, and lower any accumulation by the same factor"
+    NO_ROWS = (
+        "it has no sampler, and its batches are not tensors with one row per sample, so no rows can move; return only"
+        " such tensors, or use a dataset with indices and a DistributedSampler"
     )
-    NO_ROWS = "it has no sampler, and its batches are not tensors with one row per sample, so no rows can move"
-    SHAPES = "it has no sampler, and its batches differ in shape between workers; with accumulation they move whole"
-    REBATCHED = "it has no sampler, and the model's first input is not one of its batches"
+    SHAPES = "it has no sampler, and its batches differ in shape between workers; pad them all to one length"
+    REBATCHED = (
+        "it has no sampler, and the model's first input is not one of its batches; shuffle and form the final batches"
+        " inside the dataset"
+    )
     SKIPS = (
         "a worker has skipped a batch after rows had moved, so that step has other samples than under torchrun; filter"
         " inside the dataset"
@@ -41,4 +49,32 @@ class EvenReason(enum.Enum):
         "the script changes the gradient between the backward passes of a step, when it is still that of the local"
         " samples; clip or scale it only after the last one"
     )
-    TRANSFER = "it has no sampler, and moving rows between the workers takes longer than it saves"
+    TRANSFER = (
+        "it has no sampler, and moving rows between the workers takes longer than it saves; use a dataset with indices"
+        " and a DistributedSampler, for which no rows move"
+    )
+    REPLAYS = (
+        "the script trains on earlier samples again, as from a replay buffer, and each rank needs those that torchrun"
+        " gives it; let the sampler repeat them instead"
+    )
+    REPLAYED = (
+        "the script has trained on earlier samples again after batches were split unevenly, so such steps may have"
+        " other samples than under torchrun; pass --heterogeneous off, or let the sampler repeat them instead"
+    )
+
+    def explain(self, *, may_move: bool, unmoved: str) -> str:
+        """Return the reason with the remedies that fit the script.
+
+        Args:
+            may_move: its model allows whole micro-batches to run on other workers.
+            unmoved: the notice on why they do not, if its loop accumulates and has been tried.
+        """
+        if self not in _BY_ACCUMULATION or not may_move:
+            return self.value
+        if unmoved:
+            return f"{self.value}. Also, {unmoved}"
+        return f"{self.value}; or accumulate gradients, in a hand-written loop with {MICRO_BATCHES}"
+
+
+_BY_ACCUMULATION = (EvenReason.LOADERS, EvenReason.VARIES, EvenReason.SMALL, EvenReason.NO_ROWS, EvenReason.SHAPES)
+"""Whole micro-batches can be balanced in spite of these."""

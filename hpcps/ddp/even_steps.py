@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from hpcps.ddp.assignment_client import AssignmentClient, LoaderSize
-from hpcps.ddp.loaders import ScriptLoader, Status
+from hpcps.ddp.even_reasons import MICRO_BATCHES
+from hpcps.ddp.loaders import Match, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
+from hpcps.torch.intercept.sites import script_site
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["explain_even", "report_even"]
+__all__ = ["EvenSteps", "report_even"]
 
 
 def report_even(
@@ -22,14 +24,41 @@ def report_even(
     feed.advance(shape)
 
 
-def explain_even(loader: ScriptLoader | None, notices: Notices) -> None:
-    """Warn if the loader of a step cannot even be tried."""
-    if loader is None and notices.unmoved:
-        notices.warn_even(f"nothing is balanced: {notices.unmoved}")
-    elif loader is None:
-        notices.warn_even(
-            "nothing is balanced: the batches do not come from a DataLoader with a known sampler; write"
-            " DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
-        )
-    elif loader.status is Status.UNDECIDED and not loader.loaders.num_agreements:
-        notices.warn_even("nothing is balanced: the loss has no weight; write weighted(loss).backward()")
+class EvenSteps:
+    """Warns if the batches of a step cannot even be tried."""
+
+    def __init__(self, notices: Notices) -> None:
+        self._notices = notices
+        self._site = ""
+        """The script's line of the first forward pass that may need a warning."""
+        self._num_batches = 0
+
+    def note_batch(self, batch: Match) -> None:
+        """Run before the first forward pass on a batch. The step ends in a thread that has no line of the script."""
+        self._num_batches += 1
+        if not self._site and (batch.source is None or not batch.source.loader.loaders.num_agreements):
+            self._site = script_site()
+
+    def explain(self, loader: ScriptLoader | None, *, may_move: bool) -> None:
+        """Run at the end of a step; its model ``may_move`` whole micro-batches."""
+        accumulates = self._num_batches > 1
+        self._num_batches = 0
+        if loader is not None:
+            if loader.status is Status.UNDECIDED and not loader.loaders.num_agreements:
+                self._notices.warn_even(
+                    f"nothing is balanced: the loss has no weight (forward pass at {self._site}); write"
+                    " weighted(loss).backward()"
+                )
+            else:
+                self._site = ""
+        elif self._notices.unmoved:
+            self._notices.warn_even(f"nothing is balanced: {self._notices.unmoved}")
+        else:
+            remedy = "write DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
+            if may_move and accumulates:
+                remedy = f"write `for x, y in micro_batches(batches_of_this_step, model)` with {MICRO_BATCHES}"
+            self._notices.warn(
+                "nothing is balanced: the batches do not come from a DataLoader with a known sampler (forward pass at"
+                f" {self._site}); {remedy}",
+                key="even: nothing is balanced: the batches do not come from a DataLoader with a known sampler",
+            )

@@ -21,12 +21,14 @@ from hpcps.ddp.datasets import sample_length
 from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.guards import SkipGuard
 from hpcps.ddp.inspection import node_counts
+from hpcps.ddp.kept_batches import KeptBatches, Reuse
 from hpcps.ddp.lengths import LengthCut
 from hpcps.ddp.replay import GlobalBatch, RankEpoch
 from hpcps.torch.data.sampler import scaled_part
+from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.trace.padding_trial import ObservedBatch
 
-__all__ = ["Loaders", "Match", "Part", "LoaderPass", "Schedule", "ScriptLoader", "Status", "cut"]
+__all__ = ["Loaders", "Match", "Part", "LoaderPass", "Schedule", "ScriptLoader", "Status", "cut", "is_replay"]
 
 _NUM_PASSES = 4
 """Recent passes among which a forward pass is matched."""
@@ -88,6 +90,9 @@ class ScriptLoader:
         by_length: the rules if its batches are cut by length as well as speed.
         veto: a reason to keep it even that this worker has found.
         node_counts: the node counts of its latest batches, if they are graphs.
+        kept: its earlier batches.
+        ends_unequally: the workers have different numbers of batches.
+        site: the script's line that first read it.
     """
 
     is_stream = False
@@ -108,6 +113,9 @@ class ScriptLoader:
         self.veto: EvenReason | None = None
         self.by_length: LengthCut | None = None
         self.node_counts: deque[int] = deque(maxlen=_NUM_NODE_COUNTS)
+        self.kept = KeptBatches()
+        self.ends_unequally = False
+        self.site = script_site()
         self.loaders = loaders
         self._schedule = Schedule(-1, ())
 
@@ -183,6 +191,8 @@ class Part(NamedTuple):
     indices: Sequence[Any]
     share: float = _EVEN
     digest: int = 0
+    total: int = 0
+    """The size of the global batch, if that was cut."""
 
 
 class LoaderPass:
@@ -193,9 +203,10 @@ class LoaderPass:
         order: a digest of its first global batch that was cut unevenly; 0 before that.
         pending: the local sizes of the batches that no forward pass has been matched to.
         parts: the batches that no forward pass has been matched to.
-        sizes: all local sizes so far, with the latest share of each.
         num_trained: its batches on which the workers have agreed.
         is_closed: the script has dropped it before its end.
+        is_exhausted: it has no further batch for this worker.
+        is_ending: it has none for some worker, and all workers know that.
     """
 
     def __init__(self, loader: ScriptLoader, schedule: Schedule) -> None:
@@ -205,9 +216,10 @@ class LoaderPass:
         self.order = 0
         self.pending: deque[int] = deque(maxlen=_NUM_PENDING)
         self.parts: deque[Part] = deque(maxlen=_NUM_PENDING)
-        self.sizes: dict[int, float] = {}
         self.num_trained = 0
         self.is_closed = False
+        self.is_exhausted = False
+        self.is_ending = False
 
     def use(self, partition: tuple[int, ...], *, start: int) -> None:
         """Use a partition from batch ``start`` on, and in the loader's later passes."""
@@ -226,6 +238,9 @@ class Match(NamedTuple):
         is_uneven: the batch was cut by a partition. All workers agree on this, also one whose share is 1.
         indices: the dataset indices of its samples, if it is new and its pass is known.
         digest: a digest of its number, above 32 bits, and of the lengths in its global batch; 0 unless they were read.
+        reuse: whether it has earlier samples.
+        number: with `Reuse.AFTER_END`, the `Record.number` of the kept batch, if that is known.
+        needs_sizes: the share is a guess, or another worker may run a dummy batch, so no weight may be predicted.
     """
 
     source: LoaderPass | None
@@ -235,6 +250,9 @@ class Match(NamedTuple):
     is_uneven: bool = False
     indices: Sequence[Any] = ()
     digest: int = 0
+    reuse: Reuse = Reuse.NONE
+    number: int = 0
+    needs_sizes: bool = False
 
 
 class Loaders:
@@ -272,10 +290,13 @@ class Loaders:
         for index, batch in enumerate(batches):
             with self.lock:
                 source.first = source.first or batch
+                source.is_ending = source.loader.ends_unequally and index >= source.loader.num_batches
                 part = self._part(source, batch, index)
                 if torch.is_grad_enabled():
                     self.note_part(source, part)
             yield list(part.indices)
+        source.is_exhausted = True
+        source.is_ending = source.loader.ends_unequally
 
     def note_part(self, source: LoaderPass, part: Part) -> None:
         """Record a batch that has been drawn with gradients enabled."""
@@ -284,7 +305,7 @@ class Loaders:
         self.skips.note_draw(part.share or 1.0)
         source.pending.append(len(part.indices))
         source.parts.append(part)
-        source.sizes[len(part.indices)] = part.share
+        source.loader.kept.note_drawn(len(part.indices), part.share, total=part.total)
         if source in self._recent:
             self._recent.remove(source)
         self._recent.append(source)
@@ -313,15 +334,19 @@ class Loaders:
         """Return whether a loader that `take_active` returns has an uneven partition."""
         return any(loader.is_cut for loader in self.take_active())
 
-    def match(self, leading: int | None) -> Match:
-        """Find the batch of a training forward pass whose first input has this length.
+    def match(self, leading: int | None, first: torch.Tensor | None = None) -> Match:
+        """Find the batch of a training forward pass whose ``first`` input has this length.
 
         It is the oldest pending one of that size: the script may prefetch batches, and skip some.
         """
         with self.lock:
             source = self._source(leading)
             last = self._last
-            self._last = Match(None, leading or 1, True) if source is None else self._take(source, leading, last)
+            if source is None:
+                self._last = Match(None, leading or 1, True)
+            else:
+                self._last = self._take(source, leading, last, first)
+                self._last = self._last._replace(needs_sizes=self._last.needs_sizes or source.is_ending)
             if self._last.share != _EVEN:
                 self._last = self._last._replace(is_uneven=source is not None)
             else:
@@ -352,7 +377,7 @@ class Loaders:
             return last
         return last if last.pending and (last.loader in self._active or leading in last.pending) else newest
 
-    def _take(self, source: LoaderPass, leading: int | None, last: Match) -> Match:
+    def _take(self, source: LoaderPass, leading: int | None, last: Match, first: torch.Tensor | None) -> Match:
         loader = source.loader
         is_undrawn = self.num_draws == self._matched_draws
         loader.has_repeats |= is_undrawn
@@ -360,16 +385,13 @@ class Loaders:
         if loader.is_batch_first and may_be_new and leading in source.pending:
             while source.pending[0] != leading:
                 self.skips.note_drop(self._pop(source).share or 1.0)
-            return self._pop(source)
-        is_repeat = loader.has_repeats or not may_be_new
-        if loader.is_batch_first and is_repeat and leading is not None and leading in source.sizes:
-            is_same = leading == last.size and last.source is source
-            share = (last.share if last.is_uneven else _EVEN) if is_same else source.sizes[leading]
-            return Match(source, leading, leading != last.size, share)
-        if may_be_new:  # the input is time-major, or has several views of each sample
-            loader.is_batch_first = False
-            return self._pop(source)
-        return Match(source, last.size, False, last.share if last.is_uneven else _EVEN)
+            return _first_pass(loader, self._pop(source), first)
+        is_known_size = loader.is_batch_first and leading in loader.kept.shares
+        if not may_be_new or (loader.has_repeats and is_known_size):
+            return _later_pass(source, leading if is_known_size else None, last, first)
+        found = _first_pass(loader, self._pop(source), first)  # it is time-major, or has several views of each sample
+        loader.is_batch_first = False
+        return found
 
     def _pop(self, source: LoaderPass) -> Match:
         loader = source.loader
@@ -403,4 +425,48 @@ class Loaders:
         if not (own or (pooled and by_length is not None)):
             return Part(batch.own)
         own = own or batch.own  # it counts as cut like its neighbors, from which `match` may not tell it apart
-        return Part(own, len(own) * len(partition) / len(pooled), digest)
+        return Part(own, len(own) * len(partition) / len(pooled), digest, len(pooled))
+
+
+def is_replay(batch: Match, first: torch.Tensor | None) -> bool:
+    """Return whether a further forward pass has samples from before a batch, which is the latest of its loader."""
+    if batch.source is None or first is None:
+        return False
+    loader = batch.source.loader
+    if loader.kept.is_earlier(first):
+        return True
+    loader.kept.has_further_passes |= not loader.kept.cut_totals
+    return loader.is_batch_first and not loader.kept.has_further_passes and not _follows_size(first, batch)
+
+
+def _follows_size(first: torch.Tensor, batch: Match) -> bool:
+    """Whether an input can be the batch itself: as several views, or along another dimension."""
+    return len(first) % max(1, batch.size) == 0 or batch.size in first.shape
+
+
+def _first_pass(loader: ScriptLoader, batch: Match, first: torch.Tensor | None) -> Match:
+    """Record a new batch, to which the script may have appended earlier samples."""
+    is_even = loader.status is Status.UNDECIDED
+    loader.kept.note_trained(first, size=batch.size, share=batch.share, compares=is_even)
+    if first is None or len(first) <= batch.size:
+        return batch
+    has_grown = loader.is_batch_first and not is_even and not _follows_size(first, batch)
+    if has_grown or loader.kept.count_earlier_rows(first) >= len(first) - batch.size:
+        return batch._replace(reuse=Reuse.REPLAY)
+    return batch
+
+
+def _later_pass(source: LoaderPass, size: int | None, last: Match, first: torch.Tensor | None) -> Match:
+    """Return the batch of a pass that has taken no new one. ``size`` is its length if the loader has had that size."""
+    kept = source.loader.kept
+    found = Match(source, last.size, False, last.share if last.is_uneven else _EVEN)
+    if size is not None and (size != last.size or last.source is not source):
+        found = Match(source, size, size != last.size, kept.shares[size])
+    record = kept.recall(first)
+    is_after_end = source.is_exhausted and not source.pending
+    if record is not None and (size == record.size or (is_after_end and not source.loader.is_batch_first)):
+        found = Match(source, record.size, record.size != last.size, record.share)
+    if is_after_end:
+        needs_sizes = kept.is_ambiguous and not source.loader.is_stream  # a stream's sizes are known to no other worker
+        return found._replace(reuse=Reuse.AFTER_END, number=record.number if record else 0, needs_sizes=needs_sizes)
+    return found._replace(reuse=Reuse.REPLAY) if last.source is source and is_replay(last, first) else found

@@ -34,6 +34,8 @@ class Notices:
         self.unmoved = ""
         self._worker = worker
         self._given: set[str] = set()
+        self._withheld: dict[str, None] | None = {}
+        """What `say_differs` has been told while all batches are torchrun's; None afterwards."""
 
     def say(self, text: str) -> None:
         """Log a decision on the console and in the events."""
@@ -50,10 +52,19 @@ class Notices:
             self.warn_even(text)
 
     def say_differs(self, layers: str) -> None:
-        """Name the layers that make a result depend on the cut, unless an earlier notice has named them."""
+        """Name what makes a result depend on the cut, once batches are uneven, unless an earlier notice has."""
         start = "results are not identical to torchrun's: the model has "
-        if not any(text.startswith(start) and layers in text for text in self._given):
+        if self._withheld is not None:
+            self._withheld[layers] = None
+        elif not any(text.startswith(start) and layers in text for text in self._given):
             self.say(start + layers)
+
+    def note_uneven(self) -> None:
+        """Run when a batch is not the one that torchrun gives this worker."""
+        withheld = self._withheld or {}
+        self._withheld = None
+        for layers in withheld:
+            self.say_differs(layers)
 
     def say_unused_settings(self) -> None:
         """Name the given settings that only a native script can follow."""

@@ -24,11 +24,19 @@ from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.assignment_client import AssignmentClient
 from hpcps.ddp.balancer import Balancer
 from hpcps.ddp.even_reasons import EvenReason
-from hpcps.ddp.even_steps import explain_even, report_even
+from hpcps.ddp.even_steps import EvenSteps, report_even
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.guards import DriftGuard
-from hpcps.ddp.inspection import BatchNorm, is_scaled, leading_length, size_dependent_layers
-from hpcps.ddp.loaders import Loaders, Match
+from hpcps.ddp.inspection import (
+    BatchNorm,
+    first_tensor,
+    is_scaled,
+    leading_length,
+    random_digest,
+    size_dependent_layers,
+)
+from hpcps.ddp.kept_batches import Reuse
+from hpcps.ddp.loaders import Loaders, Match, is_replay
 from hpcps.ddp.local_steps import LocalSteps
 from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.micro_batch_slot import MicroBatchSlot
@@ -45,7 +53,9 @@ from hpcps.ddp.update_guard import UpdateGuard
 from hpcps.ddp.weighting import LossWeighting
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
+from hpcps.torch.device.devices import is_capturing
 from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
+from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.sharded.model import ShardedModel
 from hpcps.torch.step.first_gradient import FirstGradient
 from hpcps.torch.trace.compiled_calls import keeping_stopped_traces, release_stopped_traces
@@ -55,6 +65,7 @@ from hpcps.worker.interfaces import LoopHooks
 __all__ = ["Session"]
 
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
+_DATA_PARALLEL = "use DistributedDataParallel, fully_shard or ZeRO stage 1 or 2 over all workers"
 
 
 class Session(LoopHooks):
@@ -80,6 +91,7 @@ class Session(LoopHooks):
         self._first_gradient: FirstGradient | None = None
         self._update_guard: UpdateGuard | None = None
         self._timing = Timing(worker)
+        self._even_steps = EvenSteps(self.notices)
         self._feed = AssignmentClient(job.loop)
         self._weighting = LossWeighting(worker, notices=self.notices, discount=self._timing.discount)
         self._balancer = Balancer(
@@ -95,6 +107,10 @@ class Session(LoopHooks):
         self._draws_at_begin = 0
         self._num_unwrapped = 0
         self._uses_join = False
+        self._random_before: int | None = None
+        """The generators' digest, during a model's first forward pass."""
+        self._is_captured = False
+        """The latest forward pass was captured into a graph, which will be replayed without hpcps."""
         self._has_model = False
         self._in_backward: list[ModelState] = []
         self._weights: list[RemovableHandle] = []
@@ -115,7 +131,7 @@ class Session(LoopHooks):
         if model in self._models.states or self._is_closed:
             return
         if reason := objection(model, self._worker.num_workers):
-            self._stop_balancing(reason)
+            self._stop_balancing(reason, remedy=_DATA_PARALLEL)
             self._local.stop(reason)
             return
         state = ModelState(model)
@@ -160,6 +176,10 @@ class Session(LoopHooks):
         state = self._models.states.get(model)
         if state is None or self._is_closed:
             return
+        self._is_captured = is_capturing(model.device)
+        if self._is_captured:
+            self._leave_to_graph(state)
+            return
         if not torch.is_grad_enabled():
             self.loaders.skips.note_forward()
             self._local.on_read()
@@ -174,7 +194,7 @@ class Session(LoopHooks):
         self._local.before_training(may_be_last=syncs or self._place is not None)
         if self._uses_join:
             reason = "the script uses Join"
-            self._stop_balancing(reason)
+            self._stop_balancing(reason, remedy="give all ranks the same number of batches, and leave Join out")
             self._local.stop(reason)
         if not state.is_started:
             with unintercepted(), untraced():
@@ -187,6 +207,8 @@ class Session(LoopHooks):
         continues = self._phase.has_open_batch and self._is_same_batch()
         if not continues:
             self._begin_batch(inputs)
+        elif self._place is None and self._batch.reuse is Reuse.NONE and is_replay(self._batch, first_tensor(inputs)):
+            self._batch = self._batch._replace(reuse=Reuse.REPLAY)
         state.is_running = state.awaits_backward = True
         state.syncs |= syncs
         state.is_exchanged = state.reduction is not None and not reason
@@ -194,6 +216,7 @@ class Session(LoopHooks):
         if state.bypasses and isinstance(model, DistributedDataParallel):
             model.require_backward_grad_sync = False
         is_weighted = self._place is None and self._balances and self._balancer.wants(self._batch)
+        is_weighted &= not self._is_quiet
         batch = self._batch._replace(is_new=False) if continues else self._batch
         with keeping_stopped_traces():
             self._weighting.begin_forward(inputs, batch if is_weighted else None)
@@ -205,6 +228,9 @@ class Session(LoopHooks):
             if state.bypasses and isinstance(model, DistributedDataParallel):
                 model.require_backward_grad_sync = model.require_forward_param_sync = True
             state.is_running = state.bypasses = False
+            if self._random_before is not None and self._random_before != random_digest():
+                self.notices.say_differs("random draws in its forward pass")
+            self._random_before = None
             self._weighting.end_forward(outputs)
             if self._place is not None:
                 self._place.end_forward(outputs)
@@ -213,6 +239,8 @@ class Session(LoopHooks):
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
         release_stopped_traces()
         self._partial_gradients.begin_backward()
+        if self._is_captured:
+            return
         waiting = self._models.awaiting(losses)
         if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
             self._note_backward_without_model()
@@ -231,6 +259,8 @@ class Session(LoopHooks):
         self._balancer.may_activate = self.shared_state is None or self.shared_state.has_baseline
         if self._place is not None:
             self._timing.discount(self._place.begin_backward(losses))
+        elif self._balances and self._is_quiet:
+            self._balancer.pass_quietly(self._batch)
         elif self._balances and self._balancer.wants(self._batch):
             loss = self._weighting.read(losses, gradients, self._batch)
             self._weights += self._balancer.weigh(loss, self._batch, syncs=any(state.syncs for state in waiting))
@@ -241,7 +271,7 @@ class Session(LoopHooks):
     def on_backward(self, model: ShardedModel) -> None:
         """Run inside a backward pass that reaches a sharded model, any number of times."""
         state = self._models.states.get(model)
-        if state is None or not state.is_started or self._is_closed:
+        if state is None or not state.is_started or self._is_closed or self._is_captured:
             return
         with self._lock:
             if state not in self._in_backward:
@@ -265,12 +295,14 @@ class Session(LoopHooks):
         if self._is_closed:
             return
         self._phase = self._phase.after(Event.JOB_CLOSES)
-        if not self._has_model and self._worker.num_workers > 1 and not self.notices.warnings:
+        if not self._has_model and self._worker.num_workers > 1 and not (self.notices.warnings or self._num_unwrapped):
             self.notices.warn_even("nothing was balanced: the script made no DDP, FSDP2 or ZeRO model in this process")
         if self.loaders.has_stopped_at_uneven:  # a limit on the number of steps may explain it too
+            site = self._batch.source.loader.site if self._batch.source is not None else "its loader"
             self.notices.warn(
-                "the script has left its loop at the first uneven batch; if it tests the batch size, as with `if len(x)"
-                " != batch_size: break`, training is incomplete: use drop_last=True, or pass --heterogeneous off"
+                f"the script has left its loop at the first uneven batch (at {site}); if it tests"
+                " the batch size, as with `if len(x) != batch_size: break`, training is incomplete: use drop_last=True,"
+                " or pass --heterogeneous off"
             )
         self._local.close()
         self._timing.close()
@@ -290,6 +322,11 @@ class Session(LoopHooks):
     def _is_uneven(self) -> bool:
         return self._balancer.is_uneven or self.has_moved_batches
 
+    @property
+    def _is_quiet(self) -> bool:
+        """Whether the current batch needs neither an agreement nor a weight."""
+        return self._balancer.quiet.num_left > 0 and self._batch.share == 1
+
     def _start(self, model: Model, state: ModelState, reason: str) -> None:
         """Run at a model's first training forward pass. Collective over the workers."""
         state.is_started = True
@@ -297,6 +334,7 @@ class Session(LoopHooks):
         self._weighting.note_new_model()
         if isinstance(model, ShardedModel) or getattr(model, "_comm_hooks", None):
             self.shared_state = None  # the ranks' states may differ on purpose
+        self._balancer.may_move = self._worker.config.partition.micro_batches and not self._models.has_sharded
         if isinstance(model, ShardedModel):
             self._replace_guard(UpdateGuard(model))
         elif not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
@@ -320,6 +358,8 @@ class Session(LoopHooks):
                 group=getattr(model, "process_group", torch.distributed.group.WORLD), device=model.device
             )
         self._models.choose_reduction(model, needs_torch=reason)
+        if self._balances and "dropout" not in size_dependent_layers(model.module):
+            self._random_before = random_digest()
 
     def _replace_guard(self, guard: UpdateGuard | None) -> None:
         """Guard the updates of a sharded model from now on, or else compare replicas."""
@@ -328,15 +368,31 @@ class Session(LoopHooks):
         self._update_guard = guard
         self._balancer.replicas = guard or DriftGuard()
 
+    def _leave_to_graph(self, state: ModelState) -> None:
+        """Run in place of a forward pass's own work while it is captured, when the host may not wait for the device."""
+        if not torch.is_grad_enabled():
+            return
+        reason = "the script captures its step in a CUDA graph"
+        if state.reduction is not None:
+            raise DataError(
+                f"cannot reduce gradients through the hpcps exchange: {reason} (at {script_site()}); pass --set"
+                " comm.reduce=torch --sync-mode sync"
+            )
+        state.awaits_backward = False
+        self._weighting.close()
+        self._stop_balancing(reason, remedy="use torch.compile, which makes a graph for each batch size")
+        self._local.stop(reason)
+
     def _note_backward_without_model(self) -> None:
         """Change nothing: it may be a memory probe on one rank, before the model is wrapped."""
         reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
-        self.notices.warn_even(f"nothing is balanced while {reason}")
+        if self._balances and not self._num_unwrapped:
+            self.notices.warn_even(f"nothing is balanced while {reason} (at {script_site()}); {_DATA_PARALLEL}")
         self._num_unwrapped += 1
         if self._worker.config.capacity.probe and self._num_unwrapped > self._worker.config.capacity.settle_steps:
-            self._stop_balancing(reason)
+            self._stop_balancing(reason, remedy=_DATA_PARALLEL)
 
-    def _stop_balancing(self, reason: str) -> None:
+    def _stop_balancing(self, reason: str, *, remedy: str) -> None:
         if self._worker.config.capacity.probe:  # it would not be stopped
             raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
         if self._balancer.is_uneven and self._balances:
@@ -344,7 +400,7 @@ class Session(LoopHooks):
         if self._balances:
             self._balances = False
             self.shared_state = None
-            self.notices.warn_even(f"nothing is balanced: {reason}")
+            self.notices.warn_even(f"nothing is balanced: {reason} (at {script_site()}); {remedy}")
 
     def _is_same_batch(self) -> bool:
         """Whether the open batch is still current: a script may drop a batch after its forward pass."""
@@ -353,13 +409,16 @@ class Session(LoopHooks):
     def _begin_batch(self, inputs: object) -> None:
         place = self._place
         if place is None:
-            self._batch = self.loaders.match(leading_length(inputs))
+            self._batch = self.loaders.match(leading_length(inputs), first_tensor(inputs))
+            self._even_steps.note_batch(self._batch)
         else:  # the step is timed as one batch
             source = self.loaders.match(leading_length(inputs)).source if place.shape is None else None
             self._batch = Match(source, place.step_samples, self._step is not place.step)
             self._step = place.step
         self._phase = self._phase.after(Event.BATCH_BEGINS)
         self._local.note_batch(self._batch.share)
+        if self._batch.is_uneven or (place is not None and place.shape is not None):
+            self.notices.note_uneven()
         self._draws_at_begin = self.loaders.num_draws
         self._in_backward.clear()
         self._timing.begin_batch(self._batch, inputs, micro_batch=place.size if place is not None else 0)
@@ -435,7 +494,7 @@ class Session(LoopHooks):
             num_batches = self._timing.num_batches
             report_even(self._worker, self._feed, loader=loader, num_samples=num_samples, num_batches=num_batches)
             if self._balances and self._place is None:
-                explain_even(loader, self.notices)
+                self._even_steps.explain(loader, may_move=self._balancer.may_move)
         if self._first_gradient is not None:
             self._first_gradient.save()
             self._balancer.fixed_partition = self._first_gradient.partition

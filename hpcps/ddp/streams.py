@@ -22,11 +22,12 @@ import numpy as np
 import torch
 
 from hpcps.ddp.even_reasons import EvenReason
-from hpcps.ddp.inspection import leading_length
+from hpcps.ddp.inspection import first_tensor, leading_length
 from hpcps.ddp.loaders import LoaderPass, Loaders, Match, Part, Schedule, ScriptLoader, Status, cut
 from hpcps.ddp.packing import Packer, Unsendable
 from hpcps.ddp.rows import describe_rows, join_rows, surplus_moves, take_rows
 from hpcps.ddp.transfer import transfer
+from hpcps.torch.device.devices import accelerator
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.client import Array
@@ -46,6 +47,11 @@ _NUM_TIMED = 16
 class _Route(NamedTuple):
     group: Any
     device: torch.device
+
+    def wait_for_device(self) -> None:
+        """Finish the last step if rows move through the device. The transfer would wait for it, and seem slow."""
+        if self.device.type != "cpu" and torch.device("cpu") not in self.group._device_types:
+            accelerator(self.device).current_stream(self.device).synchronize()
 
 
 class StreamLoader(ScriptLoader):
@@ -67,7 +73,7 @@ class StreamLoader(ScriptLoader):
 
     def observe(self, inputs: object, batch: Match) -> None:
         """Check that the model gets the loader's own rows: a pipeline may form new batches from them."""
-        first = next((each for each in tensors_in(inputs) if each.dim()), None)
+        first = first_tensor(inputs)
         if batch.is_new and first is not None:
             with untraced():
                 own = _sample(first)
@@ -136,8 +142,6 @@ class RowPass:
         self._index = 0
         self._num_replaced = 0
         """Trained batches that a draw has followed."""
-        self._has_ended = False
-        """Whether the stream has ended on some worker."""
         self._moved_s = 0.0
         self._net_gains_s: list[float] = []
 
@@ -166,8 +170,9 @@ class RowPass:
         try:
             batch = fetch()
         except StopIteration:
+            self._source.is_exhausted = True
             if self._next_partition():
-                self._has_ended = True
+                self._source.is_ending = True
                 streams.agree([0, 0])
             raise
         finally:
@@ -182,7 +187,7 @@ class RowPass:
             return ()
         self._num_replaced += 1
         partition = self.loader.partition
-        return partition if len(set(partition)) > 1 and not self._has_ended else ()
+        return partition if len(set(partition)) > 1 and not self._source.is_ending else ()
 
     def _cut(self, batch: Any) -> Any:
         streams = self._streams
@@ -211,8 +216,10 @@ class RowPass:
     def _move(self, batch: Any, num_rows: int, partition: tuple[int, ...]) -> tuple[Any, Part]:
         streams = self._streams
         index = streams.worker.worker_index
+        assert streams.route is not None
+        streams.route.wait_for_device()
         counts, forms = streams.agree([num_rows, self._form(batch, num_rows)]).T
-        self._has_ended = not counts.all()
+        self._source.is_ending = not counts.all()
         have = [int(each) for each in counts]
         least = streams.loaders.least_size(sum(have), len(partition))
         cuts = [cut(partition, worker, total=sum(have), least=least) or slice(0, 0) for worker in range(len(partition))]
@@ -220,7 +227,6 @@ class RowPass:
         # An epoch's last batches are short, and torchrun's mean of unequal batches is not the pooled one.
         if np.ptp(counts) or np.ptp(forms) or not forms.all() or not all(want):
             return batch, Part(range(num_rows))
-        assert streams.route is not None
         began_s = time.monotonic()
         outgoing: list[list[Any]] = [[] for _ in partition]
         for sender, receiver, rows in surplus_moves(have, want):
@@ -234,7 +240,7 @@ class RowPass:
         else:
             batch = take_rows(batch, slice(want[index]), num_rows=num_rows)
         self._judge_gain(began_s, least_share=min(want) / num_rows)
-        return batch, Part(range(want[index]), want[index] / num_rows)
+        return batch, Part(range(want[index]), want[index] / num_rows, total=sum(have))
 
     def _judge_gain(self, began_s: float, *, least_share: float) -> None:
         """With even batches, the slowest worker would take at most ``1 / least_share`` times as long."""
@@ -243,7 +249,7 @@ class RowPass:
         if last_s:
             self._net_gains_s.append((began_s - last_s) * (1 / least_share - 1) - (self._moved_s - began_s))
         if len(self._net_gains_s) == _NUM_TIMED:
-            if statistics.fmean(self._net_gains_s) < 0:
+            if statistics.median(self._net_gains_s) < 0:  # a transfer that opens a connection is much slower
                 self.loader.veto = EvenReason.TRANSFER
             self._net_gains_s.clear()
 

@@ -141,7 +141,8 @@ class LossWeighting:
         if self._observed is not None:
             with untraced():
                 self._observed.watch(losses)
-        reading = LossReading(batch, is_predicted=self._prediction.is_used(is_uneven=batch.is_uneven))
+        is_predicted = self._prediction.is_used(is_uneven=batch.is_uneven) and not batch.needs_sizes
+        reading = LossReading(batch, is_predicted=is_predicted)
         # After skipped batches, a worker whose size the partition keeps may take a cut batch for an earlier, even one.
         may_be_cut = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
         if reading.is_predicted and not (may_be_cut or self._trial.is_running):
