@@ -12,7 +12,7 @@ import itertools
 import threading
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -263,6 +263,7 @@ class Loaders:
         lock: hold it from reading `Schedule.num_drawn` until the partition is scheduled; scripts may prefetch in a
             thread.
         skips: notices uneven batches that are never trained on.
+        on_uneven: is told the size and the share of each uneven batch that is drawn.
         min_batch_size: no worker gets fewer samples.
         num_agreements: the number of the workers' agreements so far (``balancer.py``).
         num_draws: batches that were read with gradients enabled.
@@ -270,6 +271,7 @@ class Loaders:
 
     def __init__(self, worker: int, *, min_batch_size: int) -> None:
         self.skips = SkipGuard()
+        self.on_uneven: Callable[[int, float], None] = lambda size, share: None
         self.lock = threading.RLock()
         self.min_batch_size = max(1, min_batch_size)
         self.num_draws = self.num_agreements = self._matched_draws = 0
@@ -301,6 +303,8 @@ class Loaders:
     def note_part(self, source: LoaderPass, part: Part) -> None:
         """Record a batch that has been drawn with gradients enabled."""
         self.num_draws += 1
+        if part.share != _EVEN:
+            self.on_uneven(len(part.indices), part.share)
         self._active.add(source.loader)
         self.skips.note_draw(part.share or 1.0)
         source.pending.append(len(part.indices))

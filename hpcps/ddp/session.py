@@ -94,6 +94,7 @@ class Session(LoopHooks):
         self._even_steps = EvenSteps(self.notices)
         self._feed = AssignmentClient(job.loop)
         self._weighting = LossWeighting(worker, notices=self.notices, discount=self._timing.discount)
+        self.loaders.on_uneven = self._weighting.expect
         self._balancer = Balancer(
             worker, self.loaders, feed=self._feed, notices=self.notices, weighting=self._weighting
         )

@@ -29,6 +29,7 @@ from hpcps.ddp.notices import Notices
 from hpcps.ddp.prediction import Prediction
 from hpcps.ddp.weights import KEY, NUM_FACTS, Floats, Part, Weight
 from hpcps.errors import DataError
+from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.loss.graph import LossTerm, TermKind, read_terms
 from hpcps.torch.loss.proof import Count
 from hpcps.torch.loss.python_numbers import local_number
@@ -41,7 +42,7 @@ __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
 
 _NUM_INLINE = 4
 """Parts whose facts fit into the agreement; more need a second collective."""
-_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_READ, _NUMBERS, _NUM_PARTS, _FACTS = range(8)
+_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_PINNED, _HAS_READ, _NUMBERS, _NUM_PARTS, _FACTS = range(9)
 NUM_COLUMNS = _FACTS + _NUM_INLINE * NUM_FACTS
 _OBJECTIONS = (None, *Objection)
 
@@ -86,6 +87,7 @@ class LossWeighting:
         self._tried_loader: Callable[[], object] = lambda: None
         self._observed: ObservedBatch | None = None
         self._gather_name = ""
+        self._backward_site = ""
         self._own_multipliers: set[int] = set()
         self._counted: set[int] = set()
         """Sums whose divisor has turned out to be a local count; a trace does not show that of a Python number."""
@@ -121,6 +123,10 @@ class LossWeighting:
             self._observed = loader.observe(inputs, batch)
         self._trial.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
 
+    def expect(self, size: int, share: float) -> None:
+        """Run when an uneven batch is drawn."""
+        self._trial.expect(size, share)
+
     def end_forward(self, outputs: object) -> None:
         """Run after any forward pass."""
         self._trial.end_forward(outputs)
@@ -147,6 +153,7 @@ class LossWeighting:
         may_be_cut = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
         if reading.is_predicted and not (may_be_cut or self._trial.is_running):
             return reading  # the gradient is torchrun's as it stands
+        self._backward_site = script_site()
         with untraced():
             reading.parts = self._read_parts(losses, gradients, batch)
             # Only with a single sample can a clamped count pass for one that follows the batch size.
@@ -165,6 +172,7 @@ class LossWeighting:
             trial.is_in_doubt,
             _OBJECTIONS.index(trial.objection),
             trial.has_cut_wrongly,
+            trial.has_pinned,
             trial.has_read_statistic,
             trial.numbers_digest,
             len(loss.parts),
@@ -175,10 +183,12 @@ class LossWeighting:
         """Judge all workers' `columns`. Collective over the workers."""
         objection = _OBJECTIONS[int(columns[:, _OBJECTION].max())]
         digests = columns[:, _NUMBERS]
-        if objection is None and columns[:, _HAS_READ].any() and digests.all() and np.ptp(digests):
-            objection = None if self._local_number() is None else Objection.NUMBER
         if objection is not None:
-            return Verdict(False, objection.value)
+            return Verdict(False, objection.describe(self._site(objection)))
+        may_be_local = columns[:, _HAS_READ].any() and digests.all() and np.ptp(digests)
+        if may_be_local and (place := self._local_number()) is not None:
+            site = self._trial.used_numbers.sites.get(place, self._backward_site)
+            return Verdict(False, Objection.NUMBER.describe(site))
         return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
 
     def apply(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> list[RemovableHandle]:
@@ -242,7 +252,7 @@ class LossWeighting:
     def _weigh(
         self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats
     ) -> list[tuple[Part, Weight]]:
-        self._check(columns)
+        self._check(columns, shares=shares)
         if columns[:, _IN_DOUBT : _OBJECTION + 1].any() and not loss.batch.is_uneven:
             return []  # as under torchrun
         table = self._matching.unify(self._all_facts(loss, columns))
@@ -264,8 +274,8 @@ class LossWeighting:
         is_matched = columns[:, _HAS_PASSED].all() or weights.have_common_part(table)
         if not (is_matched and all(weight.is_known for _, weight in found)):
             if loss.batch.is_uneven:
-                raise _too_late(Objection.UNKNOWN)
-            self._trial.objection = Objection.UNKNOWN
+                raise self._too_late(Objection.UNKNOWN)
+            self._trial.object(Objection.UNKNOWN)
             return []
         self._explain(found)
         return found
@@ -278,13 +288,27 @@ class LossWeighting:
             width = int(gather([len(row)]).max())
             return local_number(gather([*row, *[0.0] * (width - len(row))]).tolist())
 
-    def _check(self, columns: Floats) -> None:
+    def _check(self, columns: Floats, *, shares: Floats) -> None:
         is_late = columns[:, _IS_LATE] > 0
         objection = _OBJECTIONS[int(columns[is_late, _OBJECTION].max(initial=0))]
         if objection is Objection.GATHER:
-            raise refusal(self._gather_name or "all_gather", "a loss that is computed from them assumes equal sizes")
+            reason = f"a loss that is computed from them assumes equal sizes (at {self._site(objection)})"
+            raise refusal(self._gather_name or "all_gather", reason)
         if objection is not None:
-            raise _too_late(objection)
+            raise self._too_late(objection)
+        has_pinned = columns[:, _HAS_PINNED] > 0
+        if has_pinned.any() and not has_pinned[shares != 1].all():  # some worker has used the number as it was
+            raise self._too_late(Objection.FOLLOWS)
+
+    def _site(self, objection: Objection) -> str:
+        """Return the script's line of an objection that this worker has raised; else that of the backward pass."""
+        return (self._trial.site if self._trial.objection is objection else "") or self._backward_site
+
+    def _too_late(self, objection: Objection) -> DataError:
+        return DataError(
+            "cannot weight the loss of an uneven batch, which behaves unlike that of the first batches: "
+            f"{objection.describe(self._site(objection))}. Pass --heterogeneous off to keep the batches even"
+        )
 
     def _all_facts(self, loss: LossReading, columns: Floats) -> Floats:
         """Return the facts of all parts, shape [workers, parts, NUM_FACTS]. Collective if there are many parts."""
@@ -335,10 +359,3 @@ def _over_items(part: Part, num_items: torch.Tensor | int | None) -> Part:
 
 def _scale(factors: Sequence[tuple[Part, float]]) -> list[RemovableHandle]:
     return [term.scale_gradient(factor) for part, factor in factors if factor != 1.0 for term in part.terms]
-
-
-def _too_late(objection: Objection) -> DataError:
-    return DataError(
-        "cannot weight the loss of an uneven batch, which behaves unlike that of the first batches: "
-        f"{objection.value}. Pass --heterogeneous off to keep the batches even"
-    )

@@ -23,6 +23,7 @@ class _Batch(NamedTuple):
     size: int
     is_new: bool = True
     is_uneven: bool = False
+    share: float = 1.0
 
 
 class LossAudit:
@@ -30,7 +31,7 @@ class LossAudit:
 
     def __init__(self, worker: WorkerContext) -> None:
         # The estimate of speeds allows for slow first batches, and a deduction would drop their reports.
-        self._trial = LossTrial(worker.num_workers, checks_terms=True, discount=lambda _: None)
+        self._trial = LossTrial(worker.num_workers, checks_terms=True, discount=lambda _: None, sees_cuts=False)
         self._batch: _Batch | None = None
 
     def begin_batch(self, batch: object, *, size: int) -> None:

@@ -43,10 +43,11 @@ class Count(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """How to weight a term, or why that cannot be done."""
+    """How to weight a term, or why that cannot be done, and which line of the script is the cause."""
 
     count: Count = Count.NOTHING
     cause: Cause = Cause.NONE
+    site: str = ""
 
 
 def term_key(term: LossTerm) -> int:
@@ -82,21 +83,21 @@ def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float 
         is_shown = _has_number(term.divisors, num_items)
         if is_shown or (term.name == "CompiledFunction" and _has_number(term.node.saved_tensors, num_items)):
             if label is not None and label.is_certain and label.cause is Cause.GATHER:
-                return Rule(cause=Cause.GATHER)
+                return Rule(cause=Cause.GATHER, site=label.site)
             return Rule(Count.NOTHING if is_shown else Count.ITEMS)
     if label is None or label.kind in (Kind.ROWS, Kind.COUNT):
         return Rule(cause=Cause.UNTRACKED)
     multipliers = [_label_of_constant(each, flow, trace) for each in term.multipliers]
     divisors = [_label_of_constant(each, flow, trace) for each in term.divisors]
-    if cause := max(each.cause for each in (label, *multipliers, *divisors)):
-        return Rule(cause=cause)
-    if any(each.is_routed for each in (label, *multipliers, *divisors)):
-        return Rule(cause=Cause.STATISTIC)
+    worst = max(label, *multipliers, *divisors, SHARED, key=lambda each: (each.cause, each.is_routed))
+    if worst.cause or worst.is_routed:
+        return Rule(cause=worst.cause or Cause.STATISTIC, site=worst.site)
+    statistic = Rule(cause=Cause.STATISTIC, site=flow.sites.get(min(term.sequence_numbers, default=-1), ""))
     counts = [each for each in divisors if each.kind is not Kind.SHARED]
     if any(each.kind is Kind.MEAN for each in counts) or len(counts) > (label.kind is Kind.SUM):
-        return Rule(cause=Cause.STATISTIC)
+        return statistic
     if any(each.kind is not Kind.SHARED for each in multipliers):
-        return Rule(cause=Cause.STATISTIC)
+        return statistic
     if label.kind is not Kind.MEAN:
         return Rule(Count.DIVISOR if counts else Count.NOTHING)
     if term.kind is not TermKind.UNKNOWN and label.node in term.sequence_numbers:

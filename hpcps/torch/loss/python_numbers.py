@@ -8,7 +8,7 @@ worker has another number in its place.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence, Set
 
 from hpcps.torch.trace.number_flow import Number
 
@@ -19,9 +19,14 @@ _Use = tuple[int, float]
 
 
 class UsedNumbers:
-    """The numbers behind one worker's losses in the two batches of a trial."""
+    """The numbers behind one worker's losses in the two batches of a trial.
+
+    Attributes:
+        sites: the script's line of each place.
+    """
 
     def __init__(self) -> None:
+        self.sites: dict[int, str] = {}
         self._batches: tuple[set[_Use], set[_Use]] = set(), set()
 
     @property
@@ -29,8 +34,9 @@ class UsedNumbers:
         """A positive number that is equal on workers with the same values."""
         return 1 + zlib.crc32(repr([sorted({value for _, value in each}) for each in self._batches]).encode())
 
-    def add(self, numbers: Iterable[Number], *, is_first: bool) -> None:
+    def add(self, numbers: Set[Number], *, sites: Mapping[Number, str], is_first: bool) -> None:
         """Record the numbers of a loss."""
+        self.sites |= {each.place: sites[each] for each in numbers}
         self._batches[not is_first].update((each.place, each.value) for each in numbers if each.value not in (0, 1))
 
     def row(self) -> list[float]:

@@ -18,10 +18,12 @@ class CarriedRows:
 
     Attributes:
         is_found: a differentiable operator has used those of an earlier batch.
+        site: the script's line of the first such operator.
     """
 
     def __init__(self) -> None:
         self.is_found = False
+        self.site = ""
         self._num_trained = 0
         self._num_earlier = 0
         """Backward passes before the current batch."""
@@ -41,7 +43,9 @@ class CarriedRows:
         sources = [each.view for each in operands if each.view.storage in self._born]
         born = min((self._born[view.storage] for view in sources), default=self._num_trained)
         if op.node >= 0:
-            self.is_found |= born < self._num_earlier
+            if born < self._num_earlier and not self.is_found:
+                self.is_found = True
+                self.site = op.site
             if has_rows:
                 self._born[output.storage] = self._num_trained
         elif sources and (has_rows or any(view.shape == output.shape for view in sources)):

@@ -13,17 +13,18 @@ from typing import Any
 import torch
 
 from hpcps.torch.trace.op_trace import Op, OpTrace, views_in
+from hpcps.torch.trace.pins import Pins, is_pinnable
 
 __all__ = ["BACKWARD", "FORWARD", "GATHERED", "GRADIENTS", "OUTPUTS", "LossTrace", "takes_numbers"]
 
 FORWARD = "<forward>"
-"""Marks a model's inputs. Its argument ``is_new`` says whether a new batch begins."""
+"""Marks a model's inputs. Its argument ``is_new`` says whether a new batch begins, and ``site`` where."""
 OUTPUTS = "<outputs>"
 """Marks a model's outputs. Its argument ``is_opaque`` says whether compiled or custom code has made one of them."""
 BACKWARD = "<backward>"
 """Marks the start of a backward pass that is weighted."""
 GATHERED = "<gathered>"
-"""Marks the result of a gather."""
+"""Marks the result of a gather, at the script's line ``site``."""
 GRADIENTS = "<gradients>"
 """Marks the gradients that a backward pass has left in parameters."""
 
@@ -34,9 +35,15 @@ _MAX_ORDINAL = 4
 
 
 class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
-    """Marks the gradients before the first operator after a backward pass, when their reduction has replaced them."""
+    """Marks the gradients before the first operator after a backward pass, when their reduction has replaced them.
 
-    def __init__(self) -> None:
+    Args:
+        pins: replace numbers that follow the batch size; None if no batch of another size will be traced.
+    """
+
+    def __init__(self, pins: Pins | None = None) -> None:
+        self._pins = pins
+        self._is_in_batch = False
         self._trained: dict[int, torch.Tensor] = {}
         self._producers: dict[int, str] = {}
         self._counts: Counter[int] = Counter()
@@ -46,6 +53,7 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
         if name in (FORWARD, BACKWARD):  # places must not depend on where the trace has begun
             self._producers.clear()
             self._counts.clear()
+            self._is_in_batch = name == FORWARD
         super().mark(name, tensors, **args)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -53,16 +61,30 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
             self._watch_gradients()
         return super().__torch_dispatch__(func, types, args, kwargs)
 
-    def _before(self, op: Op, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    def _before(self, op: Op, given: dict[str, Any]) -> bool:
         if not op.is_backward and takes_numbers(op):
-            operands = [
-                (self._producers.get(view.storage, ""), len(view.shape), view.requires_grad)
-                for view in views_in(op.args.values())
-            ]
-            op.place = 1 + zlib.crc32(repr((op.name, operands)).encode())
-            op.ordinal = min(self._counts[op.place], _MAX_ORDINAL)
-            self._counts[op.place] += 1
-        return args, kwargs
+            self._give_place(op)
+            op.is_pinnable = self._pins is not None and is_pinnable(op, given)
+        if self._pins is None or not (op.is_backward or op.is_pinnable):
+            return False
+        if op.is_backward:
+            pin = self._pins.pin_backward(op)
+        else:
+            pin = self._pins.pin_forward(op, given, is_in_batch=self._is_in_batch)
+        if pin is not None:
+            name, value = pin
+            given[name] = value
+            op.args[name] = self.describe(value)
+        return pin is not None
+
+    def _give_place(self, op: Op) -> None:
+        operands = [
+            (self._producers.get(view.storage, ""), len(view.shape), view.requires_grad)
+            for view in views_in(op.args.values())
+        ]
+        op.place = 1 + zlib.crc32(repr((op.name, operands)).encode())
+        op.ordinal = min(self._counts[op.place], _MAX_ORDINAL)
+        self._counts[op.place] += 1
 
     def _after(self, op: Op) -> None:
         if op.is_backward:

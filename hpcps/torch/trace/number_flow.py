@@ -7,6 +7,7 @@ are even, or that changes with the batch size, shows it indirectly (``torch/loss
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -42,17 +43,22 @@ class NumberFlow:
 
     Attributes:
         sites: the script's line that has used each number.
+        batches: the batches in which each number was used, as `follow` has numbered them.
     """
 
     def __init__(self) -> None:
         self.sites: dict[Number, str] = {}
+        self.batches: defaultdict[Number, set[int]] = defaultdict(set)
         self._by_storage: dict[int, frozenset[Number]] = {}
+        self._whole: dict[int, set[Number]] = {}
+        """Whole numbers in tensors of their own, which count once they scale real values."""
 
-    def follow(self, op: Op, *, is_visible: bool) -> None:
+    def follow(self, op: Op, *, batch: int, is_visible: bool, takes_whole: bool) -> None:
         """Pass an operator's numbers, and those of its operands, on to its results.
 
         Local counts are expected in a collective, in the statistics of BatchNorm, and among the constants of a term,
-        whose node ``is_visible``. Of these only a multiplier is followed.
+        whose node ``is_visible``. Of these only a multiplier is followed. Arithmetic on integers mostly concerns
+        indices and padded lengths, and its numbers are left out unless it ``takes_whole``.
         """
         operands = [] if op.is_collective else list(views_in(op.args.values()))
         if "batch_norm" in op.name:
@@ -60,12 +66,16 @@ class NumberFlow:
         elif is_visible:
             operands = [view for view in operands if view.requires_grad]
         found = self.numbers_of(operands)
-        takes_own = not (is_visible and op.name == "div")
-        is_real = any(view.dtype.is_floating_point for view in op.outputs)  # whole numbers are often padded lengths
-        if takes_own and is_real:
-            own = {each._replace(is_visible=is_visible) for each in numbers_in(op)}
-            self.sites |= dict.fromkeys(own, op.site)
+        own = {each._replace(is_visible=is_visible) for each in numbers_in(op)}
+        for each in own:
+            self.sites[each] = op.site
+            self.batches[each].add(batch)
+        whole = [self._whole[view.storage] for view in operands if view.storage in self._whole]
+        if takes_whole or any(view.dtype.is_floating_point for view in op.outputs):
+            own = set() if is_visible and op.name == "div" else own.union(*whole)
             found = found if own <= found else found | own
+        elif op.name in ("lift_fresh", "scalar_tensor", "_to_copy") and op.outputs:
+            self._whole[op.outputs[0].storage] = own.union(*whole)
         for view in op.outputs:
             if not view.is_parameter:
                 self._by_storage[view.storage] = found

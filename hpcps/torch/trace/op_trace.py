@@ -53,6 +53,7 @@ class Op:
         site: the script's file and line that called it, for messages; "" in a backward pass.
         node: the sequence number of its autograd node; -1 without one.
         value: the number that it has returned to Python or taken from it, or the count of a mean NLL loss.
+        digest: of the values of a literal with several elements; 0 otherwise.
         place: tells it from other operators that take a Python number (``loss_trace.py``); 0 without such a number.
         ordinal: the number of earlier operators with its place in the same pass, up to a limit.
         is_pinnable: the trace could replace that number (``pins.py``).
@@ -65,6 +66,7 @@ class Op:
     site: str = ""
     node: int = -1
     value: Any = None
+    digest: int = 0
     place: int = 0
     ordinal: int = 0
     is_pinnable: bool = False
@@ -169,7 +171,9 @@ class OpTrace(TorchDispatchMode):
         op.written = list(views_in(op.args.get(name) for name in schema.written))
         if torch.is_grad_enabled() and any(view.requires_grad for view in views_in(op.args.values())):
             op.node = torch._C._autograd._get_sequence_nr() - 1  # autograd has just made the node
-        args, kwargs = self._before(op, args, kwargs)
+        if self._before(op, given):
+            args = [given[name] for name in schema.arguments[: len(args)]]
+            kwargs = {name: given[name] for name in kwargs}
         self.overhead_s += time.monotonic() - began_s
         result = func(*args, **kwargs)
         began_s = time.monotonic()
@@ -183,9 +187,9 @@ class OpTrace(TorchDispatchMode):
         self.overhead_s += time.monotonic() - began_s
         return result
 
-    def _before(self, op: Op, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """Let a subclass add to a record, and return the arguments with which its operator runs."""
-        return args, kwargs
+    def _before(self, op: Op, given: dict[str, Any]) -> bool:
+        """Let a subclass add to a record before its operator runs. Returns whether it has changed ``given``."""
+        return False
 
     def _after(self, op: Op) -> None:
         """Let a subclass see the complete record."""
@@ -219,8 +223,11 @@ def _keep_value(op: Op, result: Any) -> None:
         # torch.tensor(n, device=...) copies unseen, before this operator. It has just waited for the device itself.
         if result.numel() == 1 and not result.is_complex():
             op.value = result.item()
-        elif result.dim() == 1 and result.dtype == torch.int64 and len(result) <= _MAX_LITERAL_ELEMS:
-            op.name = "arange" if result.tolist() == list(range(len(result))) else op.name  # x[range(n), y]
+        elif result.numel() <= _MAX_LITERAL_ELEMS:
+            values = result.flatten().tolist()
+            op.digest = hash(tuple(values))
+            if result.dim() == 1 and result.dtype == torch.int64 and values == list(range(len(values))):
+                op.name = "arange"  # x[range(n), y]
 
 
 @functools.cache

@@ -1,8 +1,9 @@
 """Follows the samples of a batch through a trace of operators, to show that a loss is a sum over samples.
 
 Every storage gets a label (``sample_labels.py``). A tensor that was made outside the trace has rows if its shape fits
-the batch size, unless an earlier batch has used it too. Inside a model, code often routes tokens in ways that no rule
-follows, so there the result of a layer has rows again, unless real values of several samples were clearly combined.
+the batch size, unless an earlier batch has used it too (``constants.py``). Inside a model, code often routes tokens in
+ways that no rule follows, so there the result of a layer has rows again, unless real values of several samples were
+clearly combined.
 """
 
 from __future__ import annotations
@@ -11,11 +12,13 @@ import math
 from collections.abc import Iterable, Sequence
 
 from hpcps.torch.trace.carried_rows import CarriedRows
+from hpcps.torch.trace.constants import Constants
 from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GRADIENTS, OUTPUTS
-from hpcps.torch.trace.number_flow import NumberFlow
+from hpcps.torch.trace.number_flow import Number, NumberFlow, numbers_in
 from hpcps.torch.trace.op_trace import Op, View, views_in
 from hpcps.torch.trace.read_numbers import ReadNumbers
 from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label, Operand, label_of_rows, label_of_totals, mixed
+from hpcps.torch.trace.unweighted import UnweightedGradients
 
 __all__ = ["SampleFlow", "is_multiple"]
 
@@ -38,47 +41,49 @@ class SampleFlow:
 
     Attributes:
         by_node: the label of each differentiable result since the last `follow`, by its node's sequence number.
-        factors: the Python numbers that have scaled batch data since then, apart from those of its ``visible`` nodes.
-        input_cause: why an input of a model was mixed since then, if one was.
+        sites: the script's line of each, likewise.
+        in_models: the Python numbers that have entered a model's rows since then; compiled code may hide their way on.
+        early: numbers that were used between a backward pass and the next batch's forward pass.
+        pooled: numbers that have scaled a sum over all ranks, and are multiples of the batch size.
+        mixed_input: the label of an input of a model that was mixed since the last `follow`; else shared.
         numbers: the Python numbers behind each tensor, apart from the divisors of ``visible`` nodes.
         read: the numbers that the script has read from tensors.
         carried: finds rows that one batch hands to the next.
         has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
         has_batch_norm: batch statistics have normalized a layer.
         reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
-        has_unweighted_update: a gradient from a backward pass without weights has reached a parameter.
+        unweighted: finds gradients that reach a parameter without weights.
         node_counts: set by the owner: first dimensions that count the nodes of a batch of graphs.
     """
 
     def __init__(self, num_workers: int) -> None:
         self.by_node: dict[int, Label] = {}
-        self.factors: set[float] = set()
-        self.input_cause = Cause.NONE
+        self.sites: dict[int, str] = {}
+        self.in_models: set[Number] = set()
+        self.early: set[Number] = set()
+        self.pooled: set[Number] = set()
+        self.mixed_input = SHARED
         self.numbers = NumberFlow()
         self.read = ReadNumbers()
         self.carried = CarriedRows()
         self.has_read_statistic = False
         self.has_batch_norm = False
         self.reorders_inputs = False
-        self.has_unweighted_update = False
+        self.unweighted = UnweightedGradients()
         self.node_counts: frozenset[int] = frozenset()
         self._num_workers = num_workers
         self._size = 0
         self._labels: dict[int, tuple[Label, int]] = {}
-        """By storage: its label, and for rows the stride from one sample to the next."""
-        self._of_this_batch: set[int] = set()
-        """Storages that count as constants if the next batch uses them too."""
-        self._sources: dict[int, int] = {}
-        """For each unchanged copy of a tensor from outside the trace, as on another device: that tensor's storage."""
-        self._outside: set[int] = set()
-        self._unweighted: set[int] = set()
+        """By storage: its label, and for rows the bytes from one sample to the next."""
+        self._constants = Constants()
         self._differentiable: set[int] = set()
         self._visible: frozenset[int] = frozenset()
         self._cleared: frozenset[float] = frozenset()
+        self._pinnable_literals: set[float] = set()
+        self._takes_whole = False
+        self._num_batches = 0
         self._depth = 0
         self._is_in_batch = False
-        self._awaits_backward = False
-        self._is_in_weighted = False
 
     def follow(
         self, ops: Sequence[Op], *, size: int, visible: Iterable[int] = (), cleared: Iterable[float] = ()
@@ -94,36 +99,46 @@ class SampleFlow:
         self._size = max(1, size)
         self._visible = frozenset(visible)
         self._cleared = frozenset(cleared)
-        self.factors = set()
+        self.in_models = set()
         self.read.has_round_match = False
-        self.input_cause = Cause.NONE
+        self.mixed_input = SHARED
         for op in ops:
             if op.name.startswith("<"):
                 self._on_mark(op)
             else:
-                self._follow_unweighted(op)
+                self.unweighted.follow(op)
+                self._takes_whole = False
                 self._on_op(op)
                 if not op.is_backward:
-                    self.numbers.follow(op, is_visible=op.name in ("mul", "div") and op.node in self._visible)
+                    self._follow_numbers(op)
 
     def label(self, view: View) -> Label:
         """Return the current label of a tensor."""
         if view.is_parameter:
             return SHARED
         if view.storage not in self._labels:
-            self._outside.add(view.storage)
+            self._constants.add_outside(view.storage)
             seed = self._by_shape(view)
             is_helper = self._depth and seed.kind is Kind.ROWS and not view.requires_grad  # a mask or a table
             self._store(view, seed._replace(is_guess=True) if is_helper else seed)
         label, stride = self._labels[view.storage]
         if label.kind is not Kind.ROWS:
             return label
-        for dim, (length, step) in enumerate(zip(view.shape, view.strides, strict=True)):
+        steps = [each * view.dtype.itemsize for each in view.strides]  # a complex tensor has real views
+        for dim, (length, step) in enumerate(zip(view.shape, steps, strict=True)):
             if label.num_rows < 2 and length == label.num_rows:
                 return label._replace(dim=dim)
             if length > 1 and step and stride and not stride % step and not length * step % (stride * label.num_rows):
                 return label._replace(dim=dim, inner=stride // step)
         return SHARED if label.is_guess else mixed(Cause.UNTRACKED)  # a part of the rows
+
+    def _follow_numbers(self, op: Op) -> None:
+        is_visible = op.name in ("mul", "div") and op.node in self._visible
+        self.numbers.follow(op, batch=self._num_batches, is_visible=is_visible, takes_whole=self._takes_whole)
+        if not self._is_in_batch:
+            self.early |= numbers_in(op)
+        if self._depth and not is_visible and self.by_node.get(op.node, SHARED).kind is Kind.ROWS:
+            self.in_models |= numbers_in(op)
 
     def _on_mark(self, op: Op) -> None:
         if op.name == FORWARD:
@@ -132,7 +147,8 @@ class SampleFlow:
             for view in op.outputs:
                 self._check_input(view)
             if not any(self.label(view).kind is Kind.ROWS for view in op.outputs):
-                self.input_cause = max(self.input_cause, Cause.UNTRACKED)
+                self._note_input(mixed(Cause.UNTRACKED)._replace(site=op.args["site"]))
+            self.in_models |= self.numbers.numbers_of(op.outputs)
             self._depth += 1
         elif op.name == OUTPUTS:
             self._depth = max(0, self._depth - 1)
@@ -147,7 +163,7 @@ class SampleFlow:
                     found = self._by_shape(view)
                     self._store(view, found._replace(is_guess=False) if found.kind is Kind.ROWS else label)
         elif op.name == BACKWARD:
-            self._awaits_backward = True
+            self.unweighted.begin_backward()
             self._is_in_batch = False
             self.carried.begin_backward()
             self.read.begin_backward()
@@ -156,15 +172,14 @@ class SampleFlow:
                 self._store(view, SHARED)
         else:
             for view in op.outputs:
-                self._store(view, mixed(Cause.GATHER)._replace(is_certain=True))
+                self._store(view, mixed(Cause.GATHER)._replace(is_certain=True, site=op.args["site"]))
 
     def _begin_batch(self) -> None:
+        self._num_batches += 1
         self.carried.begin_batch()
-        self._of_this_batch.update(copy for copy, source in self._sources.items() if source in self._of_this_batch)
-        for storage in self._of_this_batch:
+        for storage in self._constants.begin_batch():
             if storage in self._labels and self._labels[storage][0].cause is not Cause.GATHER:
                 self._labels[storage] = SHARED, 0
-        self._of_this_batch.clear()
         for storage, (label, _) in self._labels.items():
             if label.is_guess and label.kind in (Kind.SUM, Kind.MEAN):  # a running average of the first batch
                 self._labels[storage] = label._replace(is_guess=False), 0
@@ -178,26 +193,19 @@ class SampleFlow:
             self.reorders_inputs = True
             self._store(view, self._by_shape(view))
         elif view.shape:
-            self.input_cause = max(self.input_cause, label.cause)
+            self._note_input(label)
 
-    def _follow_unweighted(self, op: Op) -> None:
-        """Follow what a backward pass without weights has computed, as by ``torch.autograd.grad``."""
-        if op.is_backward and self._awaits_backward:
-            self._awaits_backward = False
-            self._is_in_weighted = True
-        self._is_in_weighted &= op.is_backward
-        sources = [view for view in views_in(op.args.values()) if view.storage in self._unweighted]
-        if self._is_in_weighted or not (sources or op.is_backward):
-            return
-        self._unweighted.update(view.storage for view in op.outputs)
-        self.has_unweighted_update |= any(view.is_parameter for view in op.outputs)
+    def _note_input(self, label: Label) -> None:
+        self.mixed_input = max(self.mixed_input, label, key=lambda each: each.cause)
 
     def _on_op(self, op: Op) -> None:
-        if self._is_in_weighted or not (op.outputs or op.value is not None):
+        if self.unweighted.is_in_weighted or not (op.outputs or op.value is not None):
             return
+        if not self._is_in_batch:
+            self._labels |= dict.fromkeys(self._constants.used_again(op, known=self._labels), (SHARED, 0))
         known = len(self._labels)
         operands = [Operand(name, view, self.label(view)) for name, arg in op.args.items() for view in views_in([arg])]
-        self._note_use(op, operands, has_new=len(self._labels) > known)
+        self._constants.follow(op, operands, is_in_batch=self._is_in_batch, has_new=len(self._labels) > known)
         if op.name == "_local_scalar_dense":
             self._on_read(op.value, operands)
             return
@@ -209,30 +217,21 @@ class SampleFlow:
             label = self._result(op, operands, output)
             if label is None or (position and label.cause is Cause.UNTRACKED):
                 self._labels.pop(output.storage, None)
-                self._of_this_batch.discard(output.storage)
+                self._constants.of_this_batch.discard(output.storage)
                 continue
             if any(each.label.is_routed for each in operands) and not _is_layer(op, operands):
                 label = label._replace(is_routed=True)
+            if (label.cause or label.is_routed) and not label.site:
+                label = label._replace(site=_site(op, operands, label), is_early=not self._is_in_batch)
             self._store(output, label)
+            if op.written and label.kind is Kind.MEAN:  # a running average, updated in place
+                self._constants.of_this_batch.discard(output.storage)
             self.carried.follow(op, operands, output, has_rows=label.kind is Kind.ROWS)
             if op.node >= 0:
                 self._differentiable.add(output.storage)
                 self.by_node.setdefault(op.node, label)
-                self._of_this_batch.add(output.storage)
-
-    def _note_use(self, op: Op, operands: Sequence[Operand], *, has_new: bool) -> None:
-        """Note the tensors from outside that the batch uses. A copy alone is no use: it may prefetch the next batch."""
-        storages = [each.view.storage for each in operands if not each.view.is_parameter]
-        for view in op.outputs:
-            self._sources.pop(view.storage, None)
-            self._outside.discard(view.storage)
-        if op.name in ("_to_copy", "_pin_memory"):
-            for source in storages:
-                if source in self._outside or source in self._sources:
-                    self._sources[op.outputs[0].storage] = self._sources.get(source, source)
-        elif self._is_in_batch and op.name != "copy":
-            self._of_this_batch.update(self._sources[each] for each in storages if each in self._sources)
-            self._of_this_batch.update(storages if has_new else ())
+                self.sites[op.node] = op.site
+                self._constants.of_this_batch.add(output.storage)
 
     def _on_read(self, value: object, operands: Sequence[Operand]) -> None:
         for _, view, label in operands:
@@ -301,18 +300,24 @@ class SampleFlow:
         if isinstance(number, int | float) and number:
             value = max(abs(number), 1 / abs(number))
             if abs(number) not in self._cleared and is_multiple(value, self._size) and value != self._num_workers:
-                self.factors.add(abs(number))
-                return mixed(Cause.SIZE)._replace(is_certain=True)
+                self.pooled |= numbers_in(op)
+                if not op.is_pinnable:
+                    return mixed(Cause.SIZE)._replace(is_certain=True)
         return SHARED._replace(is_pooled=True)
 
     def _new_tensor(self, op: Op, output: View) -> Label | None:
         number = op.args.get("fill_value", op.args.get("s", op.value))
+        if self._constants.is_repeated_literal(op):
+            label = self._by_shape(output)  # such as class weights, whose number may be the batch size by chance
+            return label._replace(is_guess=label.kind is Kind.ROWS)
         if not isinstance(number, int | float):
             return None
         if math.prod(output.shape) == 1:
+            if op.is_pinnable:
+                self._pinnable_literals.add(abs(number))
             label = self.read.label(number)
             return label._replace(literal=number) if label.kind is Kind.SHARED else label
-        return mixed(Cause.SIZE) if self._is_size(number, output) else None
+        return mixed(Cause.SIZE) if not op.is_pinnable and self._is_size(number, output) else None
 
     def _read_operands(self, op: Op) -> list[Operand]:
         """Return the numbers among an operator's arguments that the script has computed from its batch."""
@@ -324,14 +329,14 @@ class SampleFlow:
         return [Operand(name, scalar, label) for name, label in found if label.kind is not Kind.SHARED]
 
     def _scales_by_size(self, op: Op, operands: Sequence[Operand], view: View) -> bool:
-        """Note the numbers by which an operator scales batch data, and return whether one may be the batch size."""
+        """Return whether an operator scales batch data by what may be the batch size, and cannot be replaced if so."""
         if op.name in ("mul", "div"):
-            numbers = [op.args.get("other"), *(each.label.literal for each in operands)]
+            literals = {abs(each.label.literal) for each in operands} - self._pinnable_literals
+            numbers = [op.args.get("other"), *literals]
         else:
             numbers = [op.args.get("alpha")]
-        factors = [abs(each) for each in numbers if isinstance(each, int | float) and abs(each) not in (0, 1)]
-        self.factors.update(factors)
-        return any(self._is_size(factor, view) for factor in factors)
+        self._takes_whole = any(self._is_size(each, view) for each in numbers if isinstance(each, int | float))
+        return self._takes_whole and not op.is_pinnable
 
     def _is_size(self, number: float, view: View) -> bool:
         """Models have many constants, such as the scale of attention; only a second batch size can tell for those."""
@@ -348,7 +353,7 @@ class SampleFlow:
         if size in view.shape:
             dim = view.shape.index(size)
             if not dim or view.shape[0] % size or view.shape[0] > _MAX_VIEWS * size:
-                return Label(Kind.ROWS, dim=dim, num_rows=size, is_guess=dim > 0)
+                return Label(Kind.ROWS, dim=dim, num_rows=size, is_guess=math.prod(view.shape[:dim]) > 1)
         if view.shape and view.shape[0] and not view.shape[0] % size:
             is_views = view.shape[0] <= _MAX_VIEWS * size
             return Label(Kind.ROWS, num_rows=size if is_views else 0, is_guess=not is_views)
@@ -362,7 +367,7 @@ class SampleFlow:
             length = view.shape[label.dim]
             if not label.num_rows or length % (label.inner * label.num_rows):
                 label = label._replace(inner=1, num_rows=length)
-            stride = view.strides[label.dim] * label.inner
+            stride = view.strides[label.dim] * view.dtype.itemsize * label.inner
         self._labels[view.storage] = label, stride
 
 
@@ -370,6 +375,12 @@ def is_multiple(number: float, size: int) -> bool:
     """Return whether a positive number, or its inverse, is a multiple of a batch size."""
     ratio = max(number, 1 / number) / size
     return math.isfinite(ratio) and round(ratio) > 0 and math.isclose(ratio, round(ratio), rel_tol=1e-6)
+
+
+def _site(op: Op, operands: Sequence[Operand], label: Label) -> str:
+    """Return the line that has routed an operand, if that is all there is against a result; else the operator's."""
+    routed = [each.label.site for each in operands if each.label.is_routed and not label.cause]
+    return routed[0] if routed else op.site
 
 
 def _is_layer(op: Op, operands: Sequence[Operand]) -> bool:

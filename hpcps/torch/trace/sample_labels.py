@@ -62,7 +62,9 @@ class Label(NamedTuple):
         is_routed: it has met something that may only route samples inside a model. A later layer clears this.
         is_pooled: it is a sum over all ranks.
         node: the autograd node that took a mean.
+        is_early: it was mixed between two batches, in code that the trial's first batch has not shown.
         literal: the Python number that it was made from.
+        site: the script's line of the operator that has mixed the samples, or routed them.
     """
 
     kind: Kind
@@ -76,8 +78,10 @@ class Label(NamedTuple):
     is_certain: bool = False
     is_routed: bool = False
     is_pooled: bool = False
+    is_early: bool = False
     node: int = -1
     literal: float = 0.0
+    site: str = ""
 
 
 class Operand(NamedTuple):
@@ -142,6 +146,8 @@ def label_of_rows(op: Op, operands: Sequence[Operand], output: View) -> Label:
         return _indexed(op, operands, output)
     if op.name == "index_select" and first.name == "index":
         return first.label._replace(dim=op.args["dim"] % len(output.shape), is_index=False)
+    if op.name == "gather" and first.name == "index" and len(output.shape) == 1 and _is_data(first):
+        return first.label  # a lookup in a table
     if op.name == "embedding":
         return first.label if first.name == "indices" else mixed(Cause.REORDERED)
     if op.name in ("nonzero", "masked_select"):
@@ -284,8 +290,9 @@ def _indexed(op: Op, operands: Sequence[Operand], output: View) -> Label:
     used = [dim for dim, each in enumerate(by_dim) if each is not None]
     start = used[0] if len(used) == used[-1] - used[0] + 1 else 0
     index_rank = max(1 if _is_mask(each) else len(each.shape) for each in views_in(op.args["indices"]))
-    if source.label.kind is not Kind.ROWS:  # a lookup in a table
-        index = next(each for each in operands if each.label.kind is Kind.ROWS)
+    is_by_data = all(_is_data(each) for each in operands[1:]) and op.name == "index" and not source.view.requires_grad
+    if source.label.kind is not Kind.ROWS or (source.label.is_guess and is_by_data):  # a lookup in a table
+        index = next(each for each in operands[1:] if each.label.kind is Kind.ROWS)
         if op.name != "index" or _is_mask(index.view):
             return mixed(Cause.POSITION)
         return index.label._replace(dim=start + index_rank + index.label.dim - len(index.view.shape), is_index=False)
@@ -304,6 +311,12 @@ def _indexed(op: Op, operands: Sequence[Operand], output: View) -> Label:
     if is_selection or index.label.is_ragged:
         return Label(Kind.ROWS, dim=start, is_ragged=True)
     return label._replace(dim=start) if output.shape[start] == source.view.shape[label.dim] else mixed(Cause.POSITION)
+
+
+def _is_data(index: Operand) -> bool:
+    """Whether an index holds values of the samples, such as classes, and not the numbers of rows."""
+    label = index.label
+    return label.kind is Kind.ROWS and not (label.is_guess or label.is_index or _is_mask(index.view))
 
 
 def _is_mask(view: View) -> bool:

@@ -10,7 +10,6 @@ from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
 from ranks import seeded
 from torch import nn
 
-from hpcps.errors import DataError
 from hpcps.torch.loss import trial as loss_trial
 from hpcps.torch.trace import sample_flow
 
@@ -35,7 +34,7 @@ def train(loss, *, is_inside=False, num_steps=10):
     def script(rank):
         model = rank.wrap(WithLoss(loss) if is_inside else make_model())
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        context = types.SimpleNamespace(rank=rank, state=0.0)
+        context = types.SimpleNamespace(rank=rank, state=0.0, buffer=torch.zeros((), dtype=torch.float64))
         for context.step, (x, y) in enumerate(rank.loader(make_dataset(16 * num_steps))):
             context.reward = 2 * x[:, 0] + 1
             optimizer.zero_grad()
@@ -61,9 +60,10 @@ def baseline(read):
     return loss
 
 
-def global_mean(out, y, context):
-    mean = context.rank.total(context.reward.sum()) / (len(out) * context.rank.size)
-    return (each(out, y) * (context.reward - mean)).mean()
+def baseline_in_place(out, y, context):
+    value = (each(out, y) * (context.reward - context.buffer)).mean()
+    context.buffer.mul_(0.9).add_(0.1 * context.reward.mean())
+    return value
 
 
 def balanced_classes(out, y, context):
@@ -79,10 +79,10 @@ COUPLED = {
     "hard examples": (lambda out, y, c: ((v := each(out, y)) * (v > v.detach().median())).mean(), "statistic"),
     "detached neighbor": (lambda out, y, c: F.mse_loss(out, out.detach().roll(1, 0)), "statistic|reorders"),
     "running baseline": (baseline(torch.clone), "statistic"),
+    "running baseline in place": (baseline_in_place, "statistic"),
     "running baseline in Python": (baseline(float), "in Python"),
     "class balance in Python": (balanced_classes, "in Python"),
     "mean times a count": (lambda out, y, c: F.cross_entropy(out, y) * (0.1 * int(y.sum())), "in Python"),
-    "global mean by the local size": (global_mean, "equals the batch size"),
     "broadcast in a loss function": (lambda out, y, c: F.mse_loss(out[:, :1], c.reward), "with each other"),
     "every other batch": (lambda out, y, c: each(out, y).mean() if c.step % 2 else (out @ out.T).mean(), "each other"),
 }
@@ -96,6 +96,7 @@ def test_the_batches_stay_even(name, is_inside):
     loss, reasons = COUPLED[name]
     run = run_like_torch(train(loss, is_inside=is_inside))
     assert not run.is_uneven and any(reason in run.warnings for reason in reasons.split("|")), run.warnings
+    assert f"(at {__file__}:" in run.warnings and "--loss" not in run.warnings
 
 
 def used_twice(out, y, context):
@@ -125,15 +126,6 @@ def test_a_similar_safe_loss_is_balanced(name, is_inside):
     assert run.is_uneven and not run.warnings
 
 
-def test_a_constant_that_follows_the_batch_size_ends_the_job():
-    def loss(out, y, context):
-        return (each(out, y) * torch.full((len(y),), 0.1 / len(y))).sum()
-
-    with pytest.raises(DataError, match="equals the batch size"):
-        with_hpcps(train(loss))
-
-
-@pytest.mark.slow
 def test_a_change_that_no_graph_shows_is_found_by_the_next_trial(monkeypatch):
     def loss(out, y, context):
         values = each(out, y)

@@ -159,7 +159,7 @@ def assert_even(script, reason):
 
 
 def test_an_unknown_loss_stays_even_with_one_warning():
-    assert_even(opaque(lambda y: 1 / len(y)), "--loss sum")
+    assert_even(opaque(lambda y: 1 / len(y)), "hpcps compare --loss mean")
 
 
 @pytest.mark.slow
@@ -257,7 +257,6 @@ NOT_SEPARABLE = {
     "distances": (lambda out, y: torch.cdist(out, out + 1).mean(), "in-batch negatives"),
     "neighbors": (lambda out, y: (out - out.roll(1, 0)).square().mean(), "reorders"),
     "weights by place": (lambda out, y: (each(out, y) * torch.arange(len(y))).mean(), "place of a sample"),
-    "hidden batch size": (lambda out, y: (each(out, y) / len(y) + out.abs().sum(1) / len(y)).sum(), "batch size"),
 }
 
 
@@ -303,16 +302,6 @@ def test_a_later_term_is_checked_and_ends_the_job_if_it_is_unsafe():
         with_hpcps(with_later(lambda out: (out @ out.T).mean()))
 
 
-def test_a_model_that_divides_by_its_batch_size_ends_at_the_first_uneven_batch():
-    class Scaled(nn.Module):
-        def forward(self, x):
-            return x / len(x)
-
-    with pytest.raises(DataError, match="equals the batch size"):
-        with_hpcps(train(LIKE_TORCHRUN["mean"], layers=lambda rank: [Scaled()]))
-
-
-@pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("uses_count", [True, False])
 def test_an_opaque_loss_is_a_sum_if_it_is_divided_by_the_count_of_transformers(uses_count):
     class WithLoss(nn.Module):
