@@ -59,8 +59,9 @@ def make_parser() -> argparse.ArgumentParser:
         prog="hpcps compare",
         usage="hpcps compare [flags] script.py [arguments]",
         description="Train the first batches of a script with equal batches on plain DDP, then with hpcps and the given"
-        " flags. Print both throughputs, what limits the gain, and whether gradients and replicas agree. A script that"
-        " was written for hpcps is compared with equal batches and MPI's allreduce.",
+        " flags. Print both throughputs, what limits the gain, and whether gradients and replicas agree. With --loss,"
+        " print the launch command if they do. A script that was written for hpcps is compared with equal batches and"
+        " MPI's allreduce.",
         epilog=f"{_NOTICE.capitalize()}. A script that does not import hpcps runs with --ddp.",
         allow_abbrev=False,
     )
@@ -113,18 +114,25 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     read_request(launch.make_parser(), flags, environ)  # refuse wrong flags before the baseline runs
     print(f"hpcps compare: {_NOTICE}", file=sys.stderr)
     run_script = partial(_run, flags=flags, program=request.program, directory=directory, environ=environ)
+    own = flags[: flags.index(_FORCED_FLAGS[0])]
+    command = "" if config.loss == "auto" else shlex.join(["hpcps", "launch", *own, *request.program])
     try:
-        _compare(run_script, baseline, name=name)
+        _compare(run_script, baseline, name=name, command=command)
     except _RunFailed as failure:
         return failure.code
     return 0
 
 
 def _compare(
-    run_script: Callable[[str, str, Sequence[str]], RunEvents], baseline_flags: Sequence[str], *, name: str
+    run_script: Callable[[str, str, Sequence[str]], RunEvents],
+    baseline_flags: Sequence[str],
+    *,
+    name: str,
+    command: str,
 ) -> None:
+    """Run the comparison. ``command`` launches the script with the ``--loss`` that is being checked; "" without one."""
     from hpcps.telemetry.comparison import compare_throughput
-    from hpcps.telemetry.gradient_check import check_gradients, check_replicas, gradients_differ
+    from hpcps.telemetry.gradient_check import check_gradients, check_replicas, doubt, gradients_differ
 
     baseline = run_script(name, "baseline", baseline_flags)
     ours = run_script("hpcps", "hpcps", ())
@@ -137,6 +145,10 @@ def _compare(
     print(f"\n{throughput}")
     print(check_gradients(expected, found, pooled=pooled, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
     print(check_replicas(expected, found))
+    if command:
+        stays_even = any(event.warning.startswith("even") for event in ours.scripts)
+        reason = "the batches were kept equal; see the warning" if stays_even else doubt(pooled or expected, found)
+        print(f"--loss is NOT confirmed: {reason}" if reason else f"--loss is confirmed; run:\n  {command}")
     print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}")
 
 

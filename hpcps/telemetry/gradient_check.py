@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcps.core.config import GRADIENT_SAMPLES
 
-__all__ = ["Recording", "check_gradients", "check_replicas", "gradients_differ", "read_recordings"]
+__all__ = ["Recording", "check_gradients", "check_replicas", "doubt", "gradients_differ", "read_recordings"]
 
 _ROUNDING_FRAC = 1e-4
 """Largest relative difference of gradients that float32 sums in another order explain."""
@@ -82,7 +82,7 @@ def check_gradients(
     worst = max(differences.values())
     steps = f"{len(differences)} step{'s' * (len(differences) > 1)}"
     found = f"relative difference up to {worst:.1e} in {steps}, {len(uneven)} with uneven batches"
-    limit = _LOW_PRECISION_FRAC if ours[0].is_low_precision else _ROUNDING_FRAC
+    limit = _limit(ours)
     if worst > limit and is_lossy:
         return f"gradient: not verified ({found}); that includes the error of --compression, so compare without it"
     if worst > limit:
@@ -120,6 +120,22 @@ def check_replicas(baseline: Sequence[Recording], ours: Sequence[Recording]) -> 
     if _drift(baseline):
         return f"replicas: DIFFER ({drift}), and they do with equal batches too"
     return f"replicas: DIFFER ({drift}); the update depends on the local batch size, so pass --heterogeneous off"
+
+
+def doubt(reference: Sequence[Recording], ours: Sequence[Recording]) -> str:
+    """Return why a run with uneven batches is not shown to equal the reference; "" if it is."""
+    differences = _differences(reference, ours)
+    if not any(_is_uneven(reference, ours, step) for step in differences):
+        return "no gradient of an uneven batch was compared"
+    if max(differences.values()) > _limit(ours):
+        return "the gradients differ"
+    if not all(each.replicas.size for each in ours):
+        return "the replicas were not compared"
+    return "the replicas differ" if _drift(ours) else ""
+
+
+def _limit(ours: Sequence[Recording]) -> float:
+    return _LOW_PRECISION_FRAC if ours[0].is_low_precision else _ROUNDING_FRAC
 
 
 def _differences(reference: Sequence[Recording], ours: Sequence[Recording]) -> dict[int, float]:

@@ -92,7 +92,29 @@ def test_compare_says_that_a_statistic_of_the_batch_keeps_the_batches_even(run_m
 @pytest.mark.slow
 def test_compare_finds_a_wrong_weight(run_mpi):
     script = run_mpi.script(HEAD + LOOP.format(line="", loss="(out - y).square().sum()"))
-    assert "gradient: DIFFERS" in compare(run_mpi, "--loss=mean", "--batches=12", script)
+    output = compare(run_mpi, "--loss=mean", "--batches=12", script)
+    assert "gradient: DIFFERS" in output and "--loss is NOT confirmed: the gradients differ" in output, output
+
+
+OPAQUE_MEAN = f"torch.utils.checkpoint.checkpoint(lambda out: {MSE}, out, use_reentrant=True)"
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_compare_prints_the_launch_command_of_a_right_loss_setting(run_mpi):
+    script = run_mpi.script(HEAD + "import torch.utils.checkpoint" + LOOP.format(line="", loss=OPAQUE_MEAN))
+    output = compare(run_mpi, "--loss=mean", "--batches=12", script)
+    assert re.search(rf"is confirmed; run:\n  hpcps launch .*--loss=mean .*--ddp=on {re.escape(script)}$", output, re.M)
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_compare_prints_none_for_a_center_that_is_divided_by_the_local_size(run_mpi):
+    line = "total = out.detach().sum(0); dist.all_reduce(total); out = out - center"
+    line += "; center = 0.999 * center + 0.001 * total / (len(out) * dist.get_world_size())"
+    script = run_mpi.script(HEAD + "center = torch.zeros(1)" + LOOP.format(line=line, loss=MSE))
+    output = compare(run_mpi, "--loss=mean", "--batches=16", script)
+    assert "follows the local batch size" in output and "--loss is NOT confirmed" in output, output
 
 
 @pytest.mark.slow

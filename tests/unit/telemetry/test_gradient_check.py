@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcps.telemetry.gradient_check import Recording, check_gradients, check_replicas, read_recordings
+from hpcps.telemetry.gradient_check import Recording, check_gradients, check_replicas, doubt, read_recordings
 
 
 def run(gradients=(1, 1, 1), *, shift=2, values=(1, 1, 1), ends=(2, 2), is_low_precision=False):
@@ -54,3 +54,19 @@ def test_replicas(tmp_path):
     assert "depends on the local batch size" in check_replicas(run(), run(ends=(2, 2.1)))
     assert "with equal batches too" in check_replicas(run(ends=(2, 3)), run(ends=(2, np.nan)))
     assert "not compared" in check_replicas(run(), read_recordings(tmp_path, num_workers=2))
+
+
+@pytest.mark.parametrize(
+    ("ours", "text"),
+    [
+        (run(), ""),
+        (run((1, 1, 1.01), is_low_precision=True), ""),
+        (run((1, 1, 1.01)), "the gradients differ"),
+        (run(shift=0), "no gradient of an uneven batch was compared"),
+        (run(()), "no gradient of an uneven batch was compared"),
+        ([], "no gradient of an uneven batch was compared"),
+        (run(ends=(2, 2.1)), "the replicas differ"),
+    ],
+)
+def test_a_run_is_confirmed_only_by_uneven_gradients_and_replicas_that_agree(ours, text):
+    assert doubt(run(shift=0), ours) == text
