@@ -28,7 +28,7 @@ class Objection(enum.Enum):
     """A cause and its remedy. Where workers differ, the last one is given."""
 
     UNKNOWN = "cannot tell how the loss is reduced over the batch", _MEASURE
-    PARTS = "the script slices its batch, or passes the samples one by one", _MEASURE
+    PARTS = "the script slices the samples of its batch, or passes them one by one", _MEASURE
     REORDERS = "the script reorders the samples of its batch, so one sample's loss depends on others", _WHOLE
     POSITION = "the loss depends on the place of a sample in its batch, as with in-batch negatives", _WHOLE
     SIZE = (
