@@ -62,6 +62,7 @@ class Label(NamedTuple):
         is_routed: it has met something that may only route samples inside a model. A later layer clears this.
         is_pooled: it is a sum over all ranks.
         node: the autograd node that took a mean.
+        num_summed: the elements of the tensor that it is the plain sum of; else 0.
         is_early: it was mixed between two batches, in code that the trial's first batch has not shown.
         literal: the Python number that it was made from.
         site: the script's line of the operator that has mixed the samples, or routed them.
@@ -80,6 +81,7 @@ class Label(NamedTuple):
     is_pooled: bool = False
     is_early: bool = False
     node: int = -1
+    num_summed: int = 0
     literal: float = 0.0
     site: str = ""
 
@@ -125,6 +127,8 @@ def label_of_totals(op: Op, operands: Sequence[Operand]) -> Label:
             bound = operands[-1].label.literal or 1.0
         if isinstance(bound, int | float) and 0 < bound <= (1 if is_clamp else _MAX_EPSILON * (op.name == "add")):
             return Label(Kind.COUNT)
+        if op.name == "rsub" and bound == first.num_summed > 0:  # mask.numel() - mask.sum() counts the others
+            return Label(Kind.SUM)
         if op.name in ("add", "sub", "rsub"):  # the offset would count once per worker
             return first if bound == 0 else mixed(Cause.STATISTIC)
     is_scaled = len(totals) == 1 and (op.name in ("mul", "dot") or (op.name == "div" and totals[0].name == "self"))
@@ -133,7 +137,7 @@ def label_of_totals(op: Op, operands: Sequence[Operand]) -> Label:
     if not (is_scaled or op.name in _LINEAR):
         return mixed(Cause.STATISTIC)
     is_ragged = any(each.label.is_ragged for each in totals)
-    return first._replace(is_ragged=is_ragged, node=first.node if len(totals) == 1 else -1)
+    return first._replace(is_ragged=is_ragged, node=first.node if len(totals) == 1 else -1, num_summed=0)
 
 
 def label_of_rows(op: Op, operands: Sequence[Operand], output: View) -> Label:
@@ -270,7 +274,7 @@ def _along_dims(op: Op, operands: Sequence[Operand], output: View) -> Label:
         is_dropped = len(output.shape) < rank
         return label._replace(dim=label.dim - is_dropped * sum(each < label.dim for each in dims))
     if op.name in ("sum", "nansum"):
-        return Label(Kind.SUM)
+        return Label(Kind.SUM, num_summed=torch.Size(rows[0].view.shape).numel())
     if op.name == "mean":
         return Label(Kind.MEAN, is_ragged=label.is_ragged, node=op.node)
     if op.name == "cat":

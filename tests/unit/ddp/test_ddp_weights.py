@@ -56,6 +56,7 @@ LIKE_ONE_PROCESS = {
     "class weights": lambda out, y: F.cross_entropy(out, y, weight=CLASS_WEIGHTS),
     "label smoothing": lambda out, y: F.cross_entropy(out, y, ignore_index=0, label_smoothing=0.1),
     "mask": masked,
+    "all but the padding": lambda out, y: out[y > 0].square().sum() / (4 * (y.numel() - (y == 0).long().sum())),
     "count in Python": lambda out, y: out[y == 0].square().sum() / max(1, int((y == 0).sum())),
     "tokens and samples": lambda out, y: F.cross_entropy(out, y, ignore_index=0) + F.mse_loss(out, hot(y)),
 }
