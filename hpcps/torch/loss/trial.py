@@ -112,6 +112,8 @@ class LossTrial:
         self._num_wanted = NUM_BATCHES
         self._size = 0
         self._rules: dict[int, Count] = {}
+        self._known_keys: dict[object, list[int]] = {}
+        """The keys of the last loss with each sequence of reductions."""
         self._first_rules: dict[int, Count] = {}
         self._first_causes: dict[int, Rule] = {}
         self._is_scheduled = False
@@ -196,7 +198,7 @@ class LossTrial:
         self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm], batch: TriedBatch
     ) -> list[tuple[int, Count]]:
         """Run before a backward pass, and return the key and the rule of each term."""
-        keys = [term_key(term) for term in terms]
+        keys = self._keys(terms, batch)
         self._is_in_batch = False
         self._num_gathers = 0
         if self._trace is not None:
@@ -223,6 +225,7 @@ class LossTrial:
         self.objection = None
         self.used_numbers = UsedNumbers()
         self._rules.clear()
+        self._known_keys.clear()
         self._assumed.clear()
         self._watch = SizeWatch() if self._trace is None else self._watch  # a running trial has not used it yet
         self._first_causes.clear()
@@ -237,6 +240,16 @@ class LossTrial:
         if self._trace is not None:
             self._trace.stop()
             self._trace = None
+
+    def _keys(self, terms: Sequence[LossTerm], batch: TriedBatch) -> list[int]:
+        """Return the keys of a loss. With one sample torch skips copies and fuses products, which changes no term."""
+        keys = [term_key(term) for term in terms]
+        kinds = tuple((term.kind, term.name, term.is_mean) for term in terms)
+        if all(key in self._rules for key in keys):
+            self._known_keys[kinds] = keys
+        elif batch.size == 1 and self.has_passed:
+            return self._known_keys.get(kinds, keys)
+        return keys
 
     def _start(self) -> None:
         if self._trace is None:

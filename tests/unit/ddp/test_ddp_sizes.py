@@ -215,3 +215,13 @@ def test_samples_stay_apart_in_the_real_view_of_a_spectrum():
         return torch.view_as_real(torch.fft.fft(x)).square().sum(-1)
 
     assert_balanced(run_like_torch(train(dice, batch=4, before=before)))
+
+
+def test_a_single_sample_has_the_terms_of_a_larger_batch():
+    def shifted(out, y, context):
+        """Reshaping the slice copies it, except for one sample."""
+        logits = out[:, None].repeat(1, 3, 1)[:, :-1].reshape(-1, 4)
+        return F.cross_entropy(logits, y.repeat_interleave(2), reduction="sum") / len(y)
+
+    run = run_like_torch(train(shifted, batch=2))
+    assert run.ranks[1].sizes[-1] == 1 and not run.warnings
