@@ -275,7 +275,7 @@ class LossWeighting:
         if not (is_matched and all(weight.is_known for _, weight in found)):
             if loss.batch.is_uneven:
                 raise self._too_late(Objection.UNKNOWN)
-            self._trial.object(Objection.UNKNOWN)
+            self._trial.add_objection(Objection.UNKNOWN)
             return []
         self._explain(found)
         return found

@@ -40,6 +40,10 @@ def weighted_by(make: Callable[[float, Tensor], Tensor]) -> Callable[[Tensor, Te
 CASES = {
     "a literal from the batch": (weighted_by(lambda n, out: torch.tensor(n, device=out.device)), "NUMBER"),
     "a list of one": (weighted_by(lambda n, out: out.new_tensor([n])), "NUMBER"),
+    "a list from the batch": (
+        lambda out, y: (out[:, :2] * out.new_tensor([0.01 * y.sum().item(), 1.0])).square().mean(),
+        "NUMBER",
+    ),
     "a moved literal": (weighted_by(lambda n, out: torch.tensor(n).to(out.device)), "NUMBER"),
     "a constant literal": (weighted_by(lambda n, out: torch.tensor(2.5, device=out.device)), ""),
     "rows by range": (lambda out, y: -out.log_softmax(1)[range(len(y)), y].mean(), ""),

@@ -11,7 +11,7 @@ import logging
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -112,7 +112,7 @@ class LossTrial:
         self._num_wanted = NUM_BATCHES
         self._size = 0
         self._rules: dict[int, Count] = {}
-        self._known_keys: dict[object, list[int]] = {}
+        self._known_keys: dict[Hashable, list[int]] = {}
         """The keys of the last loss with each sequence of reductions."""
         self._first_rules: dict[int, Count] = {}
         self._first_causes: dict[int, Rule] = {}
@@ -121,7 +121,7 @@ class LossTrial:
         self._num_untraced = 0
         self._assumed: dict[int, tuple[Count, int]] = {}
         """For each term that was weighted without proof: the rule that was used, and the trials that it has caused."""
-        self._gathers: defaultdict[object, set[object]] = defaultdict(set)
+        self._gathers: defaultdict[Hashable, set[torch.Size]] = defaultdict(set)
         """For each kind of uneven gather that a trial has followed: its shapes."""
         self._num_gathers = 0
         self._is_in_batch = False
@@ -137,7 +137,7 @@ class LossTrial:
         """Whether a number that follows the batch size has been replaced."""
         return self._watch.pins.site is not None
 
-    def object(self, objection: Objection, site: str = "", *, is_late: bool = False) -> None:
+    def add_objection(self, objection: Objection, site: str = "", *, is_late: bool = False) -> None:
         """Record an objection, unless there is one; it ``is_late`` if it concerns an uneven batch."""
         if self.objection is None:
             self.objection = objection
@@ -268,7 +268,7 @@ class LossTrial:
             yield
         except Exception:
             logger.debug("the analysis of the loss has failed", exc_info=True)
-            self.object(Objection.UNKNOWN)
+            self.add_objection(Objection.UNKNOWN)
 
     def _finish(self, trace: OpTrace) -> None:
         with self._doubting():
@@ -280,14 +280,14 @@ class LossTrial:
             self._check_size(frozenset())
         for key, rule in self._first_causes.items():
             if key not in self._rules:  # the script alternates between losses
-                self.object(BY_CAUSE[rule.cause], rule.site)
+                self.add_objection(BY_CAUSE[rule.cause], rule.site)
         self._first_causes = {}
         if self._flow.unweighted.update is not None and self._checks_terms and not self.has_passed:
-            self.object(Objection.UPDATE, self._flow.unweighted.update.site)
+            self.add_objection(Objection.UPDATE, self._flow.unweighted.update.site)
         self.has_passed |= trace.is_complete and (bool(self._rules) or not self._checks_terms)
         for key in [key for key, (_, num_trials) in self._assumed.items() if num_trials >= _MAX_TRIALS]:
             del self._assumed[key]
-            self.object(Objection.RARE)
+            self.add_objection(Objection.RARE)
         self._assumed = {key: (count, num_trials + 1) for key, (count, num_trials) in self._assumed.items()}
 
     def _judge(
@@ -301,9 +301,9 @@ class LossTrial:
         self.has_batch_norm |= flow.has_batch_norm
         rules = {term: prove(term, flow, trace, num_items=_number(self.num_items)) for term in keys}
         labels = [flow.mixed_input, *(flow.label(trace.describe(loss)) for loss in losses)]
-        for cause, site in [(each.cause, each.site) for each in (*labels, *rules.values())]:
-            if cause is Cause.GATHER:
-                self.object(Objection.GATHER, site, is_late=batch.is_uneven)
+        for rule in (*(Rule(cause=each.cause, site=each.site) for each in labels), *rules.values()):
+            if rule.cause is Cause.GATHER:
+                self.add_objection(Objection.GATHER, rule.site, is_late=batch.is_uneven)
         numbers = flow.numbers.numbers_of(views_in(trace.describe([*losses])))
         self._watch.pins.release(visible)
         # --loss vouches for the script's own numbers, but a pooled sum over the local size differs between ranks.
@@ -322,32 +322,34 @@ class LossTrial:
         if any(each.cause and each.is_early for each in labels):  # the next batch shows the constants of that code
             self._num_wanted = max(self._num_wanted, NUM_BATCHES + 1)
         if self._num_batches < self._num_wanted:
-            self.is_in_doubt = not self.has_passed and any(each.cause for each in (flow.mixed_input, *rules.values()))
+            self.is_in_doubt = not self.has_passed and any(
+                (flow.mixed_input.cause, *(each.cause for each in rules.values()))
+            )
             self._first_rules = {keys[term]: rule.count for term, rule in rules.items() if not rule.cause}
             if not self.has_passed:
                 self._first_causes |= {keys[term]: rule for term, rule in rules.items() if rule.cause}
             return
         if flow.carried.is_found and not self.has_passed:
-            self.object(Objection.CARRIED, flow.carried.site)
+            self.add_objection(Objection.CARRIED, flow.carried.site)
         self.mixes_samples |= any(mixes_samples(term, flow) for term in keys)
         if (cause := flow.mixed_input.cause) and not self.has_passed:
-            self.object(Objection.PARTS if cause is Cause.UNTRACKED else BY_CAUSE[cause], flow.mixed_input.site)
+            self.add_objection(Objection.PARTS if cause is Cause.UNTRACKED else BY_CAUSE[cause], flow.mixed_input.site)
         known = set(self._rules) if self.has_passed else set()
         for term, key in keys.items():
             if key not in known:
                 self._adopt(key, rules[term], is_uneven=batch.is_uneven)
             elif self._is_scheduled and rules[term].cause in (Cause.STATISTIC, Cause.PAIRS):
                 # not fatal, because a size that equals another length can mislead
-                self.object(Objection.CHANGED, rules[term].site)
+                self.add_objection(Objection.CHANGED, rules[term].site)
 
     def _adopt(self, key: int, rule: Rule, *, is_uneven: bool) -> None:
         assumed = self._assumed.pop(key, None)
         if rule.cause:
-            self.object(BY_CAUSE[rule.cause], rule.site, is_late=is_uneven or assumed is not None)
+            self.add_objection(BY_CAUSE[rule.cause], rule.site, is_late=is_uneven or assumed is not None)
         elif self._rules.setdefault(key, rule.count) is not rule.count:  # two terms that the key cannot tell apart
-            self.object(Objection.UNKNOWN, is_late=is_uneven)
+            self.add_objection(Objection.UNKNOWN, is_late=is_uneven)
         elif assumed is not None and (assumed[0] in _SUMS) != (rule.count in _SUMS):
-            self.object(Objection.UNKNOWN, is_late=True)
+            self.add_objection(Objection.UNKNOWN, is_late=True)
 
     def _assume(self, key: int, count: Count) -> None:
         if self.objection is None:
@@ -358,9 +360,9 @@ class LossTrial:
         if not self.has_passed:
             watch.add(numbers)
         elif (number := watch.unpinned(numbers)) is not None:
-            self.object(Objection.FOLLOWS, self._flow.numbers.sites[number], is_late=True)
+            self.add_objection(Objection.FOLLOWS, self._flow.numbers.sites[number], is_late=True)
         elif watch.pins.site is not None:
-            self.object(Objection.FOLLOWS, watch.pins.site, is_late=watch.has_failed)
+            self.add_objection(Objection.FOLLOWS, watch.pins.site, is_late=watch.has_failed)
 
 
 def _cut(batch: TriedBatch) -> Cut | None:

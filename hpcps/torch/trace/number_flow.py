@@ -94,5 +94,7 @@ def numbers_in(op: Op) -> set[Number]:
     if not op.place:
         return set()
     values = [each for name, each in (*op.args.items(), ("", op.value)) if (name, each) != ("alpha", 1)]
+    if op.digest and len(op.outputs[0].shape) == 1:  # a list, such as of class weights, counts as one number
+        values.append(op.digest % 2**48)
     magnitudes = {abs(each) for each in values if type(each) in (int, float) and math.isfinite(each)}
     return {Number(op.place, op.ordinal, float(each)) for each in magnitudes - _LIMITS}

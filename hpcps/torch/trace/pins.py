@@ -108,7 +108,7 @@ class Pins:
         if not self._by_node or op.name not in _ARGUMENTS:
             return None
         number = op.args.get(_ARGUMENTS[op.name])
-        node = torch._C._current_autograd_node()
+        node: Any = torch._C._current_autograd_node()
         pin = None if node is None else self._by_node.get(node._sequence_nr())
         if pin is not None and pin.name == op.name in ("mul", "div") and number == pin.given:
             self._note(op, pin)
@@ -131,10 +131,10 @@ class Pins:
 
 def is_pinnable(op: Op, given: dict[str, Any]) -> bool:
     """Return whether an operator's number can be replaced, with all its effects on the gradient."""
-    argument = given.get(_ARGUMENTS.get(op.name, ""))
+    argument: Any = given.get(_ARGUMENTS.get(op.name, ""))
     if op.name == "lift_fresh":
-        is_number = type(argument) is torch.Tensor and argument.numel() == 1
-        return is_number and not (argument.is_meta or argument.is_complex() or argument.dtype is torch.bool)  # type: ignore[union-attr]
+        is_single = type(argument) is torch.Tensor and argument.numel() == 1
+        return is_single and not (argument.is_meta or argument.is_complex() or argument.dtype is torch.bool)
     if type(argument) not in (int, float) or op.args.get("alpha", 1) != 1:
         return False
     writes_view = op.node >= 0 and bool(op.written) and given["self"]._base is not None  # autograd replaces its node

@@ -133,6 +133,8 @@ class SampleFlow:
         return SHARED if label.is_guess else mixed(Cause.UNTRACKED)  # a part of the rows
 
     def _follow_numbers(self, op: Op) -> None:
+        if op.digest and self._by_shape(op.outputs[0]).kind is Kind.ROWS:  # a literal with a value for each sample
+            return
         is_visible = op.name in ("mul", "div") and op.node in self._visible
         self.numbers.follow(op, batch=self._num_batches, is_visible=is_visible, takes_whole=self._takes_whole)
         if not self._is_in_batch:
