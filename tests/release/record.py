@@ -23,6 +23,9 @@ CHECKPOINTED = {
     "adam": "-n 4 --server-num 2 --set comm.shard_bytes=1024",
     "residuals": "-n 3 --server-num 1 --compression *=onebit",
     "table": "-n 3 --server-num 1",
+    "groups": "-n 5 --server-num 1 --sync-mode hybrid --sync-group-size 2 --local-steps 4 --capacity-prior 2:2:1:1"
+    " --set capacity.rebalance=off --set capacity.warmup_steps=1000 --set staleness.decay=none"
+    " --set merge.max_delay_frac=0",
 }
 UNEVEN = "-n 3 --server-num 1 --heterogeneous --emulate-speeds 2:1 --emulate-sample-s 0.0002"
 SCRIPT = """

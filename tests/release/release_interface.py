@@ -43,6 +43,9 @@ EXAMPLES = (
     "--log-dir logs --trace-at 10,20 --tensorboard scalars --prometheus 9100",
     "--checkpoint-dir saved --checkpoint-every 500 --replicas 1 --time-limit 2h --survive",
     "--checkpoint-every 10min --set checkpoint.keep=5 --set tables.memory_bytes=1GiB",
+    "--ddp --loss mean --set partition.micro_batches=off --set comm.reduce=torch",
+    "--sync-mode hybrid --local-steps 16 --set merge.outer_lr=0.7 --set merge.outer_momentum=0.9",
+    "--optimizer-on servers --fault-tolerant --checkpoint-dir saved --set capacity.rebalance=off",
 )
 """Command lines that use every flag that stands for a setting."""
 EARLY_EXAMPLES = (
@@ -51,8 +54,8 @@ EARLY_EXAMPLES = (
     "--set window.quorum_frac=0.25 --set window.deadline=fixed --set guard.enabled=off",
     "--set capacity.follow=off --set partition.max_share=96 --set routing.servers=0:1 --set routing.move=off",
 )
-MODULES = ("config", "errors", "report.event_types", "report.events", "report.summary", "units")
-"""The modules, besides ``hpcps`` and ``hpcps.torch``, whose names a script for eb7048c may import."""
+MODULES = ("errors", "integrations.accelerate", "integrations.lightning", "integrations.transformers")
+"""The manual's modules besides those of `public_names`. Internal modules are not pinned."""
 
 
 def parameters_of(function: Any) -> list[str]:
@@ -77,7 +80,7 @@ def _members(name: str, kind: type) -> Iterator[tuple[str, list[str] | None]]:
 def public_names() -> dict[str, list[str] | None]:
     """Parameters by name; None for what is not called."""
     found = dict(_members("Job", Job))
-    for module in (hpcps, hpcps.torch):
+    for module in (hpcps, hpcps.torch, importlib.import_module("hpcps.integrations.ddp")):
         for name in module.__all__:
             value, whole = getattr(module, name), f"{module.__name__}.{name}"
             found[whole] = parameters_of(value) if callable(value) else None

@@ -4,10 +4,13 @@ adam        shuffled batches, Adam with weight decay and a schedule; two workers
 residuals   one-bit gradients with error feedback; two workers. The loss is linear and the optimizer is SGD, so the
             result differs from plain PyTorch by exactly the residuals that were never applied.
 table       an embedding table with Adagrad; some rows are never trained and come from the table's seed
+groups      two groups of two workers with local steps and Adam. Each group has a constant gradient of its own, so its
+            optimizer state follows from its number of steps, whichever batches it got.
 """
 
 from __future__ import annotations
 
+import copy
 import sys
 from typing import Any
 
@@ -97,6 +100,37 @@ def train_plain(case: str, first_rows: torch.Tensor, num_steps: int) -> tuple[Ne
     return model, optimizer
 
 
+def step_in_group(model: nn.Module, optimizer: Any, group: int) -> None:
+    """The groups' gradients have equal signs, so every step of Adam moves the weights alike."""
+    optimizer.zero_grad()
+    model((1 + group) * (2 + numbers(1, WIDTH, phase=3))).mean().backward()
+    optimizer.step()
+
+
+def make_group_model() -> tuple[nn.Module, torch.optim.Optimizer]:
+    model = nn.Linear(WIDTH, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    return model, torch.optim.Adam(model.parameters(), lr=LEARNING_RATE)
+
+
+def train_groups(job: Any) -> tuple[torch.Tensor, dict[int, Any]]:
+    """Returns the final weights, and the optimizer state before the first step of this attempt."""
+    model, plain = make_group_model()
+    optimizer = ht.DistributedOptimizer(plain, model, job)
+    loader = ht.DistributedLoader(TensorDataset(torch.arange(NUM_SAMPLES)), BATCH, job)
+    job.checkpoint()
+    first_state = None
+    for _ in job.epochs(NUM_EPOCHS):
+        for _batch in loader:
+            if first_state is None:
+                first_state = copy.deepcopy(optimizer.state_dict()["state"])
+            step_in_group(model, optimizer, job.worker_index // 2)
+    return model.weight.detach().clone(), first_state
+
+
 if __name__ == "__main__":
     with ht.init() as job:
-        train(job, sys.argv[1], first_rows_to="first_rows.npy")
+        if sys.argv[1] == "groups":
+            train_groups(job)
+        else:
+            train(job, sys.argv[1], first_rows_to="first_rows.npy")

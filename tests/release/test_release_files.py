@@ -13,10 +13,11 @@ import numpy as np
 import pytest
 import torch
 from ranks import as_read, run_ranks
-from release_jobs import LEARNING_RATE, NUM_STEPS, train, train_plain
+from release_jobs import LEARNING_RATE, NUM_STEPS, make_group_model, step_in_group, train, train_groups, train_plain
 
 from hpcps.cli.main import main
 from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
+from hpcps.core.settings import Layer, resolve
 from hpcps.errors import DataError
 from hpcps.telemetry.profile import read_profile
 from hpcps.telemetry.reader import read_run
@@ -36,7 +37,7 @@ def unpack(name: str, folder: Path) -> Path:
     return folder
 
 
-@pytest.fixture(scope="module", params=["8d0fb8c", "7f8bbc2"])
+@pytest.fixture(scope="module", params=["8d0fb8c", "7f8bbc2", "6333a8f"])
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(request.param, tmp_path_factory.mktemp("release"))
 
@@ -107,6 +108,29 @@ def test_saved_residuals_reach_the_weights(release: Path, num_workers: int, tmp_
     compression = CompressionConfig(rules=("*=int8",))
     weights = resume(release, "residuals", tmp_path, num_workers=num_workers, compression=compression)
     torch.testing.assert_close(weights, plain(release, "residuals", NUM_STEPS)[0].state_dict(), rtol=0, atol=tolerance)
+
+
+def plain_group(group: int, num_steps: int) -> tuple[torch.Tensor, dict]:
+    model, optimizer = make_group_model()
+    for _ in range(num_steps):
+        step_in_group(model, optimizer, group)
+    return model.weight.detach(), optimizer.state_dict()["state"]
+
+
+@pytest.mark.parametrize(("sync_mode", "groups"), [("hybrid", [0, 0, 1, 1]), ("sync", [0, 0])])
+def test_groups_resume_with_their_own_optimizer_states(sync_mode: str, groups: list[int], tmp_path: Path) -> None:
+    """Another mode takes the state of the first group."""
+    folder = unpack("6333a8f", tmp_path) / "groups"
+    assert json.loads((folder / NAME / "index.json").read_text())["format"] == 4
+    assert main(["ckpt", "verify", str(folder)]) == 0
+    values = {"checkpoint.dir": str(folder), "sync_mode": sync_mode}
+    if sync_mode == "hybrid":
+        values |= {"local_steps": 4, "staleness.decay": "none", "merge.max_delay_frac": 0, "grouping.regroup": False}
+    config = resolve([Layer(source="test", values=values)]).config
+    outcome = run_ranks(train_groups, num_workers=len(groups), config=config)
+    for group, (weights, first_state) in zip(groups, outcome.results, strict=True):
+        torch.testing.assert_close(first_state, plain_group(group, SAVED_STEPS)[1])
+        torch.testing.assert_close(weights, plain_group(0, NUM_STEPS)[0])
 
 
 def test_events_open_whole(release: Path) -> None:

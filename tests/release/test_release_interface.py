@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import Layer, resolve
 
-RELEASES = ("eb7048c", "8d0fb8c", "7f8bbc2")
+RELEASES = ("eb7048c", "8d0fb8c", "7f8bbc2", "6333a8f")
 PINNED = {name: json.loads(Path(__file__).with_name(f"{name}.json").read_text()) for name in RELEASES}
 INTERNAL = {
     "Job": "client order stepper adopt batch_work begin_batch begin_pass end_compute end_pass end_step open_loader"
@@ -87,7 +87,14 @@ def test_a_job_has_its_first_attributes() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize(("module", "names"), PINNED["eb7048c"]["modules"].items())
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        pytest.param(module, names, marks=[pytest.mark.full] if "integrations" in module else [])  # slow imports
+        for release in ("eb7048c", "6333a8f")
+        for module, names in PINNED[release]["modules"].items()
+    ],
+)
 def test_a_module_has_its_names(module: str, names: list[str]) -> None:
     found = importlib.import_module(module)
     assert [name for name in names if not hasattr(found, name) and f"{module}.{name}" not in GONE] == []
