@@ -7,6 +7,7 @@ from collections import Counter
 import numpy as np
 import pytest
 import torch
+from torch.testing._internal.two_tensor import TwoTensor
 
 from hpcps.errors import ConfigError
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
@@ -38,3 +39,41 @@ def test_all_supported_state_types_round_trip() -> None:
 def test_an_unsupported_value_is_refused_with_its_path() -> None:
     with pytest.raises(ConfigError, match=r"cannot save state\['a'\]\[1\]: it is a function"):
         pack_tree({"a": [1, lambda: 2]})
+
+
+def test_records_and_frozen_keys_round_trip() -> None:
+    records = np.array([(3, 0.5), (4, 0.25)], [("step", "i8"), ("loss", "f8")])
+    found = unpack_tree(pack_tree({frozenset({1, 2}): records}))
+    assert found[frozenset({1, 2})]["loss"].tolist() == [0.5, 0.25]
+
+
+def nested(depth: int) -> object:
+    return {(1,): nested(depth - 1)} if depth else 0
+
+
+def cyclic() -> list[object]:
+    found: list[object] = []
+    found.append(found)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("value", "reason"),
+    [
+        ({(torch.ones(1),): 1}, "one of its keys is a Tensor; need names or numbers"),
+        (np.ma.masked_array([1], [True]), "it is a masked array"),
+        (np.array([None]), "it is an array of dtype object"),
+        (torch.nn.UninitializedParameter(), "it is an uninitialized tensor"),
+        (TwoTensor(torch.ones(1), torch.ones(1)), "it is a TwoTensor, which keeps its data elsewhere"),
+        (cyclic(), "it contains itself"),
+        (nested(64), "has over 64 levels"),
+    ],
+    ids=["key", "mask", "objects", "lazy", "subclass", "cycle", "depth"],
+)
+def test_what_would_not_load_is_refused_when_it_is_saved(value: object, reason: str) -> None:
+    with pytest.raises(ConfigError, match=rf"cannot save state\['a'\].*{reason}"):
+        pack_tree({"a": value})
+
+
+def test_the_deepest_state_that_saves_also_loads() -> None:
+    assert unpack_tree(pack_tree(nested(63))) == nested(63)
