@@ -81,9 +81,10 @@ def choose_exchange(
 
     With ``torch_trial``, the process group of a DDP script competes too, and is preferred.
     """
-    if client.config.comm.reduce == "torch":
+    staging = staging or Staging()
+    if why_torch := _why_only_torch(client, staging, has_process_group=torch_trial is not None):
         client.reductions["workers"] = "torch"
-        return [_report(client, PathEvent(what="reduction", chosen="torch", reason="comm.reduce=torch"), "workers")]
+        return [_report(client, PathEvent(what="reduction", chosen="torch", reason=why_torch), "workers")]
     _warn_of_fast_links(client)
     roles = client.roles
     memory_of = client.channel.transport.memory_of
@@ -119,14 +120,10 @@ def choose_exchange(
     if torch_trial is not None and _may_use_torch(client):
         is_one_sided = reduction == "servers" and transport == "rma"
         pair = _time_against_torch(client, model_bytes, "rma" if is_one_sided else reduction, torch_trial)
-        staging = staging or Staging()
-        has_gpu, lacks_memory = client.gather([on_gpu, not staging.fits], "the other workers' memory").max(axis=0)
+        has_gpu = client.gather([on_gpu], "the other workers' devices").any()
         own_rate = _with_staging(client, pair[1], model_bytes, staging) if has_gpu else pair[1]
         compared = {**compared, "torch": pair[0], reduction: own_rate}
         reduction, why_reduction = choose_path({"torch": pair[0], reduction: own_rate})
-        if lacks_memory:
-            reduction = "torch"
-            why_reduction = "a GPU has no room for the exchange's copy of the gradient"
         events = [] if reduction == "torch" else events
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
     if reduction == "mpi" and client.config.compression.may_be_lossy() and client.rank == roles.workers[0]:
@@ -272,6 +269,21 @@ def _why_not_mpi(client: WorkerClient, place: str) -> str:
         "emulated links do not slow MPI's collectives": _is_emulated(client),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")
+
+
+def _why_only_torch(client: WorkerClient, staging: Staging, *, has_process_group: bool) -> str:
+    """Return why the script's process group must sum the gradients, whatever a trial would show; or ""."""
+    config = client.config
+    if config.comm.reduce == "torch":
+        return "comm.reduce=torch"
+    if config.comm.reduce != "auto" or not has_process_group:
+        return ""
+    if client.gather([staging.fits], "the other workers' memory").all():
+        return ""
+    reason = "a GPU has no room for the exchange's copy of the gradient"
+    if config.compression.may_be_lossy() and client.rank == client.roles.workers[0]:
+        logger.warning("gradients are sent uncompressed: %s; --set comm.reduce=servers tries it anyway", reason)
+    return reason
 
 
 def _may_use_torch(client: WorkerClient) -> bool:

@@ -8,7 +8,7 @@ import pytest
 import torch
 from ranks import run_ranks
 
-from hpcps.core.config import CommConfig, RunConfig
+from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
 from hpcps.ddp import reduction
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker import path_trials
@@ -66,3 +66,26 @@ def test_the_exchange_is_used_only_if_it_is_faster_with_its_copies_and_fits(
     monkeypatch.setattr(reduction, "available_memory", lambda *_, **__: free_bytes)
     outcome = run_ranks(lambda job: choose(job, dtype)[1] is None, num_workers=2, config=RunConfig(ddp=True))
     assert outcome.results == [keeps_torch] * 2
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_racks", "keeps_torch"),
+    [
+        ({"compression": CompressionConfig(rules=("*=int8",))}, False, True),
+        ({"comm": CommConfig(mode="p2p")}, False, True),
+        ({}, True, True),
+        ({"compression": CompressionConfig(rules=("*=int8",)), "comm": CommConfig(reduce="servers")}, False, False),
+    ],
+    ids=["compression", "transport", "racks", "forced"],
+)
+def test_one_gpu_without_room_keeps_the_scripts_all_reduce_also_without_a_trial(
+    monkeypatch, caplog, settings, has_racks, keeps_torch
+):
+    monkeypatch.setattr(reduction, "available_memory", lambda device, *_, **__: 1 << (16 if device.index else 30))
+
+    def worker(job):
+        job.loop.client.has_racks = has_racks
+        return choose(job)[1] is None
+
+    assert run_ranks(worker, num_workers=2, config=RunConfig(ddp=True, **settings)).results == [keeps_torch] * 2
+    assert caplog.text.count("sent uncompressed: a GPU has no room") == (keeps_torch and "compression" in settings)
