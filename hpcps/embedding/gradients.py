@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from hpcps.embedding.client import Ids
+from hpcps.embedding.specs import TrainedTable
 from hpcps.embedding.staging import RowGradient
+from hpcps.embedding.weight import is_gradient_cleared, mark_gradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.worker.client import Array, RequestHandle
@@ -15,12 +18,24 @@ from hpcps.worker.client import Array, RequestHandle
 __all__ = ["RowGradients"]
 
 
+class _Reduced(NamedTuple):
+    """One member's part of a group's mean gradient of some rows.
+
+    It keeps the group's fraction of the global batch, because the member may push it in another group.
+    """
+
+    table: int
+    ids: Ids
+    values: Array
+    batch_frac: float
+
+
 class RowGradients(GradientHooks):
     """Row gradients of one step, weighted like the dense gradients.
 
     Args:
         dense: the dense gradients.
-        optimizer_indices: the optimizer of each table.
+        tables: all tables of the job.
         exchange_ids: starts the members' exchange of row ids after each backward pass; None if no table is trained.
 
     Attributes:
@@ -30,54 +45,58 @@ class RowGradients(GradientHooks):
     def __init__(
         self,
         dense: GroupGradients,
-        optimizer_indices: Sequence[int],
+        tables: Sequence[TrainedTable],
         exchange_ids: Callable[[], list[RequestHandle]] | None,
     ) -> None:
         self.incomplete: set[int] = set()
         self._dense = dense
-        self._optimizer_indices = optimizer_indices
+        self._tables = tables
+        self._numbers = range(len(tables))
         self._exchange_ids = exchange_ids
         self._rows: list[RowGradient] = []
-        self._carried: list[tuple[int, Ids, Array]] = []
-        """The rows of a reduced gradient that the script adds to, already divided."""
+        self._carried: list[_Reduced] = []
+        """The rows of a reduced gradient that the script adds to."""
+        self._marked: set[int] = set()
+        """The tables whose weight has got a ``grad`` that stands for these rows, and that the script may clear."""
 
     def add(self, table: int, ids: Ids, fetch: Callable[[], Array]) -> None:
         """Add the gradient of some rows during backward; ``fetch`` returns it once it has reached the host."""
         self._dense.add_external(lambda scale: self._rows.append(RowGradient(table, ids, fetch, scale)))
 
-    def take(self, tables: Collection[int] | None) -> list[tuple[int, Ids, Array]]:
-        """Remove and return the gradients of some tables, or of all. Their sum over the members is the group's mean."""
-        last = self._dense.state.last
-        divisor = last.divisor if last.total_weight > 0 else 0.0
-        rows = [each for each in self._rows if tables is None or each.table in tables] if divisor else []
-        carried = [each for each in self._carried if tables is None or each[0] in tables]
-        self._rows = [each for each in self._rows if tables is not None and each.table not in tables]
-        self._carried = [each for each in self._carried if tables is not None and each[0] not in tables]
-        factor = np.float32(1 / (divisor or 1))
-        return carried + [(each.table, each.ids, each.values * factor if factor != 1 else each.values) for each in rows]
+    def take(self, tables: Collection[int], *, batch_frac: float) -> list[tuple[int, Ids, Array]]:
+        """Remove and return the gradients of some tables. Their sum over the members is the group's mean.
+
+        Args:
+            tables: their numbers.
+            batch_frac: the group's fraction of the global batch, by which the servers multiply them.
+        """
+        return [
+            (each.table, each.ids, _times(each.values, each.batch_frac / batch_frac if batch_frac else 1.0))
+            for each in self._take_reduced(tables)
+        ]
 
     def start_step(self, *, kept: bool, carries: bool) -> None:
-        self._carried = self.take(None) if carries else []
-        self._rows = []
+        carried = self._take_reduced(self._numbers) if carries else []
+        self._drop(self._numbers)
+        self._carried = carried
         if not kept:
             self.incomplete = set()
 
-    def clear_reduced(self, table: int) -> None:
-        """Drop a table's rows of a reduced gradient: the script has cleared the ``grad`` of its weight."""
-        if self._dense.state.is_reduced or self._dense.is_restored:
-            self._rows = [each for each in self._rows if each.table != table]
-            self._carried = [each for each in self._carried if each[0] != table]
+    def after_reduce(self) -> None:
+        self._mark()
 
     def has_unapplied(self) -> bool:
+        self._drop_cleared(self._numbers)
         return bool(self._rows or self._carried)
 
     def save_unapplied(self) -> Callable[[], None]:
-        carried = self.take(None)
+        carried = self._take_reduced(self._numbers)
         incomplete = self.incomplete
 
         def restore() -> None:
             self._carried = carried
             self.incomplete = incomplete
+            self._mark()
 
         return restore
 
@@ -87,8 +106,7 @@ class RowGradients(GradientHooks):
             self.incomplete = {index for index in params if dense[index].grad.any()}  # type: ignore[union-attr]
 
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
-        self._rows = [each for each in self._rows if self._optimizer_indices[each.table] != optimizer_index]
-        self._carried = [each for each in self._carried if self._optimizer_indices[each[0]] != optimizer_index]
+        self._drop([number for number in self._numbers if self._tables[number].optimizer_index == optimizer_index])
         self.incomplete.difference_update(params)
 
     def is_finite(self) -> bool:
@@ -99,3 +117,39 @@ class RowGradients(GradientHooks):
 
     def start_reduce(self) -> Sequence[RequestHandle]:
         return self._exchange_ids() if self._exchange_ids is not None else ()
+
+    def _take_reduced(self, tables: Collection[int]) -> list[_Reduced]:
+        """Remove and return the gradients of some tables that the script has not cleared."""
+        self._drop_cleared(tables)
+        last = self._dense.state.last
+        taken = [each for each in self._carried if each.table in tables]
+        if last.total_weight > 0:
+            taken += [
+                _Reduced(each.table, each.ids, _times(each.values, 1 / last.divisor), self._dense.reduced_frac)
+                for each in self._rows
+                if each.table in tables
+            ]
+        self._drop(tables)
+        return taken
+
+    def _mark(self) -> None:
+        for number, table in enumerate(self._tables):
+            if table.is_trained and table.module.weight.requires_grad:
+                mark_gradient(table.module.weight)
+                self._marked.add(number)
+
+    def _drop_cleared(self, tables: Collection[int]) -> None:
+        marked = self._marked.intersection(tables)
+        if cleared := [number for number in marked if is_gradient_cleared(self._tables[number].module.weight)]:
+            self._drop(cleared)
+
+    def _drop(self, tables: Collection[int]) -> None:
+        self._rows = [each for each in self._rows if each.table not in tables]
+        self._carried = [each for each in self._carried if each.table not in tables]
+        for number in self._marked.intersection(tables):
+            self._tables[number].module.weight.grad = None
+        self._marked.difference_update(tables)
+
+
+def _times(values: Array, factor: float) -> Array:
+    return values if factor == 1 else values * np.float32(factor)

@@ -25,7 +25,7 @@ from hpcps.embedding.modules import ANY_ID, ServerTable
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
-from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks, watch_clearing
+from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
 from hpcps.errors import ConfigError, DataError
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.torch.gradient.hooks import StepHooks
@@ -74,7 +74,7 @@ class Tables(StepHooks):
         self._any_trained = self.needs_none_grads = len(frozen) < len(tables)
         self.gradients = RowGradients(
             steps.gradients,
-            [table.optimizer_index for table in tables],
+            tables,
             self._rows.share_needed_rows if self._any_trained else None,
         )
         self.is_over = self._is_excluded = False
@@ -86,7 +86,6 @@ class Tables(StepHooks):
         """Prefetch requests for the next batches, oldest first."""
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
-            watch_clearing(table.module.weight, partial(self.gradients.clear_reduced, number))
 
     def load(self) -> None:
         """Send the first worker's initial rows to the servers. Collective over the workers."""
@@ -314,7 +313,7 @@ class Tables(StepHooks):
         for table in own.values():
             check_settings(table.spec.name, table.module, table.group)
         given: dict[int, list[tuple[Ids, Array]]] = {}
-        for number, ids, gradient in self.gradients.take(own):
+        for number, ids, gradient in self.gradients.take(own, batch_frac=share_frac):
             given.setdefault(number, []).append((ids, gradient))
         self._rows.push(
             {

@@ -35,15 +35,19 @@ __all__ = [
     "TableWeight",
     "concat_chunks",
     "guard",
+    "is_gradient_cleared",
     "iter_chunks",
+    "mark_gradient",
     "refuse_gradients",
-    "watch_clearing",
 ]
 
 logger = logging.getLogger(__name__)
 
 CHUNK_ROWS = 1 << 16
 """Rows read or written at a time, so that no worker holds a whole table in memory."""
+
+_MARK = 1e-20
+"""Changes no norm, and stays above 0 in float32 when clipping scales it down."""
 
 _TRUSTED = (
     "hpcps.",
@@ -78,7 +82,8 @@ class TableFacts:
         is_live: the weight stands for rows on the servers. That of a copy of the table does not.
         is_pickling: the table is being pickled, which saves its rows.
         warned: the warnings so far.
-        on_clear: called when the script clears the weight's gradient.
+        grad: the ``grad`` of a live weight; see `mark_gradient`.
+        is_grad_touched: it has been read or replaced since.
     """
 
     shape: tuple[int, int] | None
@@ -87,7 +92,8 @@ class TableFacts:
     is_live: bool = False
     is_pickling: bool = False
     warned: set[str] = field(default_factory=set)
-    on_clear: Callable[[], None] = lambda: None
+    grad: torch.Tensor | None = None
+    is_grad_touched: bool = False
 
 
 class _Guarded(torch.Tensor):
@@ -151,16 +157,19 @@ class TableWeight(_Guarded, torch.nn.Parameter):
 
     @property
     def grad(self) -> Any:
-        """None, because the job holds the gradients of the rows. So all that a ``zero_grad`` does is read it."""
-        if self.facts is not None and sys._getframe(1).f_code.co_name == "zero_grad":
-            self.facts.on_clear()
-        return self._plain_grad
+        """None or a placeholder, because the job holds the gradients of the rows; see `mark_gradient`."""
+        if self.facts is None or not self.facts.is_live:
+            return self._plain_grad
+        self.facts.is_grad_touched = True
+        return self.facts.grad
 
     @grad.setter
     def grad(self, value: torch.Tensor | None) -> None:
-        if self.facts is not None and value is None and not _caller(sys._getframe(1)).startswith(_TRUSTED):
-            self.facts.on_clear()
-        self._plain_grad = value
+        if self.facts is not None and self.facts.is_live:
+            self.facts.grad = value
+            self.facts.is_grad_touched = True
+        else:
+            self._plain_grad = value
 
     @property
     def data(self) -> torch.Tensor:
@@ -178,10 +187,22 @@ def guard(weight: torch.nn.Parameter, facts: TableFacts) -> None:
     vars(weight).update(facts=facts, weight=weakref.ref(weight))
 
 
-def watch_clearing(weight: torch.Tensor, on_clear: Callable[[], None]) -> None:
-    """Call ``on_clear`` whenever the script clears the gradient of a table's weight."""
-    if isinstance(weight, TableWeight) and weight.facts is not None:
-        weight.facts.on_clear = on_clear
+def mark_gradient(weight: torch.Tensor) -> None:
+    """Give a live weight a ``grad`` that stands for unapplied row gradients: one row of negligible values.
+
+    However the script clears it, the result is None or zero. A tensor without elements would show no write.
+    """
+    if isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_live:
+        with torch.inference_mode(False):  # the script may zero it in place later
+            weight.grad = torch.full((1, weight.shape[-1]), _MARK, dtype=torch.float32, device=weight.device)
+        weight.facts.is_grad_touched = False
+
+
+def is_gradient_cleared(weight: torch.Tensor) -> bool:
+    """Whether the ``grad`` from `mark_gradient` is None or zero. An untouched one is not read from its device."""
+    if not (isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_grad_touched):
+        return False
+    return weight.facts.grad is None or not weight.facts.grad.any()
 
 
 def refuse_gradients(weight: torch.Tensor, name: str) -> None:

@@ -7,6 +7,8 @@
                                                                   │ apply
                                                            APPLIED            reset: from any phase to EMPTY
 
+    EMPTY ── restore ──▶ RESTORED or ABANDONED, which only reset leaves
+
 With each gradient the members all-reduce a *summary*: a short vector that shows which of them contributed.
 """
 
@@ -42,6 +44,10 @@ class Phase(enum.Enum):
     REDUCED = enum.auto()
     APPLIED = enum.auto()
     """At least one optimizer has stepped with it."""
+    RESTORED = enum.auto()
+    """The group's step has ended without it. The script has it back, to add to, step with or clear."""
+    ABANDONED = enum.auto()
+    """Restored after the script has left a loop. It may never step, so no checkpoint waits for that."""
 
 
 class MicroBatch(NamedTuple):
@@ -211,6 +217,16 @@ class StepState:
         return self.phase in (Phase.REDUCED, Phase.APPLIED)
 
     @property
+    def is_restored(self) -> bool:
+        """True from `restore` until the next gradient begins."""
+        return self.phase in (Phase.RESTORED, Phase.ABANDONED)
+
+    @property
+    def may_abandon(self) -> bool:
+        """True if all members hold an unapplied mean that they could add to after the group's step has ended."""
+        return self.phase is Phase.REDUCED and all(self.last.computed) and not self.sums_loss
+
+    @property
     def accumulating(self) -> bool:
         """True while this worker holds gradients that are not reduced."""
         return self.gradient.weight > 0 and not self.is_reduced
@@ -258,14 +274,16 @@ class StepState:
         """Set the script's own weight for the next backward pass."""
         self.custom_weight = weight
 
-    def reset(self, *, carries: bool = False, is_lost: bool = False) -> None:
-        """Begin the next gradient; it adds to the last reduced one if that ``carries`` over."""
+    def reset(self, *, kept_weight: float = 0.0, is_lost: bool = False) -> None:
+        """Begin the next gradient, which adds to a reduced one of ``kept_weight``."""
         self.phase = Phase.EMPTY
         self.is_lost = is_lost
-        self.gradient = _Gradient([False] * len(self.gradient.present), kept_weight=carries * self.last.step_weight)
+        self.gradient = _Gradient([False] * len(self.gradient.present), kept_weight=kept_weight)
 
-    def restore_weight(self, step_weight: float) -> None:
+    def restore(self, step_weight: float, *, is_abandoned: bool) -> None:
         """Record that a gradient of this weight is restored, for the next one to add to."""
+        assert self.phase is Phase.EMPTY
+        self.phase = Phase.ABANDONED if is_abandoned else Phase.RESTORED
         self.last = replace(self.last, step_weight=step_weight)
 
     def leave_group(self) -> None:

@@ -7,10 +7,13 @@ step's earlier batches, which one process keeps, so it is saved before and resto
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
+
+from hpcps.torch.gradient.sharded import ShardedGradient
 
 __all__ = ["Exposed", "SavedGradient"]
 
@@ -18,7 +21,7 @@ __all__ = ["Exposed", "SavedGradient"]
 class Exposed:
     """What the script can see of the gradient in progress."""
 
-    __slots__ = ("closed", "is_restored", "kept", "tensors")
+    __slots__ = ("_versions", "_was_nonzero", "closed", "is_zeroed", "kept", "tensors")
 
     def __init__(self) -> None:
         self.tensors: dict[int, torch.Tensor] = {}
@@ -27,12 +30,36 @@ class Exposed:
         """Parameters whose last group gradient the script had not cleared when this gradient began."""
         self.closed: set[int] = set()
         """Kept parameters that this gradient must not add to: the old and the new part need different weights."""
-        self.is_restored = False
-        """The gradient is a restored `SavedGradient`."""
+        self.is_zeroed = False
+        """The script has discarded an unapplied gradient by zeroing its tensors in place."""
+        self._versions: dict[int, int] = {}
+        self._was_nonzero: torch.Tensor | bool = False
 
     def find_uncleared(self, params: Sequence[torch.Tensor]) -> dict[int, torch.Tensor]:
         """Return the ``tensors`` that are still the ``grad`` of their parameters."""
         return {index: grad for index, grad in self.tensors.items() if params[index].grad is grad}
+
+    def watch(self) -> None:
+        """Record the ``tensors`` of a reduced gradient before the script gets control, for `check_zeroed`.
+
+        No version counter sees a write through ``grad.data``, so this also notes whether the smallest tensor has
+        values. That result stays on its device until it is needed.
+        """
+        readable = {index: grad for index, grad in self.tensors.items() if not isinstance(grad, ShardedGradient)}
+        self._versions = {index: grad._version for index, grad in readable.items()}
+        if readable:
+            self._was_nonzero = _any(min(readable.values(), key=lambda grad: grad.numel() or math.inf))
+
+    def check_zeroed(self, params: Sequence[torch.Tensor]) -> None:
+        """Update ``is_zeroed``, before autograd adds to the tensors. A gradient computed as zero is not zeroed."""
+        uncleared = self.find_uncleared(params) if self._versions and not self.is_zeroed else {}
+        if uncleared and uncleared.keys() <= self._versions.keys():
+            is_written = any(grad._version != self._versions[index] for index, grad in uncleared.items())
+            self.is_zeroed = bool(is_written or self._was_nonzero) and not any(map(_any, uncleared.values()))
+
+
+def _any(grad: torch.Tensor) -> torch.Tensor:
+    return (grad._values() if grad.is_sparse else grad).any()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,11 +70,20 @@ class SavedGradient:
         tensors: copies of ``p.grad``, by parameter index.
         weight: its weight among the gradients of all groups.
         features: for each feature, the function that restores its part.
+        is_zeroed: the script has zeroed the ``tensors`` in place.
+        is_abandoned: the script has left a loop since it computed the gradient.
     """
 
     tensors: Mapping[int, torch.Tensor] = field(default_factory=dict)
     weight: float = 0.0
     features: Sequence[Callable[[], None]] = ()
+    is_zeroed: bool = False
+    is_abandoned: bool = False
+
+    @property
+    def is_empty(self) -> bool:
+        """True if there is nothing to restore."""
+        return not (self.tensors or self.features)
 
     def restore_features(self) -> None:
         """Restore the parts that features hold outside ``p.grad``."""

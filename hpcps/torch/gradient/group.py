@@ -13,10 +13,12 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
 import torch
+from torch.utils.hooks import unserializable_hook
 
 from hpcps.errors import DataError
 from hpcps.torch.device.precision import Precision
@@ -66,6 +68,7 @@ class GroupGradients:
         present: per parameter, whether any member had a gradient in the last reduction.
         waited_s: how long this worker waited for that reduction.
         is_assigned: the last gradient came from `begin_assigned`.
+        reduced_frac: the group's fraction of the global batch in the last reduction to which a member contributed.
     """
 
     def __init__(
@@ -86,20 +89,24 @@ class GroupGradients:
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False
+        self.reduced_frac = 1.0
+        self._reduced_by: tuple[int, ...] = ()
+        """The members of that group."""
         self._worker = worker
         self._trainer = trainer
         self._precision = precision
         self._sharded = sharded
+        self._may_split = worker.config.sync_mode != "sync" and worker.num_workers > 1
+        """There may be several groups. Only then does it matter what weight a zeroed gradient has."""
         self._readiness = Readiness()
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._by_job = False
         """The running backward pass was started by ``job.backward``."""
         self._syncs = True
         """It ends with a reduction."""
-        self._is_abandoned = False
-        """The script has left a loop between backward and step. It may never step, so no checkpoint waits for that."""
         self._exposed = Exposed()
         self._handles: list[Any] = []
+        self._check_handles: list[Any] = []
         self._frozen_handles: dict[int, Any] = {}
         self._hook_new()
         self.start_step()
@@ -107,13 +114,10 @@ class GroupGradients:
     @property
     def is_between_steps(self) -> bool:
         """True if no gradient is waiting for a step."""
-        is_waiting = self.is_restored and not self._is_abandoned and self._carries(self._has_uncleared())
-        return self.state.is_between_steps and not is_waiting
-
-    @property
-    def is_restored(self) -> bool:
-        """True from `restore` until the next gradient begins."""
-        return self._exposed.is_restored
+        if self.state.phase is not Phase.RESTORED:
+            return self.state.is_between_steps
+        self._check_zeroed()
+        return not self._carries(bool(self._find_kept()))
 
     def use_reducer(self, reducer: Reducer) -> None:
         """Close the reducer, and use another one for the same parameters from the next step on."""
@@ -139,7 +143,7 @@ class GroupGradients:
         """Remove all hooks from the parameters, so that another optimizer can train them."""
         self.reducer.close()
         self.losses.close()
-        for hook in (*self._handles, *self._frozen_handles.values()):
+        for hook in (*self._handles, *self._check_handles, *self._frozen_handles.values()):
             hook.remove()
         for param in self.reducer.params:
             if isinstance(param.grad, InflightGradient):
@@ -155,7 +159,7 @@ class GroupGradients:
         self.reducer.decisions.end(commits=False)
         self.reducer.wait_idle()
         self.reducer.reset(discarded=is_dropped and not kept)
-        self.state.reset(carries=carries, is_lost=is_lost)
+        self.state.reset(kept_weight=self._kept_weight() if carries else 0.0, is_lost=is_lost)
         self._readiness.reset(self.reducer.buckets)
         for hook in self.hooks:
             hook.start_step(kept=kept, carries=carries)
@@ -181,6 +185,7 @@ class GroupGradients:
 
     def begin_assigned(self) -> None:
         """Begin a gradient that consists of the values in ``p.grad``, which the script has set without a backward."""
+        self._check_zeroed()
         self._begin()
         self.is_assigned = True
         self._worker.metrics.end_compute()
@@ -201,11 +206,11 @@ class GroupGradients:
         for hook in self.hooks:
             hook.zero_grad(optimizer_index, params)
         for index in params:
-            if self.state.is_reduced or self.is_restored:
+            if self.state.is_reduced or self.state.is_restored:
                 self._exposed.tensors.pop(index, None)
             else:
                 self.state.set_present(index, False)
-        if not (self.state.is_reduced or self.is_restored or any(self.state.gradient.present)):
+        if not (self.state.is_reduced or self.state.is_restored or any(self.state.gradient.present)):
             self.start_step()
 
     def release_cleared(self) -> None:
@@ -219,33 +224,40 @@ class GroupGradients:
 
     def save_unapplied(self) -> SavedGradient:
         """Copy the unapplied ``p.grad`` that the script has not cleared, and take the features' part of it."""
-        is_unapplied = self.is_restored or not self.state.is_between_steps
+        state = self.state
+        is_unapplied = state.is_restored or not state.is_between_steps
         uncleared = self._exposed.find_uncleared(self.reducer.params) if is_unapplied and not self._sharded else {}
-        tensors = {index: grad.clone() for index, grad in uncleared.items()}
-        if not ((self.state.phase is Phase.REDUCED or self.is_restored) and self._carries(bool(tensors))):
-            return SavedGradient(tensors=tensors)
-        features = [hook.save_unapplied() for hook in self.hooks]
-        return SavedGradient(tensors=tensors, weight=self.state.last.step_weight, features=features)
+        self._check_zeroed()
+        is_kept = bool(uncleared) and not self._exposed.is_zeroed
+        carries = (state.phase is Phase.REDUCED or state.is_restored) and self._carries(is_kept)
+        with torch.inference_mode(False):  # an evaluation loop may end the step, and autograd must add to the copies
+            tensors = {index: grad.clone() for index, grad in uncleared.items()}
+        return SavedGradient(
+            tensors=tensors,
+            weight=state.last.step_weight if carries else 0.0,
+            features=[hook.save_unapplied() for hook in self.hooks] if carries else (),
+            is_zeroed=self._exposed.is_zeroed,
+            is_abandoned=state.phase is Phase.ABANDONED,
+        )
 
-    def restore(self, saved: SavedGradient) -> None:
+    def restore(self, saved: SavedGradient, *, is_lost: bool = False) -> None:
         """End the group's step and restore a saved gradient, for the script to add to, step with or clear."""
-        if not (saved.tensors or saved.features):
-            return
         if self.state.phase is Phase.APPLIED:
             self.reducer.wait_free()
-        self.start_step()
+        self.start_step(is_lost=is_lost)
+        if saved.is_empty:
+            return
         for index, grad in saved.tensors.items():
             self.expose(index, grad)
+        self._exposed.is_zeroed = saved.is_zeroed
+        if self._may_split:
+            self._exposed.watch()
         saved.restore_features()
-        self.state.restore_weight(saved.weight)
-        self._exposed.is_restored = True
+        self.state.restore(saved.weight, is_abandoned=saved.is_abandoned)
 
-    def abandon_step(self) -> None:
+    def abandon_step(self, *, is_lost: bool = False) -> None:
         """End the group's step without an update, and keep its gradient for a script that continues to add to it."""
-        saved = self.save_unapplied()
-        self.start_step()
-        self.restore(saved)
-        self._is_abandoned = True
+        self.restore(replace(self.save_unapplied(), is_abandoned=True), is_lost=is_lost)
 
     def expose(self, index: int, gradient: torch.Tensor) -> None:
         """Put the group's gradient, or a placeholder for it, into ``p.grad``."""
@@ -253,8 +265,9 @@ class GroupGradients:
 
     def finish_backward(self) -> None:
         """Make sure that the gradient is reduced, even if this worker computed none."""
-        if self.is_restored:
-            self._add_to_restored()
+        if self.state.is_restored:
+            self._check_zeroed()
+            self._add_to_unapplied(self._find_kept())
         elif self.state.phase is Phase.APPLIED:
             self.reducer.wait_free()
             self.start_step()
@@ -286,6 +299,7 @@ class GroupGradients:
     def add_external(self, add: Callable[[float], None]) -> None:
         """Report a feature's gradient from an autograd hook. ``add`` gets its scale factor, unless that is 0."""
         with self._lock:
+            self._check_zeroed()
             self._enter_backward()
             if scale := self.state.gradient.scale:
                 add(scale / (self._precision.scale if self._by_job else 1.0))
@@ -301,6 +315,9 @@ class GroupGradients:
         for index, param in enumerate(params[first:], first):
             hook = partial(self._on_gradient, index)
             self._handles.append(param.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+            if self._may_split:
+                check = unserializable_hook(partial(self._check_zeroed))  # type: ignore[no-untyped-call]
+                self._check_handles.append(param.register_hook(check))  # type: ignore[no-untyped-call]
 
     def _begin(self) -> None:
         """Prepare for the first gradient of a batch: free the buffers and fix its weight."""
@@ -320,54 +337,62 @@ class GroupGradients:
         self._trainer.find_parameters()
         state = self.state
         batch = self.losses.local_batch()
-        # The script has either cleared the last gradient, or left it in p.grad to add to.
-        kept = set(self._exposed.find_uncleared(self.reducer.params))
+        kept = self._find_kept()
         was_applied = state.phase is Phase.APPLIED
         is_discarded = state.gradient.is_discarded and not was_applied and bool(kept)
         closes = state.sums_loss and batch.num_members > 1
-        closes |= state.custom_weight is not None and not (was_applied or self.is_restored)
+        closes |= state.custom_weight is not None and not (was_applied or state.is_restored)
         closes |= batch.micro is not None and batch.micro == state.gradient.micro
-        if self.is_restored:
-            self._add_to_restored()
-        elif was_applied:
+        if was_applied:
             self.reducer.wait_free()
             self.start_step()
             for hook in self.hooks:
                 hook.add_to_applied(kept)
-        elif state.is_reduced:
-            self._add_to_reduced(bool(kept))
+        elif state.is_reduced or state.is_restored:
+            self._add_to_unapplied(kept)
         self._exposed.kept = kept
         self._exposed.closed = kept if closes else set()
         self._syncs = state.syncs and (batch.micro is None or batch.micro.is_last)
         self.is_assigned = False
-        self._is_abandoned = False
         if state.custom_weight is None and not state.sums_loss:
             self._worker.metrics.loader_use.check_samples_known()
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
 
-    def _add_to_reduced(self, is_kept: bool) -> None:
-        """Begin a gradient after a reduced one that no step has applied."""
-        if is_kept and not all(self.state.last.computed):
+    def _add_to_unapplied(self, kept: Collection[int]) -> None:
+        """Begin a gradient after a reduced or restored one that no step has applied."""
+        if kept and self.state.is_reduced and not all(self.state.last.computed):
             raise DataError(
                 f"cannot add to the gradient at rank {self._worker.rank}: another worker skipped a batch of it; put all"
                 " backward calls of a step but the last into optimizer.no_sync(), or skip a batch on all workers"
                 " with job.any(flag)"
             )
-        self.start_step(kept=is_kept, carries=self._carries(is_kept))
+        self.start_step(kept=bool(kept), carries=self._carries(bool(kept)))
 
-    def _add_to_restored(self) -> None:
-        """Begin a gradient after a restored one."""
-        is_kept = self._has_uncleared()
-        self.start_step(kept=is_kept, carries=self._carries(is_kept))
+    def _find_kept(self) -> set[int]:
+        """Return the parameters whose gradient the script has left in ``p.grad`` to add to."""
+        return set() if self._exposed.is_zeroed else set(self._exposed.find_uncleared(self.reducer.params))
 
-    def _has_uncleared(self) -> bool:
-        return bool(self._exposed.find_uncleared(self.reducer.params))
+    @uncompiled
+    def _check_zeroed(self, _: torch.Tensor | None = None) -> None:
+        """Look whether the script has zeroed an unapplied gradient. Autograd calls this before it adds to one."""
+        if self.state.phase is Phase.REDUCED or self.state.is_restored:
+            with self._lock:
+                self._exposed.check_zeroed(self.reducer.params)
 
     def _carries(self, is_kept: bool) -> bool:
-        """Whether an unapplied gradient counts toward the next; without dense parameters, only the features know."""
-        if any(param.numel() for param in self.reducer.params):
-            return is_kept
-        return any(hook.has_unapplied() for hook in self.hooks)
+        """Whether an unapplied gradient counts toward the next, given whether its part in ``p.grad`` is kept."""
+        return is_kept or any(hook.has_unapplied() for hook in self.hooks)
+
+    def _kept_weight(self) -> float:
+        """Return this group's part of the weight of the unapplied gradient, which another group may have reduced."""
+        weight = self.state.last.step_weight
+        if self._reduced_by == self._worker.client.group.workers or not self.reduced_frac:
+            return weight
+        return weight * self._batch_frac() / self.reduced_frac
+
+    def _batch_frac(self) -> float:
+        assignment = self._worker.batch.assignment
+        return assignment.batch_frac if assignment is not None else 1.0
 
     def _enter_backward(self) -> None:
         """Begin a backward pass, unless one is already running."""
@@ -489,6 +514,13 @@ class GroupGradients:
         if summed.rows[:, sparse_column].any():
             for index in self.sparse.restore(reducer.params):
                 self._exposed.tensors[index] = reducer.params[index].grad  # type: ignore[assignment]
+        if any(summed.computed):
+            self.reduced_frac = self._batch_frac()
+            self._reduced_by = members
+        if self._may_split:
+            self._exposed.watch()
+        for hook in self.hooks:
+            hook.after_reduce()
 
     def _complete(self) -> None:
         """Fill in the parameters that got no gradient from a hook, and discard all if a scaled loss overflowed."""

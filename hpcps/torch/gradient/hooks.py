@@ -55,6 +55,9 @@ class GradientHooks:
         """Start the feature's communication within the group; the reduction waits for the returned handles."""
         return ()
 
+    def after_reduce(self) -> None:
+        """Run when ``p.grad`` holds the group's gradient, before the script gets control."""
+
 
 class StepHooks:
     """Calls from `Steps`, `DistributedOptimizer` and `DistributedLoader` to a feature. ``check_*`` hooks may raise."""

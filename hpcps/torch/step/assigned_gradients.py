@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import TypeGuard
 
 import torch
 
@@ -44,8 +43,8 @@ class AssignedGradients:
         else:
             made_none = state.phase is Phase.APPLIED or not (state.gradient.computed or state.is_lost)
             # A restored gradient is reduced for all optimizers at once, like that of a backward pass.
-            params = gradients.reducer.params if gradients.is_restored else model.all_params
-            is_assigned = made_none and any(_is_full(param.grad) for param in params)
+            params = gradients.reducer.params if state.is_restored else model.all_params
+            is_assigned = made_none and any(map(_has_gradient, params))
         if is_assigned and model.sharded:
             raise DataError(
                 "cannot use gradients that the script has assigned to p.grad with gradients='sharded'; pass"
@@ -96,8 +95,8 @@ class AssignedGradients:
         return [
             param.grad
             for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
-            if (may_be_stale or not present) and id(param) in own and _is_full(param.grad)
-            if not gradients.is_exposed(index)
+            if (may_be_stale or not present) and id(param) in own and _has_gradient(param)
+            if param.grad is not None and not gradients.is_exposed(index)
         ]
 
 
@@ -105,5 +104,6 @@ def _has_values(gradients: list[torch.Tensor]) -> bool:
     return any(bool(each.any()) for each in gradients)
 
 
-def _is_full(gradient: torch.Tensor | None) -> TypeGuard[torch.Tensor]:
-    return gradient is not None and not isinstance(gradient, ShardedGradient)
+def _has_gradient(param: torch.Tensor) -> bool:
+    """Whether ``p.grad`` holds values. That of a table's weight, which has no elements, is a placeholder too."""
+    return param.numel() > 0 and param.grad is not None and not isinstance(param.grad, ShardedGradient)

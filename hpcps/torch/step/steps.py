@@ -234,9 +234,9 @@ class Steps:
     def leave_loop(self) -> None:
         """End the step of a loop that the script has left, unless its gradient is still being accumulated."""
         state = self.gradients.state
-        if state.phase is Phase.REDUCED and all(state.last.computed) and not state.sums_loss:
+        if state.may_abandon:
             self.gradients.abandon_step()
-        elif not (state.accumulating or self.gradients.is_restored):
+        elif not (state.accumulating or state.is_restored):
             self._drop_gradients()
 
     def before_barrier(self) -> None:
@@ -258,6 +258,8 @@ class Steps:
                 " number of batches from the start of each epoch, or set grouping.regroup=false"
             )
         if not stays:
+            if gradients.state.may_abandon:
+                gradients.abandon_step(is_lost=True)
             gradients.discard_reduced()
             gradients.state.leave_group()
         gradients.reducer.wait_idle()
@@ -336,7 +338,7 @@ class Steps:
         # The script never saw this gradient. It may clear gradients only after its own steps.
         for param in gradients.reducer.params:
             param.grad = None
-        if not any(gradients.state.last.computed):
+        if not (any(gradients.state.last.computed) or saved.is_empty):
             gradients.restore(saved)
 
     def _drop_gradients(self) -> None:

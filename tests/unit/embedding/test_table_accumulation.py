@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from functools import partial
 
 import pytest
 import torch
@@ -11,6 +12,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
+from hpcps.coordinator.regrouping import Regrouping
+from hpcps.core.layout import Group, Grouping
+from hpcps.core.settings import Layer, resolve
+from hpcps.policy.grouping import GroupingDecision
 
 NUM_ROWS, DIM, BATCH = 40, 5, 6
 IDS = torch.randint(NUM_ROWS, (8 * BATCH, 3), generator=torch.Generator().manual_seed(1))
@@ -21,10 +26,16 @@ CLEAR = {
     "m": lambda model, optimizer: model.zero_grad(),
     "i": lambda model, optimizer: model.zero_grad(set_to_none=False),
     "p": lambda model, optimizer: [setattr(param, "grad", None) for param in model.parameters()],
+    "h": lambda model, optimizer: [grad.zero_() for grad in gradients_of(model)],
+    "d": lambda model, optimizer: [grad.data.mul_(0) for grad in gradients_of(model)],
+    # These clear a part, or nothing.
+    "t": lambda model, optimizer: model[0].zero_grad(),
+    "r": lambda model, optimizer: model[1:].zero_grad(),
+    "n": lambda model, optimizer: zero_grad(model),
 }
 SCRIPTS = {
     # A letter for each batch: b backward, s backward and step, - continue, o only a step;
-    # z, m, i and p clear the gradient as CLEAR says, then backward; Z is z and a step.
+    # the letters of CLEAR clear the gradient, then backward; Z is z and a step.
     "none": "bbbsbbbs",
     "first": "-bbsbbbs",
     "middle": "b-bsbbbs",
@@ -39,6 +50,16 @@ SCRIPTS = {
     "left twice": "bsb- b bsbbbbbs",
     **{f"left, then cleared by {letter}": f"bsb {letter}sb- {letter}s" for letter in CLEAR},
 }
+
+
+def gradients_of(model):
+    return [param.grad for param in model.parameters() if param.grad is not None]
+
+
+def zero_grad(model):
+    """Despite its name, it only reads."""
+    for param in model.parameters():
+        assert param.grad is None or param.grad.dim()
 
 
 def make_model(table, *, is_dense):
@@ -95,7 +116,7 @@ def check(scripts, batches, script, *, is_dense, optimize=lambda model, make: ma
         return first, [model[0].rows(torch.arange(NUM_ROWS)), *model[1:].parameters()]
 
     first, found = run_ranks(worker, num_workers=len(scripts), timeout_s=20).results[0]
-    model = make_model(nn.Embedding.from_pretrained(first, freeze=False, sparse=True), is_dense=is_dense)
+    model = make_model(nn.Embedding.from_pretrained(first, freeze=False), is_dense=is_dense)
     train(model, optimize(model, sgd), batches, script)
     torch.testing.assert_close(found, list(model.parameters()), rtol=1e-5, atol=1e-5)
 
@@ -143,3 +164,88 @@ def test_a_gradient_that_is_cleared_after_a_skipped_batch_delays_no_checkpoint(t
 
     run_ranks(worker, num_workers=2, timeout_s=20)
     assert (tmp_path / "step-00000008").is_dir()
+
+
+@pytest.mark.parametrize("is_dense", [True, False])
+def test_torch_may_clip_a_model_with_a_table_and_leaves_its_rows_out(is_dense):
+    def worker(job, clips):
+        model = make_model(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), is_dense=is_dense)
+        optimizer = ht.DistributedOptimizer(sgd(model), model, job)
+        model(IDS).square().mean().backward()
+        norm = nn.utils.clip_grad_norm_((model if clips else model[1:]).parameters(), 0.01) if clips or is_dense else 0
+        optimizer.step()
+        job.finish()
+        return float(norm), model[0].rows(torch.arange(NUM_ROWS)), list(model[1:].parameters())
+
+    found, expected = (run_ranks(partial(worker, clips=each), num_workers=2).results[0] for each in (True, False))
+    torch.testing.assert_close(found, expected)
+
+
+def test_an_evaluation_in_inference_mode_may_follow_a_break():
+    def run(model, optimizer, loader, held_out):
+        train(model, optimizer, loader, "bsb")
+        with torch.inference_mode():
+            list(held_out)
+        train(model, optimizer, loader, "bsb")
+        with torch.inference_mode():
+            list(held_out)
+        train(model, optimizer, loader, "is")
+
+    def worker(job):
+        model = make_model(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), is_dense=True)
+        optimizer = ht.DistributedOptimizer(sgd(model), model, job)
+        first = model[0].rows(torch.arange(NUM_ROWS))
+        loaders = [ht.DistributedLoader(DATA, BATCH, job, shuffle=False, train=each) for each in (True, False)]
+        run(model, optimizer, *loaders)
+        job.finish()
+        return first, [model[0].rows(torch.arange(NUM_ROWS)), *model[1:].parameters()]
+
+    first, found = run_ranks(worker, num_workers=2, timeout_s=20).results[0]
+    model = make_model(nn.Embedding.from_pretrained(first, freeze=False, sparse=True), is_dense=True)
+    run(model, sgd(model), DataLoader(DATA, BATCH), ())
+    torch.testing.assert_close(found, list(model.parameters()), rtol=1e-5, atol=1e-5)
+
+
+@pytest.mark.parametrize("is_dense", [True, False])
+@pytest.mark.parametrize("script", ["sb sb sb s", "sb- bb s", "sbbsbbbs", "sb -sb ms"])
+def test_a_kept_gradient_counts_once_if_the_groups_change_before_its_step(monkeypatch, script, is_dense):
+    """The loss is linear, so the result does not depend on when the servers apply a push."""
+    choices = itertools.cycle([([1], [2], [3]), ([1, 2, 3],), ([1, 2], [3]), ([1], [2, 3])])
+
+    def decide(self, facts, num_steps, *, measured):
+        groups = tuple(Group(index=at, workers=tuple(each)) for at, each in enumerate(next(choices)))
+        return GroupingDecision(grouping=Grouping(generation=self.grouping.generation + 1, groups=groups), reason="")
+
+    monkeypatch.setattr(Regrouping, "_due", lambda *_: True)
+    monkeypatch.setattr(Regrouping, "_decide", decide)
+
+    def run(model, optimizer, loader):
+        for epoch in script.split():
+            for letter, (ids, _) in zip(epoch, loader, strict=False):
+                if letter == "m":
+                    model.zero_grad()
+                if letter != "-":
+                    (model[0](ids).mean() + sum(param.sum() for param in model[1:].parameters())).backward()
+                if letter == "s":
+                    optimizer.step()
+                    optimizer.zero_grad()
+
+    def worker(job):
+        model = make_model(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), is_dense=is_dense)
+        optimizer = ht.DistributedOptimizer(sgd(model), model, job)
+        first = model[0].rows(torch.arange(NUM_ROWS))
+        job.barrier()
+        run(model, optimizer, ht.DistributedLoader(DATA, BATCH, job, shuffle=False))
+        job.finish()
+        return first, [model[0].rows(torch.arange(NUM_ROWS)), *model[1:].parameters()]
+
+    values = {"sync_mode": "hybrid", "heterogeneous": False, "staleness.decay": "none", "staleness.lookahead": False}
+    outcome = run_ranks(worker, num_workers=3, config=resolve([Layer(source="test", values=values)]).config)
+    assert len(outcome.of_event("grouping")) > 2
+    first, found = outcome.results[0]
+    model = make_model(nn.Embedding.from_pretrained(first, freeze=False, sparse=True), is_dense=is_dense)
+    run(model, sgd(model), DataLoader(DATA, BATCH))
+    torch.testing.assert_close(found, list(model.parameters()), rtol=1e-5, atol=1e-5)
+    if is_dense:
+        num_applied = sum(map(script.count, "bs"))  # "m" discards one batch and computes another
+        assert outcome.applied_weight == pytest.approx(BATCH * num_applied)
