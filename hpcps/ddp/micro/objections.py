@@ -13,9 +13,7 @@ _ONCE = "do that once per optimizer step"
 class Objection(enum.Enum):
     """A reason, with a place for the script's file and line. Where several hold, the last one is given."""
 
-    KEEPS = (
-        "a micro-batch keeps a result{at} for later; reduce it to a Python number or log it, and do not keep the tensor"
-    )
+    KEEPS = "a micro-batch keeps a result{at} for later; log it at once instead, as with Lightning's self.log"
     WRITES = f"a micro-batch updates a tensor that outlives it{{at}}, such as a moving average or a total; {_ONCE}"
     NUMBER = (
         "the loss uses a number that differs between micro-batches or workers{at}, and does not come from the batch;"
