@@ -5,8 +5,8 @@
 #
 #   tests/net/suite.sh [STACK...]      default: openmpi mpich
 #
-# Environment: TIER  any but full (the default) makes a short pass: the probe and the quick tier of tests/mpi on each
-#                    stack, one restart and one planted fault on the first
+# Environment: TIER  any but full (the default) makes a short pass: the probe on each stack, one restart and one
+#                    planted fault on the first, and the quick tier of tests/mpi on the last
 #
 # A check that is missing fails. The last line is `net: N passed, N failed`, counted in checks.
 set -uo pipefail
@@ -36,8 +36,10 @@ for stack; do
     reports=build/reports/$stack-net
     TIMEOUT_S=120 check "$stack: one-sided ring of 16 MiB" \
         tests/net/run.sh "$stack" 3 --min-bytes 16777216 -- python tests/net/put_probe.py
-    TIMEOUT_S=420 check "$stack: tests/mpi" \
-        "$python" tests/support/mpi_suite.py run --net --stack "$stack" "${mpi_cases[@]}"
+    if [ "$tier" = full ] || [ "$stack" = "${*: -1}" ]; then
+        TIMEOUT_S=420 check "$stack: tests/mpi" \
+            "$python" tests/support/mpi_suite.py run --net --stack "$stack" "${mpi_cases[@]}"
+    fi
     if [ "$tier" = full ] || [ "$stack" = "$1" ]; then
         check "$stack: restarts on the surviving hosts" tests/net/inside.sh "$stack" 5 \
             "$python" -m pytest -q --tier="$tier" tests/net/test_host_loss.py --junitxml="$reports/host-loss.xml"
