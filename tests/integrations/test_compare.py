@@ -100,7 +100,6 @@ OPAQUE_MEAN = f"torch.utils.checkpoint.checkpoint(lambda out: {MSE}, out, use_re
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_compare_prints_the_launch_command_of_a_right_loss_setting(run_mpi):
     script = run_mpi.script(HEAD + "import torch.utils.checkpoint" + LOOP.format(line="", loss=OPAQUE_MEAN))
     output = compare(run_mpi, "--loss=mean", "--batches=12", script)
@@ -108,7 +107,6 @@ def test_compare_prints_the_launch_command_of_a_right_loss_setting(run_mpi):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_compare_prints_none_for_a_center_that_is_divided_by_the_local_size(run_mpi):
     line = "total = out.detach().sum(0); dist.all_reduce(total); out = out - center"
     line += "; center = 0.999 * center + 0.001 * total / (len(out) * dist.get_world_size())"
