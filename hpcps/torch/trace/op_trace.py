@@ -262,4 +262,4 @@ def set_modes(modes: list[Any]) -> None:
 
 
 # A DataLoader worker would otherwise record for as long as it lives.
-os.register_at_fork(after_in_child=lambda: set_modes([mode for mode in take_modes() if type(mode) is not OpTrace]))
+os.register_at_fork(after_in_child=lambda: set_modes([mode for mode in take_modes() if not isinstance(mode, OpTrace)]))
