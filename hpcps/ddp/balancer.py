@@ -296,7 +296,7 @@ class Balancer:
         veto = source.loader.veto
         if source.loader.status is Status.UNDECIDED:
             self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
-            state = _State.READY if active == {source.loader} else _State.OTHER
+            state = _State.READY if active == {source.loader} and self.may_activate else _State.OTHER
             veto = EvenReason.LOADERS if self._num_shared >= _MAX_SHARED else veto
         elif source.loader.status is Status.BALANCED:
             state = _State.BALANCED
@@ -320,7 +320,7 @@ class Balancer:
         verdict = self._weighting.verdict(rows[:, Column.LOSS :])
         if veto is None and not verdict.reason and (rows[:, Column.STATE] == _State.READY).all():
             veto = None if loader.global_batch else self._check(source)
-            if veto is None and verdict.is_safe and self.may_activate:
+            if veto is None and verdict.is_safe:
                 veto = self._activate(source, loss)
         reason = verdict.reason
         if veto is not None:

@@ -31,7 +31,7 @@ def join(process: ProcessState) -> Session:
     if process.ddp_session is None:
         from hpcps.ddp.lightning_hosts import allow_unequal_hosts
         from hpcps.ddp.session import Session
-        from hpcps.ddp.shared_state import process_objects
+        from hpcps.ddp.tensor_slots import process_objects
         from hpcps.torch.device.devices import gpu_identities
 
         job = hpcps.init(ddp=True)

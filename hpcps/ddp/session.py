@@ -36,7 +36,7 @@ from hpcps.ddp.inspection import (
     size_dependent_layers,
 )
 from hpcps.ddp.kept_batches import Reuse
-from hpcps.ddp.loaders import Loaders, Match, is_replay
+from hpcps.ddp.loaders import Loaders, Match, Status, is_replay
 from hpcps.ddp.local_steps import LocalSteps
 from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.micro_batch_slot import MicroBatchSlot
@@ -162,6 +162,11 @@ class Session(LoopHooks):
         """The proportions that ``hpcps compare`` imposes; empty otherwise."""
         return self._balancer.fixed_partition
 
+    @property
+    def has_refused_to_cut(self) -> bool:
+        """Whether the workers have agreed not to cut the loader of the latest batch."""
+        return self._batch.source is not None and self._batch.source.loader.status is Status.EVEN
+
     def may_move_batches(self, model: DistributedDataParallel) -> bool:
         """Return whether a step of whole micro-batches may begin for a model (``micro/``)."""
         is_wanted = self._balances and self._worker.config.partition.micro_batches and not self._is_closed
@@ -202,7 +207,7 @@ class Session(LoopHooks):
                 self._start(model, state, reason)
         self._local.begin_forward(model, state)
         if self.shared_state is not None:
-            self.shared_state.begin_forward()
+            self.shared_state.begin_forward(state.params.values())
         if self._place is not None:
             self._place.begin_forward(inputs, syncs=syncs)
         continues = self._phase.has_open_batch and self._is_same_batch()
@@ -257,7 +262,7 @@ class Session(LoopHooks):
             self.shared_state.begin_backward()
         if self._partial_gradients.is_changed and self._batch.source is not None:
             self._batch.source.loader.veto = EvenReason.PARTIAL
-        self._balancer.may_activate = self.shared_state is None or self.shared_state.has_baseline
+        self._balancer.may_activate = self.shared_state is None or self.shared_state.may_cut
         if self._place is not None:
             self._timing.discount(self._place.begin_backward(losses))
         elif self._balances and self._is_quiet:
@@ -485,7 +490,7 @@ class Session(LoopHooks):
         num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
         if self.shared_state is not None:
-            self.shared_state.end_step(is_uneven=self._is_uneven)
+            self.shared_state.end_step(is_uneven=self._is_uneven, has_moved=self.has_moved_batches)
         if self._update_guard is not None:
             self._update_guard.note_gradients(self._batch)
         loader = self._batch.source.loader if self._batch.source is not None else None

@@ -1,67 +1,47 @@
 """The backstop of balancing: state that is equal on all ranks under torchrun must stay equal.
 
 It does not matter whether batches are cut or moved, nor what the analyses of the script have concluded. The state is
-every tensor of the process that changes in an even step, outside its backward pass, and is the same on all workers
-after it: parameters, buffers, optimizer state, averages and teachers. Workers find their counterparts by value.
+every tensor of the process that is the same on all workers after the even steps, up to rounding: parameters, buffers,
+optimizer state, averages and teachers. Workers find their counterparts by value.
 
-    step 1   makes the optimizer's state
-    step 2   shows which tensors change
-    step 3   the workers agree on those that are equal
-    later    they compare them after 1, 2, 4, ... 64 uneven steps
+    first update    makes the optimizer's state; then the tensors are collected (``tensor_slots.py``)
+    second update   shows which of them change; then the workers agree on those that are equal
+    uneven steps    they compare them after 1, 2, 4, 8 and then every 16 steps
+
+A tensor that changed alike on all workers is certainly replicated, so its drift ends the job. One that was *idle* may
+be updated only now and then, or may be meant to differ later. Its drift therefore only stops micro-batches from moving.
 """
 
 from __future__ import annotations
 
-import gc
 import math
-import weakref
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
-from functools import partial
-from typing import Any, TypeAlias
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import numpy as np
 import torch
 
 from hpcps.ddp.fingerprints import NUM_PROJECTIONS, Fingerprint, fingerprint, is_readable
+from hpcps.ddp.tensor_slots import Slot, evenly_spaced, slots_of
 from hpcps.ddp.weights import Floats
 from hpcps.errors import DataError
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["SharedState", "process_objects"]
+__all__ = ["SharedState"]
 
-_Getter: TypeAlias = Callable[[], object]
+_CHECK_INTERVAL = 16
 _LAST_CHECK = 64
-"""Uneven steps after which only `DriftGuard` goes on. A script may later make its ranks differ on purpose."""
-_EQUAL_FRAC = 0.01
+"""Uneven steps after which a drift no longer ends the job: a script may later make its ranks differ on purpose."""
 _DRIFT_FRAC = 0.05
-"""Differences between workers, beyond rounding and as fractions of a tensor's own change, up to which it counts as
-equal, and from which it has drifted. The gap keeps the noise of unequal kernels from ending a job."""
-_KINDS = (torch.Tensor, torch.nn.Module, torch.optim.Optimizer)
-
-
-def process_objects() -> list[Any]:
-    """Return the tensors, modules and optimizers of this process."""
-    objects = gc.get_objects()
-    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, _KINDS)}
-    return [each for each in objects if type(each) in kinds]
-
-
-@dataclass(slots=True)
-class _Slot:
-    """A place that holds a tensor. It keeps nothing alive."""
-
-    name: str
-    get: _Getter
-    numel: int
-    last: Fingerprint
-    change: float = 0.0
-
-    def read(self) -> Fingerprint | None:
-        tensor = self.get()
-        is_same_kind = isinstance(tensor, torch.Tensor) and is_readable(tensor) and tensor.numel() == self.numel
-        return fingerprint(tensor) if is_same_kind and isinstance(tensor, torch.Tensor) else None
+"""The difference between workers, beyond rounding and as a fraction of a tensor's own change, that is a drift."""
+_MAX_IDLE = 64
+"""Idle tensors that are compared. A frozen model has hundreds, and reading each waits for the device."""
+_MAX_DELAY_STEPS = 24
+"""Steps for which cutting waits for two updates. A loss scaler may skip the first 16."""
+_MAX_SEARCH_STEPS = 256
+_NUM_PROBES = 4
+"""Trained parameters that show an update."""
 
 
 class SharedState:
@@ -70,120 +50,156 @@ class SharedState:
     Args:
         worker: this worker.
         find: returns the tensors, modules and optimizers to look at.
+
+    Attributes:
+        drifted: the name of an idle tensor that has begun to differ since micro-batches move, or "". All workers agree.
     """
 
     def __init__(self, worker: WorkerContext, find: Callable[[], Iterable[Any]]) -> None:
+        self.drifted = ""
         self._worker = worker
         self._find = find
-        self._slots: list[_Slot] = []
-        self._counterparts: list[list[int]] = []
-        """For each of the first worker's slots that is equal everywhere: this worker's slots with the same values."""
+        self._slots: list[Slot] = []
+        self._counterparts: dict[int, list[int]] | None = None
+        """By each of the first worker's slots that is equal everywhere: this worker's slots with the same values."""
+        self._idle: set[int] = set()
+        """Those of its keys that have not changed in the even steps."""
+        self._due: list[int] = []
+        """Those that the current step compares."""
+        self._latest: dict[int, Fingerprint | None] = {}
         self._before_backward: list[Fingerprint | None] = []
-        self._latest: list[Fingerprint | None] = []
+        self._is_in_backward = False
+        self._probe: list[bytes] = []
+        self._num_updates = 0
         self._num_steps = 0
         self._num_uneven = 0
         self._has_begun = False
 
     @property
-    def has_baseline(self) -> bool:
-        """Whether the even steps that it needs are over."""
-        return self._num_steps >= 2
+    def may_cut(self) -> bool:
+        """Whether the even steps that this worker needs are over."""
+        return self._num_updates >= 2 or self._num_steps >= _MAX_DELAY_STEPS
 
-    def begin_forward(self) -> None:
+    def begin_forward(self, trained: Iterable[torch.Tensor]) -> None:
         """Run before a training forward pass. Between two steps the script's state is at rest."""
         if self._has_begun:
             return
         self._has_begun = True
-        with untraced():
-            if self._num_steps == 1:
-                self._slots = list(_slots_of(self._find()))
-            elif self._num_steps == 2:
-                self._keep_changed()
-            elif self._is_due:
-                self._latest = self._read()
+        if self._counterparts is not None:
+            self._latest = {each: self._slots[each].read() for key in self._due for each in self._counterparts[key]}
+        elif self._num_updates < 2 and self._is_updated(trained):
+            self._num_updates += 1
+            if self._num_updates == 1:
+                self._slots = slots_of(self._find())
+            else:
+                self._note_changes()
 
     def begin_backward(self) -> None:
         """Run before a backward pass that reduces the gradient."""
-        if self._num_steps == 1:
-            self._before_backward = self._read()
+        if self._num_updates == 1 and self._counterparts is None and not self._before_backward:
+            self._before_backward = [slot.read() for slot in self._slots]
+            self._is_in_backward = True
 
-    def end_step(self, *, is_uneven: bool) -> None:
+    def end_step(self, *, is_uneven: bool, has_moved: bool) -> None:
         """Run after that pass. Collective over the workers.
 
         Raises:
-            DataError: a tensor that was equal on all workers has drifted apart.
+            DataError: a tensor that changed alike on all workers has drifted apart.
         """
-        if self._num_steps == 1 and self._before_backward:  # what changes in backward holds gradients
-            pairs = zip(self._slots, self._before_backward, self._read(), strict=True)
-            self._slots = [slot for slot, old, new in pairs if old and new and not _distance(old.values, new.values)]
-        elif self._num_steps == 2:
-            self._match()
-        elif self._is_due:
-            self._compare()
-        self._num_steps += 1
-        self._num_uneven += is_uneven and self._num_steps > 2
         self._has_begun = False
+        self._num_steps += 1
+        if self._counterparts is None:
+            self._drop_gradients()
+            if self._gather([self._num_updates >= 2]).all():
+                self._match()
+            elif self._num_steps >= _MAX_SEARCH_STEPS:
+                self._counterparts = {}
+        elif self._due:
+            self._compare()
+        self._num_uneven += is_uneven and self._counterparts is not None
+        self._due = []
+        count = self._num_uneven
+        if count and (count.bit_count() == 1 or not count % _CHECK_INTERVAL):
+            is_due = {False: count <= _LAST_CHECK, True: has_moved and not self.drifted}
+            self._due = [key for key in self._counterparts or () if is_due[key in self._idle]]
 
-    @property
-    def _is_due(self) -> bool:
-        return bool(self._counterparts) and self._num_uneven <= _LAST_CHECK and self._num_uneven.bit_count() == 1
-
-    def _read(self) -> list[Fingerprint | None]:
+    def _is_updated(self, trained: Iterable[torch.Tensor]) -> bool:
+        last = self._probe
         with untraced():
-            return [slot.read() for slot in self._slots]
+            probes = evenly_spaced([each for each in trained if is_readable(each)], _NUM_PROBES)
+            self._probe = [fingerprint(each).values.tobytes() for each in probes]
+        return bool(last) and last != self._probe
 
-    def _keep_changed(self) -> None:
-        """Whole numbers are counts, such as that of the samples, which uneven batches make differ rightly."""
-        for slot, found in zip(self._slots, self._read(), strict=True):
+    def _drop_gradients(self) -> None:
+        """What changes in a backward pass holds gradients, as the buffers of the reduction do."""
+        if self._is_in_backward:
+            self._is_in_backward = False
+            found = ((slot, old, slot.read()) for slot, old in zip(self._slots, self._before_backward, strict=True))
+            self._slots = [slot for slot, old, new in found if old and new and not _distance(old.values, new.values)]
+
+    def _note_changes(self) -> None:
+        """Leave out whole numbers: they are counts, such as that of the samples, or totals that are still 0."""
+        kept = []
+        for slot in self._slots:
+            found = slot.read()
             if found is not None and not found.is_whole:
                 slot.change = float(_distance(found.values, slot.last.values))
                 slot.last = found
-        self._slots = [slot for slot in self._slots if slot.change]
+                kept.append(slot)
+        self._slots = kept
 
     def _match(self) -> None:
-        own = np.array([[slot.numel, *slot.last.values] for slot in self._slots]).reshape(-1, 1 + NUM_PROJECTIONS)
-        changes = np.array([slot.change for slot in self._slots])
-        rounding = np.array([_rounding(slot.last) for slot in self._slots])
-        limits = np.minimum(rounding + _EQUAL_FRAC * changes, changes / 8)
+        rows = [[slot.numel, bool(slot.change), *slot.last.values] for slot in self._slots]
+        own = np.array(rows).reshape(-1, 2 + NUM_PROJECTIONS)
+        # A change that is hardly above the rounding does not show whether the workers make it alike.
+        limits = np.array([min(_rounding(slot.last), slot.change / 8 or math.inf) for slot in self._slots])
+        first = self._of_first_worker(own)
         found = []
-        for row in self._of_first_worker(own):
-            alike = np.flatnonzero(own[:, 0] == row[0])
-            found.append(alike[_distance(own[alike, 1:], row[1:]) <= limits[alike]].tolist())
-        is_shared = self._gather([bool(each) for each in found]).all(axis=0)
-        self._counterparts = [each if shared else [] for each, shared in zip(found, is_shared, strict=False)]
-        if not any(self._counterparts):
-            self._counterparts = []
+        for row in first:
+            alike = np.flatnonzero((own[:, :2] == row[:2]).all(axis=1))
+            found.append(alike[_distance(own[alike, 2:], row[2:]) <= limits[alike]].tolist())
+        shared = np.flatnonzero(self._gather([bool(each) for each in found]).all(axis=0)).tolist()
+        self._idle = set(evenly_spaced([key for key in shared if not first[key, 1]], _MAX_IDLE))
+        self._counterparts = {key: found[key] for key in shared if first[key, 1] or key in self._idle}
 
     def _compare(self) -> None:
-        latest = self._latest or [None] * len(self._slots)
-        self._latest = []
-        own = np.array([[math.nan] * NUM_PROJECTIONS if each is None else each.values for each in latest])
-        drifted = ""
-        for row, indices in zip(self._of_first_worker(own), self._counterparts, strict=True):
-            if indices and all(self._differs(self._slots[each], latest[each], row) for each in indices):
-                drifted = drifted or self._slots[indices[0]].name
-        flags = self._gather([bool(drifted)])[:, 0]
-        if flags.any():
-            name = self._worker.client.broadcast_bytes(drifted.encode(), source=int(flags.argmax())).decode()
+        assert self._counterparts is not None
+        gone = [math.nan] * NUM_PROJECTIONS
+        own = np.array([gone if (found := self._latest.get(key)) is None else found.values for key in self._due])
+        names = {False: "", True: ""}
+        for key, other in zip(self._due, self._of_first_worker(own), strict=True):
+            if all(self._differs(each, other) for each in self._counterparts[key]):
+                names[key in self._idle] = self._slots[self._counterparts[key][0]].name
+        self._latest = {}
+        flags = self._gather([bool(names[False]), bool(names[True])])
+        if flags[:, 0].any():
             raise DataError(
-                f"cannot balance the batches: {name} was equal on all workers, and drifts apart since their work is"
-                " uneven, so its update depends on the local batch size or on the number of micro-batches; update it"
-                " once per optimizer step and from sums over all ranks, or pass --heterogeneous off"
+                f"cannot balance the batches: {self._name(names[False], flags[:, 0])} was equal on all workers, and"
+                " drifts apart since their work is uneven, so its update depends on the local batch size or on the"
+                " number of micro-batches; update it once per optimizer step and from sums over all ranks, or pass"
+                " --heterogeneous off"
             )
+        if flags[:, 1].any():
+            self.drifted = self._name(names[True], flags[:, 1])
 
-    def _differs(self, slot: _Slot, found: Fingerprint | None, other: Floats) -> bool:
+    def _differs(self, index: int, other: Floats) -> bool:
+        found = self._latest.get(index)
         if found is None:
             return False
+        slot = self._slots[index]
         change = max(slot.change, float(_distance(found.values, slot.last.values)))
         limit = _rounding(found) * math.sqrt(self._num_steps) + _DRIFT_FRAC * change
         return bool(_distance(found.values, other) > limit)  # False if the other is gone
 
+    def _name(self, own: str, flags: Floats) -> str:
+        return self._worker.client.broadcast_bytes(own.encode(), source=int(flags.argmax())).decode()
+
     def _of_first_worker(self, table: Floats) -> Floats:
-        with self._worker.metrics.waiting():
+        with self._worker.metrics.waiting():  # the table may be empty, and a message may not
             data = self._worker.client.broadcast_bytes(table.astype(np.float64).tobytes() + bytes(8))
         return np.frombuffer(data)[:-1].reshape(-1, table.shape[1])
 
-    def _gather(self, row: list[bool]) -> Floats:
+    def _gather(self, row: Sequence[bool]) -> Floats:
         with self._worker.metrics.waiting():
             return self._worker.client.gather([*row, True], "the other workers' state")[:, :-1]
 
@@ -194,46 +210,3 @@ def _distance(first: Floats, second: Floats) -> Floats:
 
 def _rounding(found: Fingerprint) -> float:
     return 4 * found.eps * found.norm
-
-
-def _slots_of(objects: Iterable[Any]) -> Iterator[_Slot]:
-    """Modules and optimizers may rebind their tensors, so theirs are found by name, and all others by identity."""
-    objects = list(objects)
-    tensors = [each for each in objects if issubclass(type(each), torch.Tensor) and is_readable(each)]
-    gradients = (each.grad for each in tensors if each.is_leaf and each.grad is not None)
-    excluded = {each.untyped_storage()._cdata for each in gradients if is_readable(each)}
-    seen: set[int] = set()
-    # A loose single value is often a loss that the script reduces only when it logs it.
-    loose = ((f"a tensor of shape {list(each.shape)}", weakref.ref(each)) for each in tensors if each.numel() > 1)
-    for name, get in (*_named_places(objects), *loose):
-        tensor = get()
-        if not isinstance(tensor, torch.Tensor) or id(tensor) in seen or not is_readable(tensor):
-            continue
-        seen.add(id(tensor))
-        if tensor.is_floating_point() and tensor.is_leaf and tensor.untyped_storage()._cdata not in excluded:
-            yield _Slot(name, get, tensor.numel(), fingerprint(tensor))
-
-
-def _named_places(objects: Iterable[Any]) -> Iterator[tuple[str, _Getter]]:
-    for owner in objects:
-        kind = type(owner)
-        if issubclass(kind, torch.nn.Module):
-            for table in ("_parameters", "_buffers"):
-                found = vars(owner).get(table)
-                for key in found if isinstance(found, dict) else ():
-                    yield f"{kind.__name__}.{key}", partial(_of_module, weakref.ref(owner), table, key)
-        elif issubclass(kind, torch.optim.Optimizer):
-            for param, state in vars(owner).get("state", {}).items():
-                for key in state if isinstance(param, torch.Tensor) and isinstance(state, dict) else ():
-                    get = partial(_of_optimizer, weakref.ref(owner), weakref.ref(param), key)
-                    yield f"the state {key} of {kind.__name__}", get
-
-
-def _of_module(module: _Getter, table: str, key: str) -> object:
-    owner = module()
-    return None if owner is None else vars(owner)[table].get(key)
-
-
-def _of_optimizer(optimizer: _Getter, param: _Getter, key: str) -> object:
-    owner = optimizer()
-    return None if owner is None else vars(owner)["state"].get(param(), {}).get(key)

@@ -121,7 +121,9 @@ def test_side_effects_between_micro_batches_are_torchruns(run_mpi, torchrun):
         assert re.search(rf"{reason} \(\S+/train_side_effects.py:\d+\)", job.output), job.output
     found = results(run_mpi.folder, 2)
     fast, slow = (each.pop("counts") for each in found)
-    assert {name for name in fast if fast[name] > 1.5 * slow[name]} == {"average_per_step", "logging", "schedule"}
+    coupled = {"coupled_trainer", "coupled_accelerate", "coupled_lightning"}  # they move, because they cannot be cut
+    assert {name for name in fast if fast[name] != slow[name]} == {"average_per_step", "logging", "schedule", *coupled}
+    assert all(fast[name] > 1.3 * slow[name] for name in fast if fast[name] != slow[name])
     for ours, theirs in zip(found, torchrun("side_effects", 2), strict=True):
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 

@@ -43,7 +43,7 @@ def patch(module: Any, *, session: Session) -> None:
             if isinstance(loader, module.DataLoaderDispatcher):  # only the first worker reads the loader inside it
                 batches = session.streams.begin_pass(loader.dataset).batches(batches)
             loop = read_loop(sys._getframe(1), loader)  # in a generator, this is the frame that asks for a batch
-            if loop is not None and _accumulates(loop.accelerator, loader):
+            if loop is not None and _accumulates(loop.accelerator):
                 if loop.objection:
                     session.notices.say_unmoved(loop.objection)
                 else:
@@ -65,7 +65,14 @@ def new_steps(session: Session, loader: Any, accelerator: Any, *, may_cut: bool 
         num_steps = -(-len(loader) // accelerator.gradient_accumulation_steps)
     except TypeError:
         num_steps = 0
-    return WholeSteps(session, num_steps=num_steps, may_cut=may_cut, allows_totals=not may_cut)
+    try:
+        batch_size = loader.total_batch_size // accelerator.num_processes
+    except (AttributeError, TypeError):  # a batch sampler of the script's own
+        batch_size = 1
+    prefers_cutting = may_cut and not accumulates_enough(accelerator.gradient_accumulation_steps, batch_size)
+    return WholeSteps(
+        session, num_steps=num_steps, may_cut=may_cut, allows_totals=not may_cut, prefers_cutting=prefers_cutting
+    )
 
 
 def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, steps: WholeSteps) -> Iterator[Any]:
@@ -85,7 +92,8 @@ def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, step
     while steps.is_active and not has_ended:
         count = accelerator.gradient_accumulation_steps
         model = steps.wrapper_of(accelerator._models)
-        if model is None or accelerator.step % count:  # the script has left an earlier loop in the middle of a step
+        # A step is under way if it was left to the session, or if the script has left an earlier loop in its middle.
+        if model is None or accelerator.step % count or steps.waits:
             yield from (batch for batch, _ in draw(1))
             continue
         rates = _learning_rates(accelerator)
@@ -100,15 +108,9 @@ def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, step
     yield from batches  # the loader ends its epoch when it is asked for one more
 
 
-def _accumulates(accelerator: Any, loader: Any) -> bool:
+def _accumulates(accelerator: Any) -> bool:
     count = accelerator.gradient_accumulation_steps
-    if needs_equal_counts(accelerator, count) or not accelerator.gradient_state.sync_with_dataloader:
-        return False
-    try:
-        batch_size = loader.total_batch_size // accelerator.num_processes
-    except (AttributeError, TypeError):  # a batch sampler of the script's own
-        batch_size = 1
-    return accumulates_enough(count, batch_size)
+    return not needs_equal_counts(accelerator, count) and bool(accelerator.gradient_state.sync_with_dataloader)
 
 
 def _learning_rates(accelerator: Any) -> list[float]:

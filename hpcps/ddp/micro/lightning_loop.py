@@ -51,6 +51,7 @@ class DeferredRun:
         self._session = session
         self._model: Any = None
         self._num_accumulated = 0
+        self._is_deferring = False
         self._steps: WholeSteps | None = None
         self._calls: list[Any] = []
 
@@ -67,7 +68,11 @@ class DeferredRun:
         steps = self._steps
         if steps is None or self._ddp is None or not (steps.is_active and self._session.may_move_batches(self._ddp)):
             return type(loop).run(loop, optimizer, batch_idx, kwargs)
-        if (zero_grad := loop._make_zero_grad_fn(batch_idx, optimizer)) is not None:
+        zero_grad = loop._make_zero_grad_fn(batch_idx, optimizer)  # only the first batch of a step has one
+        self._is_deferring = self._is_deferring or (zero_grad is not None and not steps.waits)
+        if not self._is_deferring:
+            return type(loop).run(loop, optimizer, batch_idx, kwargs)
+        if zero_grad is not None:
             self._calls = []
             if trainer.fit_loop._should_accumulate():  # else the step has one batch, whose closure does it
                 zero_grad()
@@ -110,7 +115,8 @@ class DeferredRun:
         self._ddp = ddp_of(self._model)
         self._steps = None
         self._calls = []
-        if "batch" not in kwargs or not accumulates_enough(num_accumulated, leading_length(kwargs) or 1):
+        self._is_deferring = False
+        if "batch" not in kwargs or num_accumulated < 2:
             return
         if hook := _own_hook([trainer.lightning_module, trainer.datamodule, *trainer.callbacks]):
             self._session.notices.say_unmoved(
@@ -120,7 +126,8 @@ class DeferredRun:
             return
         num_batches = trainer.num_training_batches
         num_steps = -(-num_batches // num_accumulated) if isinstance(num_batches, int) else 0
-        self._steps = WholeSteps(self._session, num_steps=num_steps)
+        is_fine = accumulates_enough(num_accumulated, leading_length(kwargs) or 1)
+        self._steps = WholeSteps(self._session, num_steps=num_steps, prefers_cutting=not is_fine)
 
 
 def _lengths(module: Any) -> list[int]:

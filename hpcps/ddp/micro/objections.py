@@ -42,6 +42,10 @@ class Objection(enum.Enum):
         "the gradients are not reduced exactly in the last micro-batch of each step{at}; reduce them there and only"
         " there"
     )
+    DRIFTS = (
+        "{what} was equal on all workers and has begun to differ, as it does if some micro-batches update it; if so,"
+        f" {_ONCE}"
+    )
     NO_LOSS = "no loss was seen; start the script with --ddp, or write weighted(loss).backward()"
 
 

@@ -74,6 +74,7 @@ class WholeSteps:
         num_steps: steps per epoch; 0 if unknown.
         may_cut: False if the script has asked for batches that keep their size.
         allows_totals: the script has asked for moving, so it may add up its losses.
+        prefers_cutting: the steps have so few micro-batches that these move only if they cannot be cut.
 
     Attributes:
         is_active: False once the loop is left to the session.
@@ -82,7 +83,13 @@ class WholeSteps:
     """
 
     def __init__(
-        self, session: Session, *, num_steps: int = 0, may_cut: bool = True, allows_totals: bool = False
+        self,
+        session: Session,
+        *,
+        num_steps: int = 0,
+        may_cut: bool = True,
+        allows_totals: bool = False,
+        prefers_cutting: bool = False,
     ) -> None:
         self.is_active = True
         self.is_uneven = False
@@ -92,6 +99,7 @@ class WholeSteps:
         self._num_steps = num_steps
         self._may_cut = may_cut
         self._allows_totals = allows_totals
+        self._prefers_cutting = prefers_cutting
         self._dealer = Dealer(self._worker)
         self._hand: Hand | None = None
         self._replicas = DriftGuard()
@@ -110,6 +118,12 @@ class WholeSteps:
         parts = {id(part) for module in modules for part in (module, getattr(module, "_orig_mod", module))}
         found = (each for each in reversed(self._session.ddp_models) if {id(each), id(each.module)} & parts)
         return next(found, None)
+
+    @property
+    def waits(self) -> bool:
+        """Whether the next step is left to the session, which may still cut it. Ask only between two steps."""
+        self._prefers_cutting &= not self._session.has_refused_to_cut
+        return self._prefers_cutting
 
     @property
     def is_on_trial(self) -> bool:
@@ -173,7 +187,10 @@ class WholeSteps:
             self.object(Objection.UNEVEN)
         offers = self._dealer.offer(batches, self._extras(), device=model.device)
         self._check_replicas(offers)
-        if self._trial is not None:
+        state = self._session.shared_state
+        if self._may_move and self.has_moved and state is not None and state.drifted:
+            self._stop(Finding(Objection.DRIFTS, state.drifted), offers)
+        elif self._trial is not None:
             self._judge(self._trial, offers)
         elif self._may_move and (not self._num_dealt % _TRIAL_INTERVAL or offers.extras[:, _WANTS_TRIAL].any()):
             self._wants_trial = False
@@ -211,7 +228,6 @@ class WholeSteps:
 
     def _judge(self, trial: Trial, offers: Offers) -> None:
         """End the trial if the workers' evidence allows that."""
-        notices = self._session.notices
         finding = self._agree(trial, offers.extras[:, _OBJECTION])
         if finding is None and not offers.can_be_sent:
             finding = Finding(Objection.UNSENDABLE, self._dealer.unsendable)
@@ -222,22 +238,26 @@ class WholeSteps:
         self._sites.update(trial.sites)
         self._total_site = trial.total_site
         if finding is not None:
-            late = (
-                "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
-                if self.has_moved
-                else ""
-            )
-            self._may_move = False
-            if self._shape is None and not self._may_cut:
-                self._shape = LoaderSize(offers.num_samples, self._num_steps)
-            self.is_active = self._shape is not None
-            notices.say_unmoved(f"{finding}{late}", may_cut=not self.is_active)
+            self._stop(finding, offers)
         elif self._shape is None:
             self._shape = LoaderSize(offers.num_samples, self._num_steps, True)
-            notices.say(
+            self._session.notices.say(
                 f"balancing whole micro-batches: {len(offers.owners)} per step; a faster worker runs more micro-batches"
                 " per step, and their losses need no weights"
             )
+
+    def _stop(self, finding: Finding, offers: Offers) -> None:
+        self._trial = None
+        late = (
+            "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
+            if self.has_moved
+            else ""
+        )
+        self._may_move = False
+        if self._shape is None and not self._may_cut:
+            self._shape = LoaderSize(offers.num_samples, self._num_steps)
+        self.is_active = self._shape is not None
+        self._session.notices.say_unmoved(f"{finding}{late}", may_cut=not self.is_active)
 
     def _agree(self, trial: Trial, objections: Floats) -> Finding | None:
         """Return the weightiest of the workers' findings. Collective over the workers."""

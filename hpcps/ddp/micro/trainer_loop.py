@@ -38,15 +38,13 @@ def patch(module: Any, *, session: Session) -> None:
 
 @contextmanager
 def deferred_steps(trainer: Any, session: Session, *, attach: Callable[[Any], None] | None = None) -> Iterator[None]:
-    """Move a trainer's micro-batches, if it accumulates enough or the adapter's ``micro_batches`` says so.
+    """Move a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it.
 
     ``attach`` reports its model to the session, unless the patches do.
     """
     num_accumulated = trainer.args.gradient_accumulation_steps
     is_wanted = getattr(trainer, "_micro_batches", None)
-    if is_wanted is None:
-        is_wanted = accumulates_enough(num_accumulated, trainer.args.per_device_train_batch_size)
-    if not is_wanted or needs_equal_counts(trainer.accelerator, num_accumulated):
+    if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
         yield
         return
     own = vars(trainer).get("training_step")
@@ -70,6 +68,8 @@ class _DeferredStep:
         self._model: Any = None
         self._steps = WholeSteps(session)
         self._is_asked = bool(getattr(trainer, "_micro_batches", None))
+        self._is_inside_step = False
+        """A step has begun whose micro-batches run at once."""
         self._calls: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
 
     def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
@@ -77,6 +77,9 @@ class _DeferredStep:
         if model is not self._model:  # auto_find_batch_size starts again with another
             self._begin(model)
         if self._ddp is None or not (self._steps.is_active and self._session.may_move_batches(self._ddp)):
+            return self.__wrapped__(model, *args, **kwargs)
+        if not self._calls and (self._is_inside_step or self._steps.waits):
+            self._is_inside_step = not self._ddp.require_backward_grad_sync
             return self.__wrapped__(model, *args, **kwargs)
         if not (self._calls or self._is_asked) and (hook := _substep_hook(trainer)):
             self._steps.is_active = False
@@ -110,7 +113,16 @@ class _DeferredStep:
         self._ddp = ddp_of(model)
         num_steps = state.max_steps // state.num_train_epochs if has_epochs else 0
         is_asked = self._is_asked
-        self._steps = WholeSteps(self._session, num_steps=num_steps, may_cut=not is_asked, allows_totals=is_asked)
+        args = self._trainer.args
+        is_fine = is_asked or accumulates_enough(args.gradient_accumulation_steps, args.per_device_train_batch_size)
+        self._steps = WholeSteps(
+            self._session,
+            num_steps=num_steps,
+            may_cut=not is_asked,
+            allows_totals=is_asked,
+            prefers_cutting=not is_fine,
+        )
+        self._is_inside_step = False
         self._calls = []
 
 

@@ -13,8 +13,10 @@ from torch.utils.data import DataLoader, Subset
 
 NUM_ACCUMULATED = 4
 DATA = Subset(common.make_dataset(), range(80))
+LARGE = common.make_dataset()
 results = {}
 counts = {}
+QUIET_TRAINER = {"use_cpu": True, "ddp_backend": "gloo", "save_strategy": "no", "disable_tqdm": True, "report_to": []}
 
 
 def counted(name):
@@ -22,6 +24,22 @@ def counted(name):
     counts[name] = 0
     model.register_forward_pre_hook(lambda *_: counts.update({name: counts[name] + 1}))
     return model
+
+
+def in_batch_negatives(outputs):
+    return cross_entropy(outputs @ outputs.T, torch.arange(len(outputs)))
+
+
+def coupled_with_accelerate(name):
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3)
+    model = counted(name)
+    model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), DataLoader(LARGE, 4))
+    for x, _ in loader:
+        with accelerator.accumulate(model):
+            accelerator.backward(in_batch_negatives(model(x)))
+            optimizer.step()
+            optimizer.zero_grad()
+    results[name] = common.flat(model)
 
 
 def averaging(name, *, in_each_iteration):
@@ -50,6 +68,11 @@ class Classifier(torch.nn.Module):
         return {"loss": cross_entropy(self.layers(x), labels)}
 
 
+class Encoder(Classifier):
+    def forward(self, x, labels):
+        return {"loss": in_batch_negatives(self.layers(x))}
+
+
 class GradientNorms(transformers.TrainerCallback):
     def __init__(self):
         self.norms = []
@@ -60,13 +83,19 @@ class GradientNorms(transformers.TrainerCallback):
 
 def with_substep_callback(name):
     options = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": NUM_ACCUMULATED, "max_steps": 6}
-    arguments = transformers.TrainingArguments(
-        name, use_cpu=True, ddp_backend="gloo", save_strategy="no", disable_tqdm=True, report_to=[], **options
-    )
+    arguments = transformers.TrainingArguments(name, **options, **QUIET_TRAINER)
     callback = GradientNorms()
     rows = [{"x": x, "labels": y} for x, y in DATA]
     transformers.Trainer(Classifier(name), arguments, train_dataset=rows, callbacks=[callback]).train()
     results[name] = torch.tensor(callback.norms)
+
+
+def coupled_with_trainer(name):
+    options = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 3, "max_steps": 12, "optim": "sgd"}
+    model = Encoder(name)
+    arguments = transformers.TrainingArguments(name, learning_rate=0.1, **options, **QUIET_TRAINER)
+    transformers.Trainer(model, arguments, train_dataset=[{"x": x, "labels": y} for x, y in LARGE]).train()
+    results[name] = common.flat(model)
 
 
 class Module(lightning.LightningModule):
@@ -94,6 +123,11 @@ class Logging(Module):
 
     def on_train_epoch_end(self):
         self.seen += [float(value) for _, value in sorted(self.trainer.callback_metrics.items())]
+
+
+class Contrasting(Module):
+    def training_step(self, batch, batch_idx):
+        return in_batch_negatives(self.layers(batch[0]))
 
 
 class Keeping(Module):
@@ -129,6 +163,9 @@ def with_lightning(name, kind, *, batch_size=1, **options):
 averaging("average_per_step", in_each_iteration=False)
 averaging("average_per_iteration", in_each_iteration=True)
 with_substep_callback("callback")
+coupled_with_trainer("coupled_trainer")
+coupled_with_accelerate("coupled_accelerate")
+with_lightning("coupled_lightning", Contrasting, batch_size=4, accumulate_grad_batches=3, max_epochs=4)
 with_lightning("logging", Logging)
 with_lightning("keeping", Keeping)
 with_lightning("keeping_cut", Keeping, batch_size=4)

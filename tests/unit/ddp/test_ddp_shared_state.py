@@ -7,7 +7,7 @@ from ddp_ranks import NUM_CLASSES, flat, make_dataset, make_model, with_hpcps, w
 from micro_scripts import training
 from torch import nn
 
-from hpcps.ddp.shared_state import process_objects
+from hpcps.ddp.tensor_slots import process_objects, slots_of
 from hpcps.errors import DataError
 
 
@@ -17,7 +17,7 @@ class Centering(nn.Module):
         self.register_buffer("center", torch.zeros(NUM_CLASSES, dtype=torch.float64))
 
 
-def train(update):
+def train(update, *, num_skipped=0):
     """The ranks are threads of one process, so each shows only its own objects."""
 
     def script(rank):
@@ -31,8 +31,9 @@ def train(update):
             optimizer.zero_grad()
             outputs = model(x)
             rank.backward(F.cross_entropy(outputs, y))
-            optimizer.step()
-            update(rank, outputs.detach(), state)
+            if state["step"] >= num_skipped:
+                optimizer.step()
+                update(rank, outputs.detach(), state)
             state["step"] += 1
         return flat(model)
 
@@ -69,6 +70,11 @@ def test_state_that_follows_the_local_batch_size_ends_the_job(update, name):
         with_hpcps(train(update))
 
 
+def test_the_comparison_waits_for_the_steps_that_a_loss_scaler_skips():
+    with pytest.raises(DataError, match="was equal on all workers, and drifts apart"):
+        with_hpcps(train(writes_a_tensor, num_skipped=4))
+
+
 def by_the_pooled_count(rank, outputs, state):
     state["loose"].lerp_(rank.total(outputs.sum(0)) / rank.total(torch.tensor(len(outputs))), 0.1)
 
@@ -81,6 +87,11 @@ def counts_samples(rank, outputs, state):
     state["loose"] += len(outputs)
 
 
+def adds_up_losses_and_samples(rank, outputs, state):
+    state["loose"][0] += 1.3 + 0.001 * rank.index
+    state["loose"][1] += len(outputs)
+
+
 def begins_later(rank, outputs, state):
     if state["step"] > 4:
         is_local(rank, outputs, state)
@@ -91,7 +102,10 @@ def rounds_differently(rank, outputs, state):
     state["loose"] *= 1 + 1e-4 * rank.index
 
 
-@pytest.mark.parametrize("update", [by_the_pooled_count, is_local, counts_samples, begins_later, rounds_differently])
+@pytest.mark.parametrize(
+    "update",
+    [by_the_pooled_count, is_local, counts_samples, adds_up_losses_and_samples, begins_later, rounds_differently],
+)
 def test_state_that_is_right_or_differs_under_torchrun_too_passes(update):
     run = with_hpcps(train(update))
     assert run.is_uneven and not run.warnings
@@ -114,6 +128,29 @@ def test_an_average_that_moves_to_every_micro_batch_after_the_trial_ends_the_job
 
     with pytest.raises(DataError, match=r"a tensor of shape \[12, 6\] was equal on all workers"):
         with_hpcps(training(before_step=before_step, after=after))
+
+
+def test_a_teacher_that_some_micro_batches_update_ends_the_moving_with_a_warning():
+    def before_step(rank, drawn, state):
+        if not state["step"]:
+            state["teacher"] = next(state["model"].parameters()).detach().clone()
+            rank.session.compare_state(lambda: [state["teacher"]])
+        state["log"].append(state["count"])
+
+    def after(rank, loss, state):
+        if state["count"] % 14 == 0:
+            state["teacher"].data.lerp_(next(state["model"].parameters()).data, 0.3)
+
+    run = with_hpcps(training(before_step=before_step, after=after, num_steps=12))
+    assert "a tensor of shape [12, 6] was equal on all workers and has begun to differ" in run.warnings
+    assert "earlier steps may differ" in run.warnings
+    assert [count - log[-2] for _, count, log in run.results] == [8, 8]
+
+
+def test_a_dataset_of_many_tensors_does_not_crowd_out_the_state():
+    average = torch.zeros(3).add_(0.5)
+    slots = slots_of([*(torch.rand(8) for _ in range(5000)), average])
+    assert len(slots) < 1000 and any(slot.get() is average for slot in slots)
 
 
 def test_the_objects_of_the_process_are_found():

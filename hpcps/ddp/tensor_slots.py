@@ -1,0 +1,122 @@
+"""Finds the long-lived tensors of a script, and reads them later without keeping them alive."""
+
+from __future__ import annotations
+
+import gc
+import heapq
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
+
+import torch
+
+from hpcps.ddp.fingerprints import Fingerprint, fingerprint, is_readable
+from hpcps.torch.trace.op_trace import untraced
+
+__all__ = ["Slot", "evenly_spaced", "process_objects", "slots_of"]
+
+_Item = TypeVar("_Item")
+_Getter: TypeAlias = Callable[[], object]
+_KINDS = (torch.Tensor, torch.nn.Module, torch.optim.Optimizer)
+_MAX_NAMED = 4096
+_MAX_LOOSE = 512
+"""Tensors of modules and optimizers, and others, that get a slot. A dataset may hold millions."""
+
+
+@dataclass(slots=True)
+class Slot:
+    """A place that holds a tensor.
+
+    Attributes:
+        name: for messages.
+        get: returns what is there.
+        numel: the size of the tensor.
+        last: its fingerprint at an earlier time.
+        change: by how much that differed from the one before.
+    """
+
+    name: str
+    get: _Getter
+    numel: int
+    last: Fingerprint
+    change: float = 0.0
+
+    def read(self) -> Fingerprint | None:
+        """Return the fingerprint of the tensor, or None if the place no longer holds one of its kind."""
+        tensor = self.get()
+        if not (isinstance(tensor, torch.Tensor) and is_readable(tensor) and tensor.numel() == self.numel):
+            return None
+        with untraced():
+            return fingerprint(tensor)
+
+
+def process_objects() -> list[Any]:
+    """Return the tensors, modules and optimizers of this process."""
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, _KINDS)}
+    return [each for each in objects if type(each) in kinds]
+
+
+def slots_of(objects: Iterable[Any]) -> list[Slot]:
+    """Return the slots of the floating-point tensors among some objects and in them, apart from gradients.
+
+    Modules and optimizers may rebind their tensors, so theirs are found by name, and all others by identity.
+    """
+    objects = list(objects)
+    tensors = [each for each in objects if type(each) in (torch.Tensor, torch.nn.Parameter) and each.is_leaf]
+    gradients = (each.grad for each in tensors if each.requires_grad and each.grad is not None)
+    excluded = {each.untyped_storage()._cdata for each in gradients if is_readable(each)}
+    named = {id(get()): (name, get) for name, get in _named_places(objects)}
+    # A loose single value is often a loss that the script reduces only when it logs it.
+    loose = (each for each in tensors if each.is_floating_point() and each.numel() > 1 and id(each) not in named)
+    places = evenly_spaced(list(named.values()), _MAX_NAMED)
+    for each in heapq.nlargest(_MAX_LOOSE, loose, key=_likeness_to_state):
+        places += [(f"a tensor of shape {list(each.shape)}", weakref.ref(each))] if is_readable(each) else []
+    slots = []
+    with untraced():
+        for name, get in places:
+            tensor = get()
+            if not (isinstance(tensor, torch.Tensor) and is_readable(tensor) and tensor.is_floating_point()):
+                continue
+            if tensor.is_leaf and tensor.untyped_storage()._cdata not in excluded:
+                slots.append(Slot(name, get, tensor.numel(), fingerprint(tensor)))
+    return slots
+
+
+def evenly_spaced(items: Sequence[_Item], count: int) -> list[_Item]:
+    """Return at most ``count`` items, with the first and the last one."""
+    if len(items) <= count:
+        return list(items)
+    return [items[index * (len(items) - 1) // (count - 1)] for index in range(count)]
+
+
+def _likeness_to_state(tensor: torch.Tensor) -> tuple[bool, int]:
+    """State has been written in place, or else is larger than a sample."""
+    return not tensor.is_inference() and tensor._version > 0, tensor.numel()
+
+
+def _named_places(objects: Iterable[Any]) -> Iterator[tuple[str, _Getter]]:
+    for owner in objects:
+        kind = type(owner)
+        if issubclass(kind, torch.nn.Module):
+            for table in ("_parameters", "_buffers"):
+                found = vars(owner).get(table)
+                for key in found if isinstance(found, dict) else ():
+                    yield f"{kind.__name__}.{key}", partial(_of_module, weakref.ref(owner), table, key)
+        elif issubclass(kind, torch.optim.Optimizer):
+            for param, state in vars(owner).get("state", {}).items():
+                for key in state if isinstance(param, torch.Tensor) and isinstance(state, dict) else ():
+                    get = partial(_of_optimizer, weakref.ref(owner), weakref.ref(param), key)
+                    yield f"the state {key} of {kind.__name__}", get
+
+
+def _of_module(module: _Getter, table: str, key: str) -> object:
+    owner = module()
+    return None if owner is None else vars(owner)[table].get(key)
+
+
+def _of_optimizer(optimizer: _Getter, param: _Getter, key: str) -> object:
+    owner = optimizer()
+    return None if owner is None else vars(owner)["state"].get(param(), {}).get(key)
