@@ -62,7 +62,7 @@ def check_early_exit(request: AssignmentRequest | PositionReport, pass_: Pass) -
             raise DataError(
                 f"cannot continue the loop over training batches at rank {other}: rank {leaver} left it after"
                 f" {after} batches; break on all workers after the same batch, and use job.any(flag) if only one"
-                " worker knows the condition",
+                " worker knows the condition (in a DDP script, an all_reduce of the flag)",
                 rank=other,
             )
 
