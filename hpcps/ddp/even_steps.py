@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from hpcps.ddp.assignment_client import AssignmentClient, LoaderSize
 from hpcps.ddp.even_reasons import MICRO_BATCHES
+from hpcps.ddp.kept_batches import Reuse
 from hpcps.ddp.loaders import Match, ScriptLoader, Status
 from hpcps.ddp.notices import Notices
 from hpcps.torch.intercept.sites import script_site
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["EvenSteps", "report_even"]
+
+_NUM_KEPT = 16
+"""Batches in a row after a loader's end, which are then not further passes on its last one."""
 
 
 def report_even(
@@ -32,10 +36,12 @@ class EvenSteps:
         self._site = ""
         """The script's line of the first forward pass that may need a warning."""
         self._num_batches = 0
+        self._num_kept = 0
 
     def note_batch(self, batch: Match) -> None:
         """Run before the first forward pass on a batch. The step ends in a thread that has no line of the script."""
         self._num_batches += 1
+        self._num_kept = self._num_kept + 1 if batch.reuse is Reuse.AFTER_END else 0
         if not self._site and (batch.source is None or not batch.source.loader.loaders.num_agreements):
             self._site = script_site()
 
@@ -48,6 +54,11 @@ class EvenSteps:
                 self._notices.warn_even(
                     f"nothing is balanced: the loss has no weight (forward pass at {self._site}); write"
                     " weighted(loss).backward()"
+                )
+            elif loader.status is Status.UNDECIDED and self._num_kept >= _NUM_KEPT:
+                self._notices.warn_even(
+                    f"nothing is balanced: the script trains on batches that it has read beforehand (at {loader.site});"
+                    " iterate the loader anew in each epoch"
                 )
             else:
                 self._site = ""

@@ -63,6 +63,12 @@ def test_a_kept_batch_keeps_its_weight(name, num_workers):
     assert run.is_uneven and not run.warnings
 
 
+@pytest.mark.slow
+def test_a_list_that_is_made_once_is_named():
+    run = like_torchrun(training(lambda rank: list(rank.loader()) * 3))
+    assert not run.is_uneven and "has read beforehand" in run.warnings
+
+
 class TimeMajor(torch.nn.Module):
     def forward(self, inputs):
         return inputs.t()
@@ -148,6 +154,20 @@ def stream(rank):
     x, y = make_dataset(BATCH * (22 - 8 * rank.index) + 3, seed=rank.index).tensors
     batches = copies(zip(x.split(BATCH), y.split(BATCH), strict=True))
     return batches if rank.session is None else rank.session.streams.begin_pass(stream).batches(batches)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("last", [(4, 4), (5, 3), (4, 12)])
+def test_a_kept_batch_of_a_stream_keeps_its_weight(last):
+    def batches(rank):
+        x, y = make_dataset(BATCH * 14 + last[rank.index], seed=rank.index).tensors
+        sizes = [BATCH] * 14 + [last[rank.index]]
+        own = copies(zip(x.split(sizes), y.split(sizes), strict=True))
+        own = own if rank.session is None else rank.session.streams.begin_pass(batches).batches(own)
+        return copies(itertools.islice(itertools.cycle(own), 45))
+
+    run = like_torchrun(training(batches))
+    assert max(run.ranks[0].sizes) > BATCH and not run.warnings
 
 
 class Unpadded(DistributedSampler):
