@@ -156,7 +156,7 @@ class OpTrace(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         schema = _schema(func)
-        if self._is_stopped or schema.is_view or is_fetching():
+        if self._is_stopped or schema.is_view or is_fetching() or _is_compiling():
             return func(*args, **kwargs)
         began_s = time.monotonic()
         given = dict(zip(schema.arguments, args, strict=False), **kwargs)
@@ -212,6 +212,12 @@ def views_in(values: Any) -> Iterator[View]:
             yield value
         elif isinstance(value, list):
             yield from views_in(value)
+
+
+def _is_compiling() -> bool:
+    """Whether the compiler runs the operator, on tensors without values and possibly with symbolic shapes."""
+    fake_mode = torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE)
+    return fake_mode is not None or torch._guards.CompileContext.try_get() is not None
 
 
 def _keep_value(op: Op, result: Any) -> None:

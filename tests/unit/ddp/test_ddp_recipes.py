@@ -8,6 +8,8 @@ from loss_verdicts import try_loss
 from ranks import seeded
 from torch import nn
 
+from hpcps.torch.trace.op_trace import OpTrace
+
 
 def train(loss_of, *, batch=8, num_steps=16, model_of=lambda rank: make_model()):
     def script(rank):
@@ -212,3 +214,15 @@ def test_a_round_mean_that_feeds_the_loss_is_still_found():
 
     run = run_like_torch(train(loss_of))
     assert not run.is_uneven and "statistic" in run.warnings
+
+
+def test_the_operators_of_a_compilation_are_not_recorded():
+    """A batch of another size makes the compiler trace the model again, with symbolic shapes."""
+    trace = OpTrace()
+    try:
+        with torch._guards.compile_context(torch._guards.CompileContext(None)):
+            torch.ones(2).exp()
+        torch.ones(2)
+    finally:
+        trace.stop()
+    assert [op.name for op in trace.take()] == ["ones"]
