@@ -120,7 +120,7 @@ def _write_array(value: Array, arrays: dict[str, Array], where: str) -> Any:
         _refuse(where, "it is a masked array", "its data and its mask as two arrays")
     dtype = value.dtype
     try:
-        description = dtype.str if dtype.names is None else dtype.descr
+        description: Any = dtype.str if dtype.names is None else dtype.descr
         is_exact = not dtype.hasobject and descr_to_dtype(description) == dtype
     except (TypeError, ValueError):  # such as fields that overlap or are out of order
         is_exact = False
