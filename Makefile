@@ -173,7 +173,7 @@ bench-events: build #> overhead of events, and the report of 200 ranks
 bench-diagnosis: build #> as root: the bottleneck diagnosis on jobs with one planted bottleneck each
 	$(PY) tests/bench/diagnosis.py
 
-bench-ends: build #> 200 jobs end cleanly, half of them under load; ARGS=--jobs=N for fewer; 20 minutes
+bench-ends: build #> 200 jobs end cleanly, half of them under load; ARGS=--jobs=N for fewer
 	PYTHONPATH=$(abspath tests/support):$(abspath tests/slurm) $(PY) tests/bench/ends.py $(ARGS)
 
 bench-idle: build #> CPU use of waiting ranks
