@@ -323,6 +323,8 @@ class Balancer:
             if veto is None and verdict.is_safe:
                 veto = self._activate(source, loss)
         reason = verdict.reason
+        if reason and self._notices.unmoved:  # its remedy may be the easier one
+            reason = f"{reason}. Also, {self._notices.unmoved}"
         if veto is not None:
             reason = f"at {loader.site}, {veto.explain(may_move=self.may_move, unmoved=self._notices.unmoved)}"
         if reason and loader.status is not Status.EVEN:

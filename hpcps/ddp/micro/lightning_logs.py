@@ -18,7 +18,7 @@ from hpcps.torch.trace.op_trace import untraced
 __all__ = ["DeferredLogs"]
 
 _HOOK = "training_step"
-_REDUCTIONS = {torch.mean: "mean", torch.sum: "sum", torch.min: "min", torch.max: "max"}
+_REDUCTIONS: dict[object, str] = {torch.mean: "mean", torch.sum: "sum", torch.min: "min", torch.max: "max"}
 """Lightning takes these functions, or their names, which can be sent."""
 
 

@@ -63,7 +63,8 @@ class Trial:
         """What the losses are computed with, for `find_difference`."""
         required = self._steady_numbers() - self._neutral
         if self._readings:
-            required -= set.intersection(*(_with_inverses(each.carried) for each in self._readings))
+            carried = [_with_inverses(each.carried) for each in self._readings]
+            required -= carried[0].intersection(*carried)
         found = sorted({constant for reading in self._readings for constant in reading.constants})
         return [each._replace(is_required=each.role is Role.TENSOR or each.value in required) for each in found]
 
