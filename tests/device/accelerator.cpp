@@ -385,7 +385,10 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   void resizePrivateUse1Bytes(const c10::Storage& storage, size_t bytes) const override {
     c10::DeviceGuard guard(storage.device());
     auto larger = memory.allocate(bytes);
-    if (storage.nbytes()) memory.copy_data(larger.get(), storage.data(), std::min(bytes, storage.nbytes()));
+    if (auto kept = std::min(bytes, storage.nbytes()))  // after the queued writes, and before the release
+      current_queue(current_device).add([kept, to = larger.get(), from = storage.data()] {
+        memory.copy_data(to, from, kept);
+      });
     storage.set_data_ptr_noswap(std::move(larger));
     storage.set_nbytes(bytes);
   }
@@ -445,6 +448,9 @@ at::Tensor copy_from_and_resize(const at::Tensor& from, const at::Tensor& to) {
 
 const at::Tensor& resize(const at::Tensor& tensor, c10::IntArrayRef sizes, std::optional<at::MemoryFormat> format) {
   c10::DeviceGuard guard(tensor.device());
+  // the CPU's function would copy the old values on the host
+  auto bytes = at::detail::computeStorageNbytesContiguous(sizes, tensor.itemsize(), tensor.storage_offset());
+  if (bytes > tensor.storage().nbytes()) Hooks().resizePrivateUse1Bytes(tensor.storage(), bytes);
   return at::native::resize_(tensor, sizes, format);
 }
 
