@@ -27,6 +27,7 @@ _PER_BATCH = (
     "on_before_batch_transfer",
     "transfer_batch_to_device",
     "on_after_batch_transfer",
+    "on_before_zero_grad",  # Lightning calls it between the first batch's forward and backward pass
 )
 """Hooks that would see a batch before it has run, and could keep a part of it for ``training_step``."""
 
