@@ -120,12 +120,16 @@ class Choices:
     @property
     def moving(self) -> Permission:
         """Whether a micro-batch can run on another worker: only if it leaves nothing behind but its gradient."""
-        leaves_something = "iteration" in self.times or self.outputs in ("kept", "gathered")
+        # Lightning's self.log keeps nothing in the script: the value can return to the worker that drew the batch.
+        logs = self.loop == "lightning" and self.collective == "iteration"
+        times = (self.average, self.teacher, self.callback) if logs else self.times
+        leaves_something = "iteration" in times or self.outputs in ("kept", "gathered")
         if self.accumulation == 1 or self.loop == "plain" or leaves_something:
             return Permission.FORBIDDEN
         has_unknown_statement = self.loop == "accelerate" and self.outputs == "printed"
         has_unknown_hook = self.loop == "lightning" and self.style == 1 and "step" in self.times
-        if has_unknown_statement or has_unknown_hook or LOSSES[self.loss].reads_batch or self.extra_batch != "none":
+        is_unclear = logs or has_unknown_statement or has_unknown_hook or LOSSES[self.loss].reads_batch
+        if is_unclear or self.extra_batch != "none":
             return Permission.ALLOWED
         return Permission.EXPECTED
 
