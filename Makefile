@@ -249,7 +249,7 @@ test-package: build # the wheel and the sdist, installed outside the checkout, r
 	@mkdir -p $(REPORTS)
 	$(PYTEST) tests/package --junitxml=$(REPORTS)/package.xml
 
-test-programs: build $(call libraries,$(if $(filter full,$(TIER)),$(LISTS),libraries)) ## 16 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
+test-programs: build $(call libraries,$(if $(filter full,$(TIER)),$(LISTS),libraries)) ## 21 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
 	@mkdir -p $(REPORTS)
 ifeq ($(TIER)$(ARGS),full)
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(ONE_THREAD) $(PYTEST) \

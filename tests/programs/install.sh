@@ -5,6 +5,7 @@
 #
 #   FOLDER/libraries/site-packages   libraries.txt
 #   FOLDER/vision/site-packages      vision.txt
+#   FOLDER/science/site-packages     science.txt
 #   FOLDER/deepspeed/site-packages   deepspeed.txt
 #
 # The name site-packages matters: dill pickles a module from any other folder by value, which fails for pyarrow.
@@ -20,4 +21,6 @@ for list in "${lists[@]}"; do
     "$python" -m pip --disable-pip-version-check install --no-deps --no-compile --target "$folder/$list/site-packages" \
         -r "$(dirname "${BASH_SOURCE[0]}")/$list.txt" >"$folder/$list/setup.log" 2>&1 ||
         { tail -n 30 "$folder/$list/setup.log" >&2; exit 2; }
+    # PyPI's torchaudio links its optional C++ operators to CUDA, and cannot be imported beside a CPU torch with them.
+    rm -f "$folder/$list"/site-packages/torchaudio/lib/*.so
 done

@@ -16,7 +16,11 @@ HERE = Path(__file__).resolve().parent
 DRIVERS = HERE / "drivers"
 LIMIT_S = 600
 """Of one run. Only the compiled one takes more than a minute."""
-NEED_VISION = ("timm", "ultralytics")
+FURTHER_LISTS = {
+    **dict.fromkeys(("timm", "ultralytics", "resnet_scaler"), "vision"),
+    **dict.fromkeys(("monai", "speechbrain", "mace"), "science"),
+}
+"""The libraries that a driver sees besides those of libraries.txt."""
 TORCHRUN = [
     *("torch.distributed.run", "--nproc-per-node=2"),
     *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
@@ -60,7 +64,7 @@ def run_driver(name: str, launcher: list[str], *, libraries: Path, folder: Path)
     """Run ``python -m LAUNCHER DRIVER`` on the CPU, in an emptied folder."""
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    lists = ["libraries", "vision"] if name in NEED_VISION else ["libraries"]
+    lists = ["libraries", FURTHER_LISTS[name]] if name in FURTHER_LISTS else ["libraries"]
     path = ":".join([str(ROOT), *(str(libraries / each / "site-packages") for each in lists)])
     variables = [
         *OFFLINE,

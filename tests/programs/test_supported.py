@@ -13,11 +13,9 @@ from pathlib import Path
 
 import pytest
 from launching import ROOT
-from program_runs import DRIVERS, HERE, LIMIT_S, TORCHRUN, run_driver, under_hpcps, under_torchrun
-from program_table import PROGRAMS, Program
+from program_runs import DRIVERS, FURTHER_LISTS, HERE, LIMIT_S, TORCHRUN, run_driver, under_hpcps, under_torchrun
+from program_table import PROGRAMS, TOLERANCE_FRAC, Program
 
-TOLERANCE_FRAC = 1e-4
-"""Of the distance that training moves the parameters."""
 MIN_RATIO = 1.5
 """Of the workers' samples. It stays below the prior's 3, because the first steps are even."""
 
@@ -32,7 +30,7 @@ def test_program(program: Program, libraries: Path, verdicts: dict[str, str]) ->
     verdicts[program.name] = "wrong"  # also after a crash or a hang
     theirs = under_torchrun(program.name, libraries)
     ours = under_hpcps(program.name, libraries)
-    assert ours.error_frac(theirs) < TOLERANCE_FRAC, ours.output
+    assert ours.error_frac(theirs) < program.tolerance_frac, ours.output
     assert sum(ours.num_samples) == sum(theirs.num_samples) > 0, ours.output
 
     fast, slow = ours.num_samples
@@ -47,10 +45,16 @@ def test_program(program: Program, libraries: Path, verdicts: dict[str, str]) ->
 
 @pytest.mark.full
 @pytest.mark.timeout(2 * LIMIT_S + 30)
-@pytest.mark.parametrize("name", ["trl_sft", "fsdp2"])
-def test_a_wrong_weight_exceeds_the_tolerance(name: str, libraries: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("name", "least_frac"),
+    [
+        *((name, 10 * TOLERANCE_FRAC) for name in ("trl_sft", "fsdp2")),
+        *((each.name, 2 * each.tolerance_frac) for each in PROGRAMS if each.tolerance_frac > TOLERANCE_FRAC),
+    ],
+)
+def test_a_wrong_weight_exceeds_the_tolerance(name: str, least_frac: float, libraries: Path, tmp_path: Path) -> None:
     skewed = run_driver(name, [*TORCHRUN, str(HERE / "wrong_weights.py")], libraries=libraries, folder=tmp_path)
-    assert skewed.error_frac(under_torchrun(name, libraries)) > 10 * TOLERANCE_FRAC
+    assert skewed.error_frac(under_torchrun(name, libraries)) > least_frac
 
 
 def test_the_table_has_every_driver() -> None:
@@ -58,7 +62,8 @@ def test_the_table_has_every_driver() -> None:
 
 
 def test_the_page_agrees_with_the_table() -> None:
-    pins = dict(re.findall(r"^([\w-]+)==(\S+)", "".join(each.read_text() for each in HERE.glob("*.txt")), re.MULTILINE))
+    lists = "".join((HERE / f"{each}.txt").read_text() for each in {"libraries", *FURTHER_LISTS.values()})
+    pins = dict(re.findall(r"^([\w-]+)==(\S+)", lists, re.MULTILINE))
     expected = {}
     for program in PROGRAMS:
         version = pins.get(program.library) or metadata.version(program.library).partition("+")[0]
