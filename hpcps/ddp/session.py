@@ -262,7 +262,8 @@ class Session(LoopHooks):
             self.shared_state.begin_backward()
         if self._partial_gradients.is_changed and self._batch.source is not None:
             self._batch.source.loader.veto = EvenReason.PARTIAL
-        self._balancer.may_activate = self.shared_state is None or self.shared_state.may_cut
+        # hpcps compare undoes the updates that `may_cut` waits for, and compares the replicas itself.
+        self._balancer.may_activate = self._compares or self.shared_state is None or self.shared_state.may_cut
         if self._place is not None:
             self._timing.discount(self._place.begin_backward(losses))
         elif self._balances and self._is_quiet:
