@@ -152,19 +152,19 @@ class BatchFlow:
         """That of the current micro-batch."""
         self._gather_site: str | None = None
 
-    def begin(self, batch: object, *, own: Collection[int] = (), records_backward: bool = False) -> None:
+    def begin(self, batch: object, *, own: Collection[int] = (), is_last: bool = True) -> None:
         """Start to record a micro-batch.
 
         Args:
             batch: what the script gets.
             own: storages that are no constants: trained parameters, and the statistics of BatchNorm.
-            records_backward: `take_ops` will include the backward pass.
+            is_last: it ends its step. `take_ops` includes the backward pass of any other.
         """
         self._bit = 2 * self._bit or 1
         self._carried = set(numbers_in(batch))
         self._trace.fetch_site = None
         self._trace.unnoted = own
-        self._trace.records_backward = records_backward
+        self._trace.records_backward = not is_last
         self._trace.mark(BATCH, batch)
         self._trace.resume()
 
@@ -203,7 +203,10 @@ class BatchFlow:
         self._trace.stop()
         reading = Reading(fetch_site=self._trace.fetch_site, carried=self._carried, explained=set(self._carried))
         self._ops = self._trace.take()
-        for op in self._ops:
+        losses = [index for index, op in enumerate(self._ops) if op.name == LOSS]
+        # The update follows a step's last loss, and its numbers, such as the learning rate, are in no micro-batch.
+        update = losses[-1] if losses and not self._trace.records_backward else len(self._ops)
+        for index, op in enumerate(self._ops):
             if op.is_backward:
                 continue
             for view in op.outputs:
@@ -213,12 +216,12 @@ class BatchFlow:
             elif op.name == LOSS:
                 self._read_loss(op, reading)
             else:
-                self._follow(op, reading)
+                self._follow(op, reading, has_constants=index < update)
         if not self._trace.is_complete and reading.gather_site is None:
             reading.gather_site = self._gather_site
         return reading
 
-    def _follow(self, op: Op, reading: Reading) -> None:
+    def _follow(self, op: Op, reading: Reading, *, has_constants: bool) -> None:
         inputs = list(views_in(op.args.values()))
         origin = self._join(inputs)
         if op.name == "_local_scalar_dense" and type(op.value) in (int, float):
@@ -226,7 +229,8 @@ class BatchFlow:
                 reading.gathered_values.append(op.value)
             elif origin.batches == self._bit:
                 reading.explained.add(op.value)
-        for constant in self._constants_of(op, inputs):
+        origin = origin if has_constants else origin._replace(constants=0)
+        for constant in self._constants_of(op, inputs) if has_constants else ():
             origin = origin._replace(constants=origin.constants | self._bit_of(constant))
             if constant.role is Role.TENSOR:
                 self._given[op.outputs[0].storage] = self._bit_of(constant)

@@ -5,12 +5,16 @@ workers run in lockstep, so collectives really run and their call sites are reco
 site gets a local result. One at a new site gets it only if a trace shows that it does not feed the gradient, or if it
 follows the backward pass, in which case the trial is repeated. Otherwise the job ends with an error, because the other
 workers cannot join it.
+
+After the step's last backward pass the workers meet again, and a collective really runs if all of them call one. A
+script that counts its own micro-batches may call it on one worker only; that one gets a local result too. The same
+holds in a trial that is repeated after batches have moved.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -43,6 +47,8 @@ class Step:
         num_traced: how many those are.
         leftovers: observes what they leave behind.
         sites: None if the workers run in lockstep; else where collectives are known to allow a local result.
+        all_call: returns whether all workers call a further collective in a micro-batch that they run together,
+            given whether this one does. None where they need not ask.
         batches: the micro-batches that have begun.
         has_synced: the gradient has been reduced.
         has_new_site: a collective at a new site has followed a backward pass, and may feed a later loss.
@@ -58,6 +64,7 @@ class Step:
     num_traced: int = 0
     leftovers: Leftovers | None = None
     sites: set[str] | None = None
+    all_call: Callable[[bool], bool] | None = None
     batches: list[MicroBatch] = field(default_factory=list)
     has_synced: bool = False
     has_new_site: bool = False
@@ -97,6 +104,8 @@ class MicroBatch:
         """Follows a collective at a new site to the loss."""
         self._inputs: object = None
         self._has_forward = False
+        self._is_alone = False
+        """Another worker has left the micro-batch that they ran together."""
         self._backward_site = ""
         self._new_site = ""
         self._num_collectives = 0
@@ -108,7 +117,7 @@ class MicroBatch:
         if step.trial is not None:
             self._num_collectives = num_collectives(step.group)
         if self._flow is not None and step.leftovers is not None:
-            self._flow.begin(batch, own=step.leftovers.own, records_backward=not self.is_last)
+            self._flow.begin(batch, own=step.leftovers.own, is_last=self.is_last)
         step.batches.append(self)
         if step.trial is not None or step.sites is not None:
             intercept(self._on_collective)
@@ -134,6 +143,11 @@ class MicroBatch:
             self._step.overhead_s += self._flow.take_overhead_s()
         self._flow = None
         self._late_flow = None
+
+    def leave(self) -> None:
+        """Run after `end`, unless the script has left its loop. Collective over the workers that run it together."""
+        if self._step.all_call is not None and self._is_together and not self._is_alone:
+            self._step.all_call(False)
 
     def begin_forward(self, inputs: object, *, syncs: bool) -> None:
         self._has_forward = True
@@ -177,12 +191,20 @@ class MicroBatch:
         if self._step.leftovers is not None:
             self._step.leftovers.end_backward()
 
+    @property
+    def _is_together(self) -> bool:
+        """Whether all workers are in this micro-batch."""
+        return self._step.has_synced or self._step.sites is None
+
     def _on_collective(self, call: Collective) -> Any:
         step = self._step
-        if step.has_synced:  # all workers are in their last micro-batch
-            return call.run()
+        if self._is_together and not self._is_alone_in(call):
+            return call.run() if step.has_synced else self._watch(call)
         if step.sites is None:
-            return self._watch(call)
+            self._object(Objection.IRREGULAR)
+            if call.has_local_result and self.work:
+                return call.run_locally()
+            raise _too_late(f"the script calls {call.name} at {script_site()} on some workers only")
         is_new = call.site not in step.sites
         if not call.has_local_result or (is_new and not self._has_forward):
             raise _too_late(f"the script calls {call.name} at {script_site()} between the micro-batches of a step")
@@ -197,6 +219,14 @@ class MicroBatch:
         if self._late_flow is not None:
             self._late_flow.note_collective(call.outputs)
         return handle
+
+    def _is_alone_in(self, call: Collective) -> bool:
+        """Whether another worker has left this micro-batch without the collective. Collective over the workers."""
+        step = self._step
+        if step.all_call is None or call.group.size() != step.group.size() or call.name.startswith(("send", "recv")):
+            return False
+        self._is_alone = self._is_alone or not step.all_call(True)
+        return self._is_alone
 
     def _watch(self, call: Collective) -> Any:
         self.calls[bool(self.work)].append(call.site)

@@ -206,9 +206,16 @@ class WholeSteps:
             sizes = self._hand.sizes
             self.is_uneven = self.has_moved
             step.sites = self._sites if self.is_uneven else None
+        is_regular = self.is_uneven or (self._trial is not None and not np.ptp(np.bincount(offers.owners)))
+        if self.has_moved and is_regular and self._worker.config.sync_mode == "sync":  # groups have other agreements
+            step.all_call = self._all_call
         step.shape = self._shape
         step.num_samples = sum(sizes)
         return step
+
+    def _all_call(self, calls: bool) -> bool:
+        with self._worker.metrics.waiting():
+            return bool(self._worker.client.gather([calls], "the other workers to end their micro-batches").all())
 
     def _extras(self) -> list[float]:
         trial = self._trial
@@ -332,6 +339,7 @@ class WholeSteps:
                 finally:
                     place.end()
                     self._session.set_place(None)
+                place.leave()
         finally:
             self._end(step, features, model)
 

@@ -252,6 +252,46 @@ def test_a_metric_that_first_follows_a_later_backward_pass_repeats_the_trial():
     assert counts == [3 * 4 + 4 * 6, 3 * 4 + 4 * 2]
 
 
+def test_a_sum_that_one_worker_calls_in_its_last_micro_batch_does_not_hang():
+    def by_own_count(rank, loss, state):
+        if state["count"] == 14:  # the fast worker's last micro-batch of the first uneven step
+            logs_after(rank, loss, state)
+
+    run, _ = compare(training(after=by_own_count, source=lambda rank: stream(rank, (2,))))
+    assert [len(log) for *_, log in run.results] == [1, 1]
+
+
+def test_a_barrier_that_one_worker_calls_in_its_last_micro_batch_ends_the_job():
+    def by_own_count(rank, loss, state):
+        if state["count"] == 14:
+            barrier(rank, loss, state)
+
+    with pytest.raises(DataError, match="calls barrier at .*test_micro_steps.py"):
+        with_hpcps(training(after=by_own_count, source=lambda rank: stream(rank, (2,))))
+
+
+def test_the_update_in_a_traced_last_micro_batch_is_no_part_of_the_next_loss():
+    def script(rank):
+        model = rank.wrap(make_model())
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+        batches = stream(rank, (2,))
+        count = 0
+        for _ in range(5):
+            for batch in run_step(itertools.islice(batches, 3), model, session=rank.session, site=""):
+                rank.backward(plain(rank, model, batch, None))
+                count += 1
+                if model.require_backward_grad_sync:
+                    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.7)
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    rank.total(torch.ones(()))
+        return flat(model), count
+
+    (ours, fast), (_, slow) = with_hpcps(script).results
+    assert fast > slow
+    torch.testing.assert_close(ours, with_torch(script)[0][0], atol=1e-6, rtol=0)
+
+
 def test_a_memory_limit_falls_with_the_headroom(monkeypatch):
     def source(rank):
         return stream(rank, (2 + rank.index,))
