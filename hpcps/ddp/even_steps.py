@@ -12,6 +12,8 @@ from hpcps.worker.context import WorkerContext
 
 __all__ = ["EvenSteps", "report_even"]
 
+_NUM_DUMMIES = 2
+"""Steps without a loader that a script may make to warm up, or to reserve memory."""
 _NUM_KEPT = 16
 """Batches in a row after a loader's end, which are then not further passes on its last one."""
 
@@ -37,6 +39,8 @@ class EvenSteps:
         """The script's line of the first forward pass that may need a warning."""
         self._num_batches = 0
         self._num_kept = 0
+        self._num_unknown = 0
+        self._remedy = ""
 
     def note_batch(self, batch: Match) -> None:
         """Run before the first forward pass on a batch. The step ends in a thread that has no line of the script."""
@@ -49,6 +53,7 @@ class EvenSteps:
         """Run at the end of a step; its model ``may_move`` whole micro-batches."""
         accumulates = self._num_batches > 1
         self._num_batches = 0
+        self._num_unknown = self._num_unknown + 1 if loader is None else 0
         if loader is not None:
             if loader.status is Status.UNDECIDED and not loader.loaders.num_agreements:
                 self._notices.warn_even(
@@ -65,11 +70,17 @@ class EvenSteps:
         elif self._notices.unmoved:
             self._notices.warn_even(f"nothing is balanced: {self._notices.unmoved}")
         else:
-            remedy = "write DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
+            self._remedy = "write DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
             if may_move and accumulates:
-                remedy = f"write `for x, y in micro_batches(batches_of_this_step, model)` with {MICRO_BATCHES}"
-            self._notices.warn(
-                "nothing is balanced: the batches do not come from a DataLoader with a known sampler (forward pass at"
-                f" {self._site}); {remedy}",
-                key="even: nothing is balanced: the batches do not come from a DataLoader with a known sampler",
-            )
+                self._remedy = f"write `for x, y in micro_batches(batches_of_this_step, model)` with {MICRO_BATCHES}"
+            if self._num_unknown > _NUM_DUMMIES:
+                self._warn_unknown()
+
+    def close(self, *, is_balanced: bool) -> None:
+        """Run at the end of a script, which may have been too short for a warning."""
+        if self._remedy and not is_balanced:
+            self._warn_unknown()
+
+    def _warn_unknown(self) -> None:
+        text = "nothing is balanced: the batches do not come from a DataLoader with a known sampler"
+        self._notices.warn(f"{text} (forward pass at {self._site}); {self._remedy}", key=f"even: {text}")

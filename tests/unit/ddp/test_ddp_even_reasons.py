@@ -92,3 +92,14 @@ def test_a_captured_step_is_left_to_torch(monkeypatch, reduce):
     run = with_hpcps(script, comm={"reduce": reduce})
     torch.testing.assert_close(run.results, with_torch(script), atol=1e-10, rtol=0)
     assert "captures its step in a CUDA graph" in run.warnings and run.ranks[0].session.job.loop.metrics.num_steps == 3
+
+
+def test_a_dummy_batch_before_the_loop_causes_no_warning():
+    def script(rank):
+        model = rank.wrap(make_model())
+        rank.backward(model(torch.zeros(3, 6, dtype=torch.float64)).mean())
+        for x, y in rank.loader():
+            rank.backward(torch.nn.functional.cross_entropy(model(x), y))
+
+    run = with_hpcps(script)
+    assert run.is_uneven and not run.warnings
