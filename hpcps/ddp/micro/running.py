@@ -8,7 +8,7 @@ workers cannot join it.
 
 After the step's last backward pass the workers meet again, and a collective really runs if all of them call one. A
 script that counts its own micro-batches may call it on one worker only; that one gets a local result too. The same
-holds in a trial that is repeated after batches have moved.
+holds in every step in lockstep once batches have moved, because the counters then differ for good.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class MicroBatch:
         if self._flow is not None and step.leftovers is not None:
             self._flow.begin(batch, own=step.leftovers.own, is_last=self.is_last)
         step.batches.append(self)
-        if step.trial is not None or step.sites is not None:
+        if step.trial is not None or step.sites is not None or step.all_call is not None:
             intercept(self._on_collective)
 
     def end(self) -> None:

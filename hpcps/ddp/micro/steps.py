@@ -206,7 +206,7 @@ class WholeSteps:
             sizes = self._hand.sizes
             self.is_uneven = self.has_moved
             step.sites = self._sites if self.is_uneven else None
-        is_regular = self.is_uneven or (self._trial is not None and not np.ptp(np.bincount(offers.owners)))
+        is_regular = self.is_uneven or not np.ptp(np.bincount(offers.owners))
         if self.has_moved and is_regular and self._worker.config.sync_mode == "sync":  # groups have other agreements
             step.all_call = self._all_call
         step.shape = self._shape

@@ -261,6 +261,15 @@ def test_a_sum_that_one_worker_calls_in_its_last_micro_batch_does_not_hang():
     assert [len(log) for *_, log in run.results] == [1, 1]
 
 
+def test_a_periodic_sum_by_counters_that_have_come_to_differ_does_not_hang():
+    def by_own_count(rank, loss, state):
+        if state["count"] > 8 and not state["count"] % 7:
+            logs_after(rank, loss, state)
+
+    run, _ = compare(training(after=by_own_count, source=lambda rank: stream(rank, (2,))))
+    assert "runs a collective between" in run.warnings
+
+
 def test_a_barrier_that_one_worker_calls_in_its_last_micro_batch_ends_the_job():
     def by_own_count(rank, loss, state):
         if state["count"] == 14:
