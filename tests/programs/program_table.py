@@ -39,7 +39,7 @@ PROGRAMS = [
     Program("diffusers", "Diffusers", "diffusers", *CUT),
     Program("ultralytics", "Ultralytics", "ultralytics", "even", "cannot tell how the loss is reduced over the batch"),
     Program("geometric", "PyTorch Geometric", "torch-geometric", *CUT),
-    Program("monai", "MONAI", "monai", "even", "a constant inside the loss equals the batch size or its inverse"),
+    Program("monai", "MONAI", "monai", *CUT),
     Program("speechbrain", "SpeechBrain", "speechbrain", *CUT),
     Program("mace", "MACE", "mace-torch", "even", "cannot tell how the loss is reduced over the batch"),
     Program("torchdata", "torchdata", "torchdata", *CUT),

@@ -100,6 +100,9 @@ class Pins:
                 self._followers[slot] = power
                 pinned = self._even_value(slot, number / cut.share**power, is_whole=isinstance(number, int))
                 self._note(op, _Pin(op.name, number, pinned, op.site))
+                if op.node >= 0 and op.written and given["self"]._base is not None:
+                    # After a write to a view, autograd's next node (CopySlices) takes the place of this one.
+                    self._by_node[op.node + 1] = self._by_node[op.node]
                 return name, torch.full_like(argument, pinned) if op.name == "lift_fresh" else pinned
         return None
 
@@ -137,7 +140,6 @@ def is_pinnable(op: Op, given: dict[str, Any]) -> bool:
         return is_single and not (argument.is_meta or argument.is_complex() or argument.dtype is torch.bool)
     if type(argument) not in (int, float) or op.args.get("alpha", 1) != 1:
         return False
-    writes_view = op.node >= 0 and bool(op.written) and given["self"]._base is not None  # autograd replaces its node
     is_in_custom_function = not torch._C._is_fwd_grad_enabled()
     saved_tensor_hooks = getattr(torch._C._autograd, "_top_saved_tensors_default_hooks", lambda _: None)
-    return not (writes_view or is_in_custom_function or saved_tensor_hooks(True))
+    return not (is_in_custom_function or saved_tensor_hooks(True))

@@ -90,7 +90,20 @@ def pooled_over(divisor):
     return loss
 
 
+def in_views(number):
+    def loss(out, y, context):
+        values = out.tanh() + 1
+        first = values[:, :2]
+        second = values[:, 2:]
+        first *= number(y)
+        second /= number(y)  # the first write has outdated the node of this view
+        return F.cross_entropy(values, y)
+
+    return loss
+
+
 EQUAL = {
+    "in place in views": (2, in_views(lambda y: 0.5)),
     "Dice": (2, dice),
     "a half": (2, lambda out, y, c: (0.5 * out.square() + out).sum()),
     "signs from whole labels": (2, lambda out, y, c: (1 - (2 * (y % 2) - 1) * out[:, 0]).square().mean()),
@@ -127,6 +140,7 @@ FOLLOWING = {
     "its root": lambda out, y, c: F.cross_entropy(out * len(y) ** -0.5, y),
     "relative to the even size": lambda out, y, c: (each(out, y) * (len(y) / c.rank.sizes[0]) + out[:, 0]).mean(),
     "in place": in_place,
+    "in place in views": in_views(len),
     "under a pooled sum": pooled_over(lambda y, rank: len(y) * rank.size),
     "under a pooled sum of this batch": lambda out, y, c: (
         each(out, y) * (y - c.rank.total(y.double().sum()) / (len(y) * c.rank.size))
