@@ -68,7 +68,7 @@ CASES = {
     ),
     "short-equal": Case(variables="WIDTH=32 BATCH=16 STEPS=600 DEVICES=equal", baseline="torchrun", bars={"all": 1.03}),
     "fsdp": Case(variables="WIDTH=64 BATCH=64 STEPS=60 FSDP=1", baseline="tuned", bars={"all": 1.10}),
-    "lora": lora("", torchrun=1.4, rival=1.0),
+    "lora": lora("", torchrun=1.5, rival=1.0),
     "lora-stream": lora("STREAM=1", torchrun=1.4, rival=1.0),
     "lora-batch-8": lora("BATCH=8", torchrun=1.4, rebalance=1.0),
     "lora-equal": lora("DEVICES=equal", torchrun=1.0),
