@@ -70,6 +70,7 @@ class SharedState:
         self._before_backward: list[Fingerprint | None] = []
         self._is_in_backward = False
         self._probe: list[bytes] = []
+        self._may_update = True
         self._num_updates = 0
         self._num_steps = 0
         self._num_uneven = 0
@@ -78,7 +79,7 @@ class SharedState:
     @property
     def may_cut(self) -> bool:
         """Whether the even steps that this worker needs are over."""
-        return self._num_updates >= 2 or self._num_steps >= _MAX_DELAY_STEPS
+        return self._num_updates >= 2 or self._num_steps >= _MAX_DELAY_STEPS or not self._may_update
 
     def begin_forward(self, trained: Iterable[torch.Tensor]) -> None:
         """Run before a training forward pass. Between two steps the script's state is at rest."""
@@ -93,6 +94,8 @@ class SharedState:
                 self._slots = slots_of(self._find())
             else:
                 self._note_changes()
+        elif self._num_steps == 2 and not self._num_updates:  # a benchmark may have no optimizer
+            self._may_update = any(issubclass(type(each), torch.optim.Optimizer) for each in self._find())
 
     def begin_backward(self) -> None:
         """Run before a backward pass that reduces the gradient."""

@@ -192,3 +192,13 @@ def test_a_gradient_that_is_changed_before_its_reduction_is_not_cut(between, is_
     assert run.is_uneven == is_cut
     assert ("changes the gradient between the backward passes" in run.warnings) != is_cut
     torch.testing.assert_close(run.results, with_torch(accumulating(between)), atol=1e-9, rtol=0)
+
+
+def test_a_script_without_an_optimizer_is_cut_without_delay():
+    def script(rank):
+        model = rank.wrap(make_model())
+        rank.session.compare_state(lambda: [*model.modules()])
+        for x, y in rank.loader(make_dataset(128)):
+            rank.backward(F.cross_entropy(model(x), y))
+
+    assert with_hpcps(script).is_uneven
