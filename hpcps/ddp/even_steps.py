@@ -16,6 +16,8 @@ _NUM_DUMMIES = 2
 """Steps without a loader that a script may make to warm up, or to reserve memory."""
 _NUM_KEPT = 16
 """Batches in a row after a loader's end, which are then not further passes on its last one."""
+_MAX_KEPT = 256
+"""So many get the warning at once. A script that makes a new list in each epoch is balanced from the second on."""
 
 
 def report_even(
@@ -40,7 +42,7 @@ class EvenSteps:
         self._num_batches = 0
         self._num_kept = 0
         self._num_unknown = 0
-        self._remedy = ""
+        self._deferred: tuple[str, str] | None = None
 
     def note_batch(self, batch: Match) -> None:
         """Run before the first forward pass on a batch. The step ends in a thread that has no line of the script."""
@@ -61,26 +63,26 @@ class EvenSteps:
                     " weighted(loss).backward()"
                 )
             elif loader.status is Status.UNDECIDED and self._num_kept >= _NUM_KEPT:
-                self._notices.warn_even(
-                    f"nothing is balanced: the script trains on batches that it has read beforehand (at {loader.site});"
-                    " iterate the loader anew in each epoch"
-                )
+                text = f"the script trains on batches that it has read beforehand (at {loader.site})"
+                self._defer(text, "; iterate the loader anew in each epoch", is_due=self._num_kept >= _MAX_KEPT)
             else:
                 self._site = ""
         elif self._notices.unmoved:
             self._notices.warn_even(f"nothing is balanced: {self._notices.unmoved}")
         else:
-            self._remedy = "write DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
+            remedy = "write DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
             if may_move and accumulates:
-                self._remedy = f"write `for x, y in micro_batches(batches_of_this_step, model)` with {MICRO_BATCHES}"
-            if self._num_unknown > _NUM_DUMMIES:
-                self._warn_unknown()
+                remedy = f"write `for x, y in micro_batches(batches_of_this_step, model)` with {MICRO_BATCHES}"
+            text = "the batches do not come from a DataLoader with a known sampler"
+            self._defer(text, f" (forward pass at {self._site}); {remedy}", is_due=self._num_unknown > _NUM_DUMMIES)
 
     def close(self, *, is_balanced: bool) -> None:
         """Run at the end of a script, which may have been too short for a warning."""
-        if self._remedy and not is_balanced:
-            self._warn_unknown()
+        if self._deferred is not None and not is_balanced:
+            self._defer(*self._deferred, is_due=True)
 
-    def _warn_unknown(self) -> None:
-        text = "nothing is balanced: the batches do not come from a DataLoader with a known sampler"
-        self._notices.warn(f"{text} (forward pass at {self._site}); {self._remedy}", key=f"even: {text}")
+    def _defer(self, cause: str, detail: str, *, is_due: bool) -> None:
+        """Warn once a cause has lasted, because a later step may still be balanced."""
+        self._deferred = cause, detail
+        if is_due:
+            self._notices.warn(f"nothing is balanced: {cause}{detail}", key=f"even: nothing is balanced: {cause}")
