@@ -346,10 +346,13 @@ def test_equal_workers_with_unequal_lengths_are_balanced():
     def takes_its_time(rank, model, batch, state):
         loss = plain(rank, model, batch, state)
         time.sleep(0.005 * len(batch["x"]))  # stands for the computation
+        state["log"].append(len(batch["x"]))
         return loss
 
-    _, counts = compare(training(takes_its_time, source=lambda rank: stream(rank, (3 + 9 * rank.index,))), capacity={})
-    assert counts[0] > counts[1]
+    run, _ = compare(training(takes_its_time, source=lambda rank: stream(rank, (3 + 9 * rank.index,))), capacity={})
+    # They draw 84 and 336 samples. After the trial, two short and two long batches each make that 174 and 246.
+    short, long = (sum(log) for *_, log in run.results)
+    assert short >= 140 and long <= 280
 
 
 def test_one_worker_may_skip_the_first_backward_pass():
