@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 __all__ = ["Finding", "Objection"]
 
-_ONCE = "do that once per optimizer step"
+_ONCE = "do that once per optimizer step, after its last backward pass (in Lightning: on_before_optimizer_step)"
 
 
 class Objection(enum.Enum):
