@@ -152,7 +152,7 @@ class MicroBatch:
     def begin_forward(self, inputs: object, *, syncs: bool) -> None:
         self._has_forward = True
         self._inputs = inputs if self._flow is not None else None
-        if self._step.leftovers is not None:
+        if self._step.leftovers is not None and self._flow is not None and self._index:
             self._step.leftovers.begin_forward()
         if syncs and not self.is_last:
             self._object(Objection.SYNCS)

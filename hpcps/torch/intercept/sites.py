@@ -12,7 +12,7 @@ from types import FrameType
 
 import torch
 
-__all__ = ["definition_site", "is_script_file", "script_site"]
+__all__ = ["definition_site", "script_site"]
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _PLUMBING = tuple(each + os.sep for each in (_PACKAGE, os.path.dirname(torch.__file__)))
@@ -28,7 +28,7 @@ def script_site() -> str:
     in_library = ""
     while frame is not None:
         path = frame.f_code.co_filename
-        if is_script_file(path):
+        if _is_script_file(path):
             return f"{path}:{frame.f_lineno}"
         if not in_library and not _is_plumbing(path):
             in_library = f"{path}:{frame.f_lineno}"
@@ -43,7 +43,7 @@ def definition_site(function: Callable[..., object]) -> str:
 
 
 @functools.cache
-def is_script_file(path: str) -> bool:
+def _is_script_file(path: str) -> bool:
     """Return whether a source file is the user's, as opposed to Python's or an installed package's."""
     is_entry_point = os.path.dirname(path) == sysconfig.get_path("scripts")
     return not (_is_plumbing(path) or is_entry_point or any(part in path for part in _INSTALLED))
