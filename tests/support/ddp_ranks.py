@@ -40,6 +40,18 @@ def make_model(*middle: nn.Module) -> nn.Module:
         return nn.Sequential(nn.Linear(NUM_FEATURES, 12), *middle, nn.Tanh(), nn.Linear(12, NUM_CLASSES)).double()
 
 
+class WithLoss(nn.Module):
+    """Returns its loss, as Lightning's modules and transformers' models do."""
+
+    def __init__(self, loss):
+        super().__init__()
+        self.network = make_model()
+        self.loss = loss
+
+    def forward(self, x, y, context):
+        return self.loss(self.network(x), y, context)
+
+
 def flat(model: nn.Module) -> torch.Tensor:
     return torch.cat([param.detach().flatten() for param in model.parameters()])
 

@@ -6,7 +6,7 @@ import types
 import pytest
 import torch
 import torch.nn.functional as F
-from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from ddp_ranks import WithLoss, flat, make_dataset, make_model, with_hpcps, with_torch
 from ranks import seeded
 from torch import nn
 
@@ -16,18 +16,6 @@ from hpcps.torch.trace import sample_flow
 
 def each(out, y):
     return F.cross_entropy(out, y, reduction="none")
-
-
-class WithLoss(nn.Module):
-    """Returns its loss, as Lightning's modules and transformers' models do."""
-
-    def __init__(self, loss):
-        super().__init__()
-        self.network = make_model()
-        self.loss = loss
-
-    def forward(self, x, y, context):
-        return self.loss(self.network(x), y, context)
 
 
 def train(loss, *, is_inside=False, num_steps=10):

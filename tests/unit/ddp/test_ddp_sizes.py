@@ -6,7 +6,7 @@ import types
 import pytest
 import torch
 import torch.nn.functional as F
-from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from ddp_ranks import WithLoss, flat, make_dataset, make_model, with_hpcps, with_torch
 from loss_verdicts import try_loss
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -16,16 +16,6 @@ from hpcps.errors import DataError
 
 def each(out, y):
     return F.cross_entropy(out, y, reduction="none")
-
-
-class WithLoss(nn.Module):
-    def __init__(self, loss):
-        super().__init__()
-        self.network = make_model()
-        self.loss = loss
-
-    def forward(self, x, y, context):
-        return self.loss(self.network(x), y, context)
 
 
 def train(loss, *, batch, is_inside=False, num_samples=None, before=lambda x, context: x, prefetch=0):
