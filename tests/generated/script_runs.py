@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from launching import REFERENCE_RUN, ROOT, RunMpi
+from launching import REFERENCE_RUN, ROOT, RunMpi, clean_environment
+from preloaded_torchrun import torchrun
 from script_choices import Choices
 from script_losses import LOSSES
 from script_source import source
@@ -32,6 +33,7 @@ Result = dict[str, Any]
 SCRIPT = "train.py"
 _TIMEOUT_S = 140
 _MOCK_PLUGIN = str(ROOT / "tests" / "device" / "plugin")
+_STARTUP = str(Path(__file__).with_name("startup"))
 _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
@@ -104,9 +106,12 @@ def _oracle(choices: Choices, pooled_from: int | None, folder: Path) -> Iterator
     if kept is not None and kept.exists():
         yield lambda: _results(choices, kept)
         return
-    words = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    words += [f"--nproc-per-node={choices.num_workers}", REFERENCE_RUN]
-    with _started(words, choices, text, folder) as finish:
+    flags = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={choices.num_workers}"]
+    if choices.device == "mock":  # torch loads its plugin when it is imported
+        started = _started(["torch.distributed.run", *flags, REFERENCE_RUN], choices, text, folder)
+    else:
+        started = _forked(flags, choices, text, folder)
+    with started as finish:
         yield finish
     if kept is not None:
         shutil.copytree(folder, kept)
@@ -119,7 +124,7 @@ def _started(launcher: list[str], choices: Choices, text: str, folder: Path) -> 
     runner = RunMpi(folder)
     runner.script(text, SCRIPT)
     # This replaces the path that other tests' jobs get, with its stub of torch's compiler.
-    search = [_MOCK_PLUGIN if choices.device == "mock" else "", os.environ.get("PYTHONPATH", "")]
+    search = [_STARTUP, _MOCK_PLUGIN if choices.device == "mock" else "", os.environ.get("PYTHONPATH", "")]
     variables = {**_VARIABLES, "PYTHONPATH": os.pathsep.join(filter(None, search)), "STANDIN_DELAY_US": "0"}
     started = runner.start([sys.executable, "-m", *launcher, SCRIPT], variables)
 
@@ -133,6 +138,21 @@ def _started(launcher: list[str], choices: Choices, text: str, folder: Path) -> 
     finally:
         runner.end()
         started[0].wait()
+
+
+@contextlib.contextmanager
+def _forked(flags: list[str], choices: Choices, text: str, folder: Path) -> Iterator[Callable[[], list[Result]]]:
+    """Like `_started`, for torchrun with preloaded libraries."""
+    folder.mkdir(parents=True)
+    runner = RunMpi(folder)
+    with torchrun([*flags, runner.script(text, SCRIPT)], folder, clean_environment(**_VARIABLES)) as wait:
+
+        def finish() -> list[Result]:
+            code = wait(_TIMEOUT_S)
+            assert code == 0, f"torchrun ended with code {code} in {folder}:\n{runner.output()[-6000:]}"
+            return _results(choices, folder)
+
+        yield finish
 
 
 def _results(choices: Choices, folder: Path) -> list[Result]:

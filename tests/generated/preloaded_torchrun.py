@@ -1,0 +1,52 @@
+"""Runs torchrun in a fork of a process that has imported the libraries already.
+
+Imports take nearly all the time of a small script, and the oracle of 500 scripts would pay for them on every rank.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import signal
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+__all__ = ["torchrun"]
+
+_PRELOADED = ["torch._dynamo", "torch.distributed.run", "accelerate", "lightning", "transformers.trainer"]
+
+
+@contextlib.contextmanager
+def torchrun(words: Sequence[str], folder: Path, environ: Mapping[str, str]) -> Iterator[Callable[[float], int | None]]:
+    """Start torchrun with these arguments, and yield a function that waits some seconds for its exit code."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(_PRELOADED)
+    process = context.Process(target=_run, args=(list(words), folder, dict(environ)))
+    process.start()
+
+    def wait(timeout_s: float) -> int | None:
+        process.join(timeout_s)
+        return process.exitcode
+
+    try:
+        yield wait
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.kill()
+        process.join()
+
+
+def _run(words: list[str], folder: Path, environ: dict[str, str]) -> None:
+    import torch.distributed.run
+
+    os.setsid()
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environ)
+    output = os.open("output.txt", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    torch.set_num_threads(1)
+    torch.distributed.run.main(["--run-path", "--start-method=fork", *words])
