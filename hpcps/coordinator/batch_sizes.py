@@ -201,7 +201,10 @@ class BatchSizer:
             )
         if changed:
             loader.batch_sizes = sizes.counts
-            event = SharesEvent(step=step, workers=tuple(self._workers), counts=sizes.counts, reason=sizes.reason)
+            # A prior gives the ratios of the speeds, and no seconds.
+            by_prior = f"by the given speeds, {sizes.speedup:.2f} times as fast as equal batch sizes"
+            reason = sizes.reason if self._speeds.measured else by_prior
+            event = SharesEvent(step=step, workers=tuple(self._workers), counts=sizes.counts, reason=reason)
             self._report(event)
 
     def _dead_band_frac(self, loader: Loader, step: int) -> float:

@@ -322,6 +322,8 @@ class Balancer:
             veto = None if loader.global_batch else self._check(source)
             if veto is None and verdict.is_safe:
                 veto = self._activate(source, loss)
+        if veto is None and verdict.reason and loader.status is Status.UNDECIDED and rows[:, Column.SIZE].max() == 1:
+            veto = EvenReason.SMALL  # with one sample, the trace cannot tell it from a statistic of the batch
         reason = verdict.reason
         if reason and self._notices.unmoved:  # its remedy may be the easier one
             reason = f"{reason}. Also, {self._notices.unmoved}"

@@ -73,7 +73,7 @@ class EvenReason(enum.Enum):
             return self.value
         if unmoved:
             return f"{self.value}. Also, {unmoved}"
-        return f"{self.value}; or accumulate gradients, in a hand-written loop with {MICRO_BATCHES}"
+        return f"{self.value}; or let a step's micro-batches move as a whole: a hand-written loop needs {MICRO_BATCHES}"
 
 
 _BY_ACCUMULATION = (EvenReason.LOADERS, EvenReason.VARIES, EvenReason.SMALL, EvenReason.NO_ROWS, EvenReason.SHAPES)

@@ -12,6 +12,7 @@ from hpcps.worker.context import WorkerContext
 
 __all__ = ["EvenSteps", "report_even"]
 
+_NO_LOADER = "the batches do not come from a DataLoader with a known sampler"
 _NUM_DUMMIES = 2
 """Steps without a loader that a script may make to warm up, or to reserve memory."""
 _NUM_KEPT = 16
@@ -57,6 +58,8 @@ class EvenSteps:
         self._num_batches = 0
         self._num_unknown = self._num_unknown + 1 if loader is None else 0
         if loader is not None:
+            if self._deferred is not None and self._deferred[0] == _NO_LOADER:  # those were dummy batches
+                self._deferred = None
             if loader.status is Status.UNDECIDED and not loader.loaders.num_agreements:
                 self._notices.warn_even(
                     f"nothing is balanced: the loss has no weight (forward pass at {self._site}); write"
@@ -73,8 +76,8 @@ class EvenSteps:
             remedy = "write DataLoader(dataset, batch_size, sampler=DistributedSampler(dataset))"
             if may_move and accumulates:
                 remedy = f"write `for x, y in micro_batches(batches_of_this_step, model)` with {MICRO_BATCHES}"
-            text = "the batches do not come from a DataLoader with a known sampler"
-            self._defer(text, f" (forward pass at {self._site}); {remedy}", is_due=self._num_unknown > _NUM_DUMMIES)
+            detail = f" (forward pass at {self._site}); {remedy}"
+            self._defer(_NO_LOADER, detail, is_due=self._num_unknown > _NUM_DUMMIES)
 
     def close(self, *, is_balanced: bool) -> None:
         """Run at the end of a script, which may have been too short for a warning."""

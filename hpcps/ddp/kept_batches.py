@@ -12,12 +12,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from hpcps.ddp.batch_samples import BatchSamples
 from hpcps.torch.trace.op_trace import untraced
 
 __all__ = ["KeptBatches", "Record", "Reuse"]
 
 _NUM_COMPARED_BATCHES = 8
-"""The first batches, whose rows are compared by value. Later ones are known by their memory and shape alone."""
+"""The first batches, whose rows are compared by value. Later ones are known only as a whole."""
 _NUM_COMPARED_ELEMS = 1024
 _MAX_SHAPES = 4096
 
@@ -58,6 +59,7 @@ class KeptBatches:
         self._num_trained = 0
         self._by_memory: weakref.WeakKeyDictionary[Any, dict[int, Record]] = weakref.WeakKeyDictionary()
         self._by_shape: dict[torch.Size, Record] = {}
+        self._by_values: BatchSamples[Record] = BatchSamples()
         self._earlier_rows: set[bytes] = set()
         self._latest_rows: set[bytes] = set()
 
@@ -86,15 +88,17 @@ class KeptBatches:
             self._latest_rows = set(_rows(first))
         record = Record(self._num_trained, size, share)
         self._by_memory.setdefault(first.untyped_storage(), {})[int(first.storage_offset())] = record
+        if share:  # the copy of an even batch has torchrun's samples
+            self._by_values.add(first, record)
         if len(first) != size and len(self._by_shape) < _MAX_SHAPES:
             self._by_shape[first.shape] = record._replace(number=0)
 
     def recall(self, first: torch.Tensor | None) -> Record | None:
-        """Return the batch whose first input this was."""
+        """Return the batch whose first input this was, or is a copy of."""
         if first is None or not _is_plain(first):
             return None
         views = self._by_memory.get(first.untyped_storage(), {})
-        return views.get(int(first.storage_offset())) or self._by_shape.get(first.shape)
+        return views.get(int(first.storage_offset())) or self._by_values.find(first) or self._by_shape.get(first.shape)
 
     def is_earlier(self, first: torch.Tensor | None) -> bool:
         """Return whether an input is a batch before the latest, or mostly rows of such batches."""

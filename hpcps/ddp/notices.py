@@ -27,11 +27,13 @@ class Notices:
     Attributes:
         warnings: the warnings so far.
         unmoved: the latest notice on why whole micro-batches stay, or "".
+        at_close: a warning about what this worker has found, if the script ends before all workers have checked it.
     """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.warnings: list[str] = []
         self.unmoved = ""
+        self.at_close = ""
         self._worker = worker
         self._given: set[str] = set()
         self._withheld: dict[str, None] | None = {}
@@ -101,6 +103,11 @@ class Notices:
                     f"hpcps is tested with {name} {tested}, not with {version}; hpcps compare checks that the gradient"
                     " agrees with plain DDP"
                 )
+
+    def close(self) -> None:
+        """Run when the script has ended."""
+        if self.at_close:
+            self.warn(self.at_close, is_local=True)
 
     def _is_new(self, key: str) -> bool:
         is_new = key not in self._given

@@ -311,6 +311,7 @@ class Session(LoopHooks):
                 " the batch size, as with `if len(x) != batch_size: break`, training is incomplete: use drop_last=True,"
                 " or pass --heterogeneous off"
             )
+        self.notices.close()
         self._even_steps.close(is_balanced=self._balancer.weighs or self.has_moved_batches)
         self._local.close()
         self._timing.close()

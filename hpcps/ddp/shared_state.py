@@ -35,8 +35,6 @@ _LAST_CHECK = 64
 """Uneven steps after which a drift no longer ends the job: a script may later make its ranks differ on purpose."""
 _DRIFT_FRAC = 0.05
 """The difference between workers, beyond rounding and as a fraction of a tensor's own change, that is a drift."""
-_MAX_IDLE = 64
-"""Idle tensors that are compared. A frozen model has hundreds, and reading each waits for the device."""
 _MAX_DELAY_STEPS = 24
 """Steps for which cutting waits for two updates. A loss scaler may skip the first 16."""
 _MAX_SEARCH_STEPS = 256
@@ -162,8 +160,8 @@ class SharedState:
             alike = np.flatnonzero((own[:, :2] == row[:2]).all(axis=1))
             found.append(alike[_distance(own[alike, 2:], row[2:]) <= limits[alike]].tolist())
         shared = np.flatnonzero(self._gather([bool(each) for each in found]).all(axis=0)).tolist()
-        self._idle = set(evenly_spaced([key for key in shared if not first[key, 1]], _MAX_IDLE))
-        self._counterparts = {key: found[key] for key in shared if first[key, 1] or key in self._idle}
+        self._idle = {key for key in shared if not first[key, 1]}
+        self._counterparts = {key: found[key] for key in shared}
 
     def _compare(self) -> None:
         assert self._counterparts is not None

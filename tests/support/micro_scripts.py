@@ -49,10 +49,10 @@ def training(loss_of=plain, *, source=stream, after=None, before_step=None, midd
     return script
 
 
-def compare(script, num_workers=2, **settings):
+def compare(script, num_workers=2, *, num_steps=NUM_STEPS, **settings):
     run = with_hpcps(script, num_workers, **settings)
     for ours, theirs in zip(run.results, with_torch(script, num_workers), strict=True):
         torch.testing.assert_close(ours[0], theirs[0], atol=1e-6, rtol=0)
     counts = [each[1] for each in run.results]
-    assert sum(counts) == num_workers * NUM_ACCUMULATED * NUM_STEPS
+    assert sum(counts) == num_workers * NUM_ACCUMULATED * num_steps
     return run, counts

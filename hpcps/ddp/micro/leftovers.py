@@ -177,10 +177,12 @@ class Leftovers:
 
     def _report(self, write: _Write, objection: Objection) -> None:
         site = write.site or self._site
-        if self._allows_totals and write.has_batch and write.is_single:
+        if not (write.has_batch and write.is_single):
+            self.findings.append(Finding(objection, site))
+        elif self._allows_totals:
             self.total_site = site
         else:
-            self.findings.append(Finding(objection, site))
+            self.findings.append(Finding(Objection.TOTAL if objection is Objection.WRITES else objection, site))
 
     def _state_versions(self) -> list[tuple[int, int]]:
         state = (

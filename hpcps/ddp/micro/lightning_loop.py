@@ -95,7 +95,10 @@ class DeferredRun:
         loop = self._loop
         module = loop.trainer.lightning_module
         assert self._ddp is not None
-        with steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls)) as dealt:
+        trainer = loop.trainer
+        ends = trainer.global_step + 1 == trainer.max_steps
+        ends |= trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
+        with steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls), ends=ends) as dealt:
             for own, is_last in dealt:
                 logs.begin_batch(own["batch"])
                 if is_last:

@@ -54,8 +54,9 @@ def read_loop(frame: FrameType, loader: object) -> Loop | None:
         return None
     culprit = next(reader.culprits(loader, _scope(tree, loop)), None)
     objection = (
-        f"{path}:{getattr(culprit, 'lineno', 0)} may depend on the number of iterations; put it under `if"
-        " accelerator.sync_gradients`, or use the adapter's Accelerator(micro_batches=True) if it does not"
+        f"{path}:{getattr(culprit, 'lineno', 0)} may depend on the number of iterations; if it is harmless, or adds up"
+        " losses that are summed over all ranks, use the adapter's Accelerator(micro_batches=True); if once per"
+        " optimizer step is enough, put it under `if accelerator.sync_gradients`"
     )
     return Loop(f"{path}:{loop.lineno}", accelerator, "" if culprit is None else objection)
 

@@ -252,7 +252,7 @@ class MicroBatch:
         if self._step.trial is not None:
             self._step.trial.object(objection, script_site())
         elif self._step.sites is not None:
-            raise _too_late(str(Finding(objection, script_site())).partition(";")[0])
+            raise _too_late(Finding(objection, script_site()).cause)
 
 
 def _too_late(reason: str) -> DataError:

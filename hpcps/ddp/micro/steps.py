@@ -26,6 +26,7 @@ from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
 from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.leftovers import Leftovers
 from hpcps.ddp.micro.objections import Finding, Objection
+from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.running import MicroBatch, Step
 from hpcps.ddp.micro.trial import Trial
 from hpcps.ddp.packing import snapshot
@@ -42,11 +43,7 @@ _FINE_STEPS = 4
 """Accumulation steps from which whole batches balance about as well as batch sizes do."""
 _TRIAL_INTERVAL = 512
 """Steps after which the trial is repeated."""
-_FIRST_PROBE = 8
-"""From this step on, one micro-batch is traced whenever the number of steps has doubled, because a side effect may
-begin after a warm-up. That needs no lockstep, and what it finds starts a trial."""
-_FIRST_STEPS = 2
-"""Steps of the first trial. The second is the first with the optimizer's state, and with DDP's final buckets."""
+_LATE = "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
 _OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _SAMPLED = range(4)
 _OBJECTIONS = (None, *Objection)
 
@@ -103,7 +100,8 @@ class WholeSteps:
         self._dealer = Dealer(self._worker)
         self._hand: Hand | None = None
         self._replicas = DriftGuard()
-        self._trial: Trial | None = Trial(self._worker.num_workers, num_steps=_FIRST_STEPS)
+        self._trial: Trial | None = Trial(self._worker.num_workers, is_first=True)
+        self._probes = Probes()
         self._wants_trial = False
         self._total_site = ""
         self._has_begun = False
@@ -145,7 +143,7 @@ class WholeSteps:
         return self._dealer.send_back(self._hand, results, model)
 
     def running(
-        self, drawn: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel, *, count: int
+        self, drawn: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel, *, count: int, ends: bool = False
     ) -> AbstractContextManager[Iterator[tuple[_Batch, bool]]]:
         """Return a context with the micro-batches that this worker runs in one step. Collective over the workers.
 
@@ -156,10 +154,12 @@ class WholeSteps:
                 read ahead, because the loop may turn out not to train.
             model: the model that they train.
             count: their number; an upper bound will do.
+            ends: it is the last step of the training.
 
         Returns:
             The context, whose value yields each batch and whether it is the last.
         """
+        self._probes.is_last_step = ends
         return closing(self._step(drawn, model, count))
 
     def _step(
@@ -242,6 +242,7 @@ class WholeSteps:
             return
         finding = finding or self._compare_constants(trial)
         self._trial = None
+        self._session.notices.at_close = ""
         self._sites.update(trial.sites)
         self._total_site = trial.total_site
         if finding is not None:
@@ -255,11 +256,8 @@ class WholeSteps:
 
     def _stop(self, finding: Finding, offers: Offers) -> None:
         self._trial = None
-        late = (
-            "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
-            if self.has_moved
-            else ""
-        )
+        self._session.notices.at_close = ""
+        late = _LATE if self.has_moved else ""
         self._may_move = False
         if self._shape is None and not self._may_cut:
             self._shape = LoaderSize(offers.num_samples, self._num_steps)
@@ -293,8 +291,8 @@ class WholeSteps:
         self.has_moved |= hand.has_moved
         self._session.has_moved_batches |= hand.has_moved
         if self._dealer.unsendable:
-            cause = str(Finding(Objection.UNSENDABLE, self._dealer.unsendable)).partition(":")[2]
-            self._session.notices.warn(f"a micro-batch stays on its worker:{cause}", is_local=True)
+            finding = Finding(Objection.UNSENDABLE, self._dealer.unsendable)
+            self._session.notices.warn(f"a micro-batch stays on its worker: {finding}", is_local=True)
         if self.has_moved and self._total_site:
             self._session.notices.say(
                 f"the values that the script adds up or keeps at {self._total_site} cover the micro-batches that this"
@@ -308,11 +306,11 @@ class WholeSteps:
             )
 
     def _observe(self, step: Step) -> None:
-        is_due = _FIRST_PROBE <= self._num_dealt < _TRIAL_INTERVAL and self._num_dealt.bit_count() == 1
+        may_probe = self.is_uneven and self._hand is not None and len(self._hand.sizes) > 1
         if step.trial is not None:
             step.flow = step.trial.flow
             step.num_traced = step.trial.num_traced
-        elif is_due and self.is_uneven and self._hand is not None and len(self._hand.sizes) > 1:
+        elif may_probe and self._probes.take(self._num_dealt):
             step.flow = BatchFlow(notes_values=False)
             step.num_traced = 1
         if step.flow is not None:
@@ -358,7 +356,10 @@ class WholeSteps:
             for finding in step.leftovers.findings:
                 step.trial.object(*finding)
         elif step.leftovers is not None:
-            self._wants_trial |= bool(step.leftovers.findings)
+            self._probes.note_cost(sum(each.overhead_s for each in step.batches) + step.overhead_s)
+            for finding in step.leftovers.findings[:1]:
+                self._wants_trial = True
+                self._session.notices.at_close = f"whole micro-batches have moved, but {finding}{_LATE}"
         self._wants_trial |= step.has_new_site
         if step.has_synced:  # so the device has finished, and reading the times does not wait
             seconds = np.array([sum(span.seconds() for span in each.work) - each.overhead_s for each in step.batches])

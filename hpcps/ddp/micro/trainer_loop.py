@@ -94,7 +94,8 @@ class _DeferredStep:
             return loss
         calls = self._calls
         self._calls = []
-        with self._steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls)) as dealt:
+        ends = trainer.state.global_step + 1 == trainer.state.max_steps
+        with self._steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls), ends=ends) as dealt:
             for (own_args, own_kwargs), is_last in dealt:
                 trainer.accelerator.gradient_state._set_sync_gradients(is_last)
                 with nullcontext() if is_last else self._ddp.no_sync():

@@ -17,6 +17,8 @@ __all__ = ["NUM_TRACED", "Trial", "late_objection"]
 
 NUM_TRACED = 3
 """Micro-batches of a step whose operators are recorded."""
+_STEPS_WITH_TOTALS = 8
+"""A script that adds up its losses may reduce them every so many micro-batches, which the first steps need not show."""
 
 
 class Trial:
@@ -24,7 +26,8 @@ class Trial:
 
     Args:
         num_workers: scripts multiply their loss by it.
-        num_steps: the least number of steps that it takes.
+        is_first: no batch has moved yet. It then takes a second step, which is the first with the optimizer's state
+            and with DDP's final buckets.
 
     Attributes:
         flow: records the traced micro-batches.
@@ -33,14 +36,14 @@ class Trial:
         total_site: where the script adds up values of its micro-batches, if it is allowed to; else "".
     """
 
-    def __init__(self, num_workers: int, *, num_steps: int = 1) -> None:
+    def __init__(self, num_workers: int, *, is_first: bool = False) -> None:
         self.flow = BatchFlow()
         self.sites: dict[str, str] = {}
         self.finding: Finding | None = None
         self.total_site = ""
         self._readings: list[Reading] = []
         self._neutral = _neutral(num_workers)
-        self._min_steps = num_steps
+        self._is_first = is_first
         self._num_steps = 0
 
     @property
@@ -51,7 +54,8 @@ class Trial:
     @property
     def is_complete(self) -> bool:
         """Whether no further step is needed. A second one shows a coefficient that follows the gathered metrics."""
-        return self.finding is not None or self._num_steps >= max(self._min_steps, 1 + bool(self.sites))
+        num_steps = _STEPS_WITH_TOTALS if self._is_first and self.total_site else 1 + bool(self._is_first or self.sites)
+        return self.finding is not None or self._num_steps >= num_steps
 
     @property
     def num_traced(self) -> int:

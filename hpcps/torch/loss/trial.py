@@ -23,6 +23,7 @@ from hpcps.torch.loss.objections import BY_CAUSE, Objection
 from hpcps.torch.loss.proof import Count, Rule, assumed_rule, mixes_samples, prove, term_key
 from hpcps.torch.loss.python_numbers import UsedNumbers
 from hpcps.torch.loss.size_watch import SizeWatch
+from hpcps.torch.trace.gather_watch import GatherWatch
 from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GATHERED, OUTPUTS, LossTrace
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.number_flow import Number
@@ -124,13 +125,14 @@ class LossTrial:
         self._gathers: defaultdict[Hashable, set[torch.Size]] = defaultdict(set)
         """For each kind of uneven gather that a trial has followed: its shapes."""
         self._num_gathers = 0
+        self._gather_watch: GatherWatch | None = None
         self._is_in_batch = False
         self._thread = 0
 
     @property
     def is_running(self) -> bool:
         """Whether operators are being recorded."""
-        return self._trace is not None
+        return self._trace is not None or self._gather_watch is not None
 
     @property
     def has_pinned(self) -> bool:
@@ -148,6 +150,7 @@ class LossTrial:
         """Run before a training forward pass; `SampleFlow` describes ``node_counts``."""
         self._thread = threading.get_ident()
         self._is_in_batch = True
+        self._check_gathered(inputs, batch)
         trace = self._trace
         is_complete = batch.is_new and trace is not None and self._num_batches >= self._num_wanted
         is_watched = batch.is_new and self._watch.begin_batch(_cut(batch), is_traced=trace is not None)
@@ -169,6 +172,8 @@ class LossTrial:
 
     def end_forward(self, outputs: object) -> None:
         """Run after any forward pass."""
+        if self._gather_watch is not None:
+            self._gather_watch.resume()
         if self._trace is not None and torch.is_grad_enabled():
             is_opaque = any(hasattr(each.grad_fn, "_forward_cls") for each in tensors_in(outputs))
             self._trace.mark(OUTPUTS, outputs, is_opaque=is_opaque)
@@ -179,7 +184,7 @@ class LossTrial:
             self._start()
 
     def after_uneven_gather(self, parts: Sequence[torch.Tensor]) -> None:
-        """Follow the result of a gather to the next loss, unless one of its kind has come at this point of a step."""
+        """Follow the result of a gather to the next loss; in a trial, unless one of its kind has come at this point."""
         self._num_gathers = min(self._num_gathers + 1, _MAX_GATHERS)
         shapes = self._gathers[self._is_in_batch, self._num_gathers, parts[0].dtype, parts[0].dim()]
         if parts[0].shape[1:] not in shapes and len(shapes) < _MAX_SHAPES:
@@ -187,6 +192,10 @@ class LossTrial:
             self._start()
         if self._trace is not None:
             self._trace.mark(GATHERED, list(parts), site=script_site())
+        elif self.objection is None:
+            self._gather_watch = self._gather_watch or GatherWatch()
+            self._gather_watch.resume()
+            self._gather_watch.add(parts, script_site())
 
     def expect(self, size: int, share: float) -> None:
         """Run when an uneven batch is drawn, on any thread."""
@@ -198,6 +207,8 @@ class LossTrial:
         self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm], batch: TriedBatch
     ) -> list[tuple[int, Count]]:
         """Run before a backward pass, and return the key and the rule of each term."""
+        self._check_gathered(losses, batch)
+        self._gather_watch = None
         keys = self._keys(terms, batch)
         self._is_in_batch = False
         self._num_gathers = 0
@@ -237,9 +248,19 @@ class LossTrial:
 
     def stop(self) -> None:
         """End the running trial without a result."""
+        if self._gather_watch is not None:
+            self._gather_watch.stop()
+            self._gather_watch = None
         if self._trace is not None:
             self._trace.stop()
             self._trace = None
+
+    def _check_gathered(self, tensors: object, batch: TriedBatch) -> None:
+        """Pause the watch of the gathers, and object if it has followed one to these tensors."""
+        if (watch := self._gather_watch) is not None:
+            watch.stop()
+            if (site := watch.site_of(tensors)) is not None:
+                self.add_objection(Objection.GATHER, site, is_late=batch.is_uneven)
 
     def _keys(self, terms: Sequence[LossTerm], batch: TriedBatch) -> list[int]:
         """Return the keys of a loss. With one sample torch skips copies and fuses products, which changes no term."""

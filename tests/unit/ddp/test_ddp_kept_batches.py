@@ -150,6 +150,33 @@ def test_a_replay_that_begins_after_batches_were_cut_is_named(batches):
     assert "may have other samples than under torchrun" in run.warnings and torch.equal(*run.results)
 
 
+def copies_by_rank(rank):
+    batches = []
+    for batch in rank.loader(drop_last=True):
+        batches.append(batch)
+        yield batch
+    batches = batches[8:]  # all of these have the same local size
+    random.Random(rank.index).shuffle(batches)
+    yield from copies(batches)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "batches",
+    [copies_by_rank, replaying(lambda batch, kept, _: [batch, *copies(kept[-2:-1])], after=10)],
+    ids=["after the end", "between batches"],
+)
+def test_a_copy_of_an_earlier_batch_of_the_current_size_is_named(batches):
+    run = with_hpcps(training(batches))
+    assert "may have other samples than under torchrun" in run.warnings and torch.equal(*run.results)
+
+
+@pytest.mark.slow
+def test_a_copy_of_the_latest_batch_is_no_replay():
+    run = like_torchrun(training(replaying(lambda batch, kept, _: [batch, *copies([batch])], after=8)))
+    assert run.is_uneven and not run.warnings
+
+
 def stream(rank):
     x, y = make_dataset(BATCH * (22 - 8 * rank.index) + 3, seed=rank.index).tensors
     batches = copies(zip(x.split(BATCH), y.split(BATCH), strict=True))

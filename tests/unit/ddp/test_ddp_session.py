@@ -345,6 +345,21 @@ def test_a_gather_into_the_loss_keeps_the_batches_even_or_is_refused(first_step,
         assert not run.is_uneven and "calls all_gather" in run.warnings
 
 
+@pytest.mark.parametrize("is_before_forward", [False, True])
+def test_a_gather_that_has_served_a_log_and_then_feeds_the_loss_is_refused(is_before_forward):
+    def script(rank):
+        model = rank.wrap(make_model())
+        for step, (x, y) in enumerate(rank.loader()):
+            early = rank.gather(x[:, :1]) if is_before_forward else None
+            out = model(x)
+            gathered = early if is_before_forward else rank.gather(x[:, :1])
+            factors = gathered[rank.index * len(x) :][: len(x)] if step >= 9 else x[:, :1]
+            rank.backward(F.cross_entropy(out * factors, y))
+
+    with pytest.raises(DataError, match="cannot run all_gather: .* --heterogeneous off"):
+        with_hpcps(script)
+
+
 @pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("first_step", [0, 7])
 def test_a_gather_for_a_log_is_balanced_and_returns_the_global_batch(first_step):

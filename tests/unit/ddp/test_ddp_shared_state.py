@@ -134,7 +134,8 @@ def test_a_teacher_that_some_micro_batches_update_ends_the_moving_with_a_warning
     def before_step(rank, drawn, state):
         if not state["step"]:
             state["teacher"] = next(state["model"].parameters()).detach().clone()
-            rank.session.compare_state(lambda: [state["teacher"]])
+            state["frozen"] = [torch.full((size,), 0.5) for size in range(2, 400)]
+            rank.session.compare_state(lambda: [state["teacher"], *state["frozen"]])
         state["log"].append(state["count"])
 
     def after(rank, loss, state):

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import functools
+
 import pytest
 import torch
-from ddp_ranks import NUM_CLASSES, NUM_FEATURES, with_hpcps
+from ddp_ranks import NUM_CLASSES, NUM_FEATURES, with_hpcps, with_torch
 from micro_scripts import compare, plain, stream, training
 from torch import nn
 from torch.nn.functional import cross_entropy, scaled_dot_product_attention
 
 from hpcps.ddp.micro import own_loop
 from hpcps.ddp.micro.objections import Objection
+from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.steps import WholeSteps
 from hpcps.ddp.micro.trial import Trial
 
@@ -159,14 +162,49 @@ def test_a_side_effect_that_begins_after_a_warm_up_ends_the_moving_with_a_warnin
     assert [count - log[-3] for _, count, log in run.results] == [12, 12]
 
 
+def test_a_side_effect_that_no_trial_can_confirm_is_named_at_the_end(monkeypatch):
+    def in_the_last_step(rank, loss, state):
+        if state["step"] == 6:
+            average_in_place(rank, loss, state)
+
+    monkeypatch.setattr(WholeSteps, "running", functools.partialmethod(WholeSteps.running, ends=True))
+    run = with_hpcps(training(after=in_the_last_step, before_step=start, num_steps=7))
+    assert "earlier steps may differ" in run.warnings and names_a_line_of(average_in_place, run)
+
+
+@pytest.mark.parametrize(("cost_s", "expected"), [(0.001, [8, 16, 32, 48, 64, 80, 96]), (10.0, [8, 16, 32, 64])])
+def test_probes_are_as_frequent_as_their_cost_allows(cost_s, expected):
+    now_s = 0.0
+    probes = Probes(clock=lambda: now_s)
+    probed = []
+    for step in range(1, 100):
+        now_s += 1.0
+        if probes.take(step):
+            probed.append(step)
+            probes.note_cost(cost_s)
+    assert probed == expected
+
+
 def adds_up(rank, loss, state):
     state["total"] += loss
 
 
 def test_a_loop_that_asks_for_moving_may_add_up_its_losses():
-    run, counts = compare(training(after=adds_up, before_step=start))
+    run, counts = compare(training(after=adds_up, before_step=start, num_steps=12), num_steps=12)
     assert counts[0] > counts[1]
     assert f"adds up or keeps at {__file__}:{adds_up.__code__.co_firstlineno + 1}" in run.notes
+
+
+def test_totals_that_are_reduced_now_and_then_are_those_of_torchrun():
+    def after(rank, loss, state):
+        adds_up(rank, loss, state)
+        if state["count"] % 25 == 0:
+            state["log"].append(rank.total(state["total"]).item())
+
+    script = training(after=after, before_step=start, num_steps=14)
+    run, counts = compare(script, num_steps=14)
+    assert counts[0] == counts[1] and "runs a collective between the micro-batches" in run.warnings
+    assert run.results[0][2] == pytest.approx(with_torch(script)[0][2])
 
 
 @pytest.fixture
@@ -178,6 +216,7 @@ def unasked(monkeypatch):
 def test_an_unchanged_loop_that_adds_up_its_losses_stays(unasked):
     run, counts = compare(training(after=adds_up, before_step=start))
     assert counts[0] == counts[1] and names_a_line_of(adds_up, run)
+    assert "pass micro_batches=True" in run.warnings and "once per optimizer step" not in run.warnings
 
 
 def caches(rank, model, batch, state):

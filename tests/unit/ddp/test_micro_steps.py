@@ -187,7 +187,7 @@ def test_one_batch_that_cannot_be_sent_stays_alone():
         return ({**batch, "extra": {1} if number == 9 else None} for number, batch in enumerate(stream(rank)))
 
     run, counts = compare(training(source=source))
-    assert counts[0] > counts[1] and "stays on its worker: it holds a set" in run.warnings
+    assert counts[0] > counts[1] and "stays on its worker: a batch cannot be sent: it holds a set" in run.warnings
 
 
 def test_any_worker_names_its_batch_that_cannot_be_sent(caplog):
