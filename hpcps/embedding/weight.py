@@ -25,6 +25,7 @@ import numpy as np
 import torch
 from torch.utils.hooks import unserializable_hook
 
+from hpcps.embedding.gradient_mark import GradientMark, is_zero, mark_like
 from hpcps.errors import ConfigError
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.client import Array
@@ -45,9 +46,6 @@ logger = logging.getLogger(__name__)
 
 CHUNK_ROWS = 1 << 16
 """Rows read or written at a time, so that no worker holds a whole table in memory."""
-
-_MARK = 1e-20
-"""Changes no norm, and stays above 0 in float32 when clipping scales it down."""
 
 _TRUSTED = (
     "hpcps.",
@@ -83,7 +81,6 @@ class TableFacts:
         is_pickling: the table is being pickled, which saves its rows.
         warned: the warnings so far.
         grad: the ``grad`` of a live weight; see `mark_gradient`.
-        is_grad_touched: it has been read or replaced since.
     """
 
     shape: tuple[int, int] | None
@@ -93,7 +90,6 @@ class TableFacts:
     is_pickling: bool = False
     warned: set[str] = field(default_factory=set)
     grad: torch.Tensor | None = None
-    is_grad_touched: bool = False
 
 
 class _Guarded(torch.Tensor):
@@ -106,6 +102,8 @@ class _Guarded(torch.Tensor):
     def __torch_function__(
         cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        if GradientMark in types:
+            return NotImplemented  # the mark absorbs it
         with torch._C.DisableTorchFunctionSubclass():
             caller = _caller(sys._getframe(1))
             if caller.startswith(_TRUSTED):
@@ -160,14 +158,12 @@ class TableWeight(_Guarded, torch.nn.Parameter):
         """None or a placeholder, because the job holds the gradients of the rows; see `mark_gradient`."""
         if self.facts is None or not self.facts.is_live:
             return self._plain_grad
-        self.facts.is_grad_touched = True
         return self.facts.grad
 
     @grad.setter
     def grad(self, value: torch.Tensor | None) -> None:
         if self.facts is not None and self.facts.is_live:
             self.facts.grad = value
-            self.facts.is_grad_touched = True
         else:
             self._plain_grad = value
 
@@ -188,21 +184,16 @@ def guard(weight: torch.nn.Parameter, facts: TableFacts) -> None:
 
 
 def mark_gradient(weight: torch.Tensor) -> None:
-    """Give a live weight a ``grad`` that stands for unapplied row gradients: one row of negligible values.
-
-    However the script clears it, the result is None or zero. A tensor without elements would show no write.
-    """
+    """Give a live weight a ``grad`` that stands for unapplied row gradients (``gradient_mark.py``)."""
     if isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_live:
-        with torch.inference_mode(False):  # the script may zero it in place later
-            weight.grad = torch.full((1, weight.shape[-1]), _MARK, dtype=torch.float32, device=weight.device)
-        weight.facts.is_grad_touched = False
+        weight.grad = mark_like(weight)
 
 
 def is_gradient_cleared(weight: torch.Tensor) -> bool:
-    """Whether the ``grad`` from `mark_gradient` is None or zero. An untouched one is not read from its device."""
-    if not (isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_grad_touched):
+    """Whether the ``grad`` from `mark_gradient` is None or zero."""
+    if not (isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_live):
         return False
-    return weight.facts.grad is None or not weight.facts.grad.any()
+    return weight.facts.grad is None or is_zero(weight.facts.grad)
 
 
 def refuse_gradients(weight: torch.Tensor, name: str) -> None:
@@ -249,6 +240,8 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
     name = getattr(function, "__name__", "")
     is_setter = name == "__set__"
     name = function.__self__.__name__ if name in ("__get__", "__set__") else name
+    if guarded and name == "zeros_like":  # it may become the gradient
+        return mark_like(function(*args, **kwargs), was_zeroed=True)
     if not guarded or name in ("grad", "_grad") or name.startswith("new") or name.endswith("_like"):
         return function(*args, **kwargs)
     first = guarded[0]

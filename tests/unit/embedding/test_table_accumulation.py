@@ -28,6 +28,8 @@ CLEAR = {
     "p": lambda model, optimizer: [setattr(param, "grad", None) for param in model.parameters()],
     "h": lambda model, optimizer: [grad.zero_() for grad in gradients_of(model)],
     "d": lambda model, optimizer: [grad.data.mul_(0) for grad in gradients_of(model)],
+    "l": lambda model, optimizer: [setattr(param, "grad", torch.zeros_like(param)) for param in model.parameters()],
+    "a": lambda model, optimizer: [grad.__setitem__(..., 0) for grad in gradients_of(model)],
     # These clear a part, or nothing.
     "t": lambda model, optimizer: model[0].zero_grad(),
     "r": lambda model, optimizer: model[1:].zero_grad(),
@@ -178,6 +180,43 @@ def test_torch_may_clip_a_model_with_a_table_and_leaves_its_rows_out(is_dense):
         return float(norm), model[0].rows(torch.arange(NUM_ROWS)), list(model[1:].parameters())
 
     found, expected = (run_ranks(partial(worker, clips=each), num_workers=2).results[0] for each in (True, False))
+    torch.testing.assert_close(found, expected)
+
+
+def split_again(params):
+    parts = torch.cat([param.grad.flatten() for param in params]).split([param.numel() for param in params])
+    for param, part in zip(params, parts, strict=True):
+        param.grad = 2 * part.view_as(param)
+
+
+def for_each(edit):
+    return lambda params: [edit(param, param.grad) for param in params]
+
+
+EDITS = {
+    "centralization": for_each(lambda param, grad: grad.sub_(grad.mean(-1, keepdim=True))),
+    "rounding": for_each(lambda param, grad: grad.copy_(grad.half())),
+    "threshold": for_each(lambda param, grad: grad.__setitem__(grad.abs() < 1e-3, 0)),
+    "weight decay": for_each(lambda param, grad: grad.add_(param.data, alpha=0.1)),
+    "noise": for_each(lambda param, grad: setattr(param, "grad", grad + torch.full(param.shape, 0.1))),
+    "perturbation": for_each(lambda param, grad: param.data.add_(grad * param.data, alpha=0.1)),
+    "largest": for_each(lambda param, grad: grad.div_(1 + grad.abs().max().item())),
+    "flat": split_again,
+}
+
+
+@pytest.mark.parametrize("name", EDITS)
+def test_a_loop_that_edits_all_gradients_leaves_the_table_out(name):
+    def worker(job, first):
+        model = make_model(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), is_dense=True)
+        optimizer = ht.DistributedOptimizer(sgd(model), model, job)
+        model(IDS).square().mean().backward()
+        EDITS[name]([param for param in model[first:].parameters() if param.grad is not None])
+        optimizer.step()
+        job.finish()
+        return model[0].rows(torch.arange(NUM_ROWS)), list(model[1:].parameters())
+
+    found, expected = (run_ranks(partial(worker, first=each), num_workers=1).results[0] for each in (0, 1))
     torch.testing.assert_close(found, expected)
 
 

@@ -1,0 +1,105 @@
+"""The ``grad`` of a table's weight between backward and step, when the job holds the gradients of the rows.
+
+It is not None, so that every way to clear a gradient reaches it. It has no elements, like the weight, and absorbs all
+other arithmetic, so a loop over all gradients leaves the table out.
+"""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+import torch
+from torch.utils._pytree import tree_map_only
+
+from hpcps.torch.trace.nested import tensors_in
+
+__all__ = ["GradientMark", "is_zero", "mark_like"]
+
+_ZEROING = ("zero_", "_foreach_zero_")
+_ZEROING_BY_ZERO = ("fill_", "mul_", "__imul__", "mul", "__mul__", "__rmul__", "_foreach_mul_", "copy_")
+_IN_PLACE_OPERATORS = ("__iadd__", "__isub__", "__imul__", "__itruediv__", "__setitem__")
+
+
+class GradientMark(torch.Tensor):
+    """The placeholder, or an empty tensor that the script has derived from it."""
+
+    was_zeroed = False
+    source: weakref.ref[GradientMark] | None = None
+    """The mark of which it is a view."""
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        with torch._C.DisableTorchFunctionSubclass():
+            return _call(function, args, kwargs or {})
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return _plain(self, num_rows=0).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        return _plain(self, num_rows=0)
+
+
+def mark_like(tensor: torch.Tensor, *, was_zeroed: bool = False) -> GradientMark:
+    """Return a new mark with the form of an empty tensor."""
+    with torch._C.DisableTorchFunctionSubclass(), torch.inference_mode(False):
+        mark = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).as_subclass(GradientMark)
+    mark.was_zeroed = was_zeroed
+    return mark
+
+
+def is_zero(gradient: torch.Tensor) -> bool:
+    """Return whether a mark, or the tensor that the script has put in its place, stands for a cleared gradient."""
+    if isinstance(gradient, GradientMark):
+        return _root(gradient).was_zeroed
+    return bool(gradient.numel()) and not gradient.any()
+
+
+def _call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    name = getattr(function, "__name__", "")
+    name = function.__self__.__name__ if name in ("__get__", "__set__") else name
+    first = args[0] if args else None
+    is_in_place = name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
+    zeroes = _zeroes(name, args)
+    if zeroes and (is_in_place or name == "data"):
+        for each in tensors_in(first):
+            if isinstance(each, GradientMark):
+                _root(each).was_zeroed = True
+    if is_in_place and isinstance(first, torch.Tensor) and not first.numel():
+        return first
+    try:
+        result = function(*args, **kwargs)
+    except (IndexError, RuntimeError):  # a maximum needs an element, and noise has the shape of the whole table
+        result = function(*tree_map_only(GradientMark, lambda each: _plain(each, num_rows=1), args), **kwargs)
+        if not (isinstance(result, torch.Tensor) and result.dim() and isinstance(first, GradientMark)):
+            return result
+        return mark_like(first)
+    if type(result) is not torch.Tensor or result.numel():
+        return result
+    mark = mark_like(result, was_zeroed=zeroes or name == "zeros_like")
+    if isinstance(first, GradientMark) and (name in ("data", "detach") or result._base is not None):
+        mark.source = weakref.ref(_root(first))
+    return mark
+
+
+def _zeroes(name: str, args: tuple[Any, ...]) -> bool:
+    """Whether a call makes all elements of its result 0, whatever they were."""
+    if name in _ZEROING:
+        return True
+    is_whole = name == "__setitem__" and (args[1] is Ellipsis or isinstance(args[1], slice) and args[1] == slice(None))
+    if len(args) < 2 or not (is_whole or name in (*_ZEROING_BY_ZERO, "data")):
+        return False
+    value = args[-1]
+    return is_zero(value) if isinstance(value, GradientMark) else isinstance(value, int | float) and value == 0
+
+
+def _root(mark: GradientMark) -> GradientMark:
+    source = None if mark.source is None else mark.source()
+    return mark if source is None else source
+
+
+def _plain(mark: GradientMark, *, num_rows: int) -> torch.Tensor:
+    with torch._C.DisableTorchFunctionSubclass():
+        return torch.zeros([length or num_rows for length in mark.shape], dtype=mark.dtype, device=mark.device)
