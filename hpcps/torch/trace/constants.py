@@ -36,6 +36,11 @@ class Constants:
         """Record a storage that no operator of the trace has filled."""
         self._outside.add(storage)
 
+    def forget(self, storage: int) -> None:
+        """Record that a tensor from outside has other values than at its earlier uses."""
+        self.of_this_batch.discard(storage)
+        self._first_uses = {use: first for use, first in self._first_uses.items() if _storage_of(use) != storage}
+
     def begin_batch(self) -> set[int]:
         """Run at the first forward pass of a batch, and return the storages that are constants from now on."""
         self._num_batches += 1
@@ -86,3 +91,7 @@ class Constants:
 
     def _is_repeated(self, use: object) -> bool:
         return self._first_uses.setdefault(use, self._num_batches) < self._num_batches
+
+
+def _storage_of(use: object) -> int | None:
+    return use[0] if isinstance(use, tuple) else None

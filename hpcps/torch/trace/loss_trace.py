@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
-from hpcps.torch.trace.op_trace import Op, OpTrace, views_in
+from hpcps.torch.trace.op_trace import Op, OpTrace, View, views_in
 from hpcps.torch.trace.pins import Pins, is_pinnable
 
-__all__ = ["BACKWARD", "FORWARD", "GATHERED", "GRADIENTS", "OUTPUTS", "LossTrace", "takes_numbers"]
+__all__ = ["BACKWARD", "FORWARD", "GATHERED", "GRADIENTS", "OUTPUTS", "REFILLED", "LossTrace", "takes_numbers"]
 
 FORWARD = "<forward>"
 """Marks a model's inputs. Its argument ``is_new`` says whether a new batch begins, and ``site`` where."""
@@ -27,9 +27,12 @@ GATHERED = "<gathered>"
 """Marks the result of a gather, at the script's line ``site``."""
 GRADIENTS = "<gradients>"
 """Marks the gradients that a backward pass has left in parameters."""
+REFILLED = "<refilled>"
+"""Marks a tensor from outside whose values have changed without an operator, as through ``numpy()``."""
 
 _LITERALS = ("lift_fresh", "scalar_tensor", "full", "full_like", "new_full", "fill", "masked_fill")
 _COPIES = ("_to_copy", "clone")
+_NUM_COMPARED_ELEMS = 256
 _MAX_ORDINAL = 4
 """The layers of a model repeat their places; counting them all would make each tensor depend on thousands."""
 
@@ -47,6 +50,9 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
         self._trained: dict[int, torch.Tensor] = {}
         self._producers: dict[int, str] = {}
         self._counts: Counter[int] = Counter()
+        self._written: set[int] = set()
+        self._contents: dict[tuple[int, int, tuple[int, ...]], bytes] = {}
+        """Some elements of each tensor from outside that is in host memory, by its storage, offset and shape."""
         super().__init__()
 
     def mark(self, name: str, tensors: object = (), **args: Any) -> None:
@@ -62,6 +68,8 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
         return super().__torch_dispatch__(func, types, args, kwargs)
 
     def _before(self, op: Op, given: dict[str, Any]) -> bool:
+        if not op.is_backward:
+            self._watch_contents(op, given)
         if not op.is_backward and takes_numbers(op):
             self._give_place(op)
             op.is_pinnable = self._pins is not None and is_pinnable(op, given)
@@ -77,6 +85,19 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
             op.args[name] = self.describe(value)
         return pin is not None
 
+    def _watch_contents(self, op: Op, given: dict[str, Any]) -> None:
+        self._written.update(view.storage for view in op.written)
+        for name, tensor in given.items():
+            view = op.args[name]
+            if not isinstance(view, View) or view.storage in self._written or view.requires_grad:
+                continue
+            if type(tensor) is torch.Tensor and tensor.is_cpu and tensor.numel() > 1 and not tensor.is_quantized:
+                found = _some_bytes(tensor)
+                key = view.storage, int(tensor.storage_offset()), view.shape
+                if self._contents.get(key, found) != found:
+                    super().mark(REFILLED, tensor)
+                self._contents[key] = found
+
     def _give_place(self, op: Op) -> None:
         operands = [
             (self._producers.get(view.storage, ""), len(view.shape), view.requires_grad)
@@ -87,6 +108,7 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
         self._counts[op.place] += 1
 
     def _after(self, op: Op) -> None:
+        self._written.update(view.storage for view in op.outputs)
         if op.is_backward:
             return
         name = op.name
@@ -103,6 +125,11 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
             params = self._trained
             self._trained = {}
             self.mark(GRADIENTS, [each.grad for each in params.values() if type(each.grad) is torch.Tensor])
+
+
+def _some_bytes(tensor: torch.Tensor) -> bytes:
+    step = -(-tensor.numel() // _NUM_COMPARED_ELEMS)
+    return tensor.reshape(-1)[::step].clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes()
 
 
 def takes_numbers(op: Op) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 
 from hpcps.torch.trace.carried_rows import CarriedRows
 from hpcps.torch.trace.constants import Constants
-from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GRADIENTS, OUTPUTS
+from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GRADIENTS, OUTPUTS, REFILLED
 from hpcps.torch.trace.number_flow import Number, NumberFlow, numbers_in
 from hpcps.torch.trace.op_trace import Op, View, views_in
 from hpcps.torch.trace.read_numbers import ReadNumbers
@@ -169,6 +169,10 @@ class SampleFlow:
             self._is_in_batch = False
             self.carried.begin_backward()
             self.read.begin_backward()
+        elif op.name == REFILLED:
+            for view in op.outputs:
+                self._constants.forget(view.storage)
+                self._store(view, self._by_shape(view))
         elif op.name == GRADIENTS:  # their shapes say nothing about samples
             for view in op.outputs:
                 self._store(view, SHARED)
@@ -226,7 +230,8 @@ class SampleFlow:
             if (label.cause or label.is_routed) and not label.site:
                 label = label._replace(site=_site(op, operands, label), is_early=not self._is_in_batch)
             self._store(output, label)
-            if op.written and label.kind is Kind.MEAN:  # a running average, updated in place
+            is_for_next = label.kind is not Kind.SHARED and not self._is_in_batch
+            if op.written and (label.kind is Kind.MEAN or is_for_next):  # a running statistic, updated in place
                 self._constants.of_this_batch.discard(output.storage)
             self.carried.follow(op, operands, output, has_rows=label.kind is Kind.ROWS)
             if op.node >= 0:
@@ -259,7 +264,8 @@ class SampleFlow:
         if not data and any(each.label.is_pooled for each in operands):
             return self._from_pooled(op)
         if not data:
-            return operands[0].label if op.name in ("_to_copy", "clone") else SHARED
+            is_listed = any(each.label.is_listed for each in operands) and output.shape[:1] == (self._size,)
+            return operands[0].label if op.name in ("_to_copy", "clone") else SHARED._replace(is_listed=is_listed)
         if self._scales_by_size(op, operands, data[0].view):
             return mixed(Cause.SIZE)
         label = self._combine(op, operands, output)
@@ -310,6 +316,8 @@ class SampleFlow:
     def _new_tensor(self, op: Op, output: View) -> Label | None:
         number = op.args.get("fill_value", op.args.get("s", op.value))
         if self._constants.is_repeated_literal(op):
+            if output.dtype.is_floating_point and not op.is_binary:  # weights by class, or by the place in the batch
+                return SHARED._replace(is_listed=output.shape[:1] == (self._size,))
             label = self._by_shape(output)  # such as class weights, whose number may be the batch size by chance
             return label._replace(is_guess=label.kind is Kind.ROWS)
         if not isinstance(number, int | float):
@@ -398,7 +406,7 @@ def _may_route(operand: Operand) -> bool:
     view = operand.view
     label = operand.label
     is_total = label.kind is not Kind.MIXED and _is_of_samples(label) and view.dtype.is_floating_point
-    return not (view.requires_grad or label.is_certain or label.kind is Kind.ROWS or is_total)
+    return not (view.requires_grad or label.is_certain or label.is_listed or label.kind is Kind.ROWS or is_total)
 
 
 def _as_shared(operand: Operand) -> Operand:

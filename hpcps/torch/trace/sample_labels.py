@@ -61,6 +61,7 @@ class Label(NamedTuple):
         is_certain: code has clearly mixed the samples, so a later layer does not clear the label.
         is_routed: it has met something that may only route samples inside a model. A later layer clears this.
         is_pooled: it is a sum over all ranks.
+        is_listed: it is computed from a Python list that is the same in each batch, so it is no mask or route.
         node: the autograd node that took a mean.
         num_summed: the elements of the tensor that it is the plain sum of; else 0.
         is_early: it was mixed between two batches, in code that the trial's first batch has not shown.
@@ -79,6 +80,7 @@ class Label(NamedTuple):
     is_certain: bool = False
     is_routed: bool = False
     is_pooled: bool = False
+    is_listed: bool = False
     is_early: bool = False
     node: int = -1
     num_summed: int = 0

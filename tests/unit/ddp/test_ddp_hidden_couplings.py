@@ -18,13 +18,15 @@ def each(out, y):
     return F.cross_entropy(out, y, reduction="none")
 
 
-def train(loss, *, is_inside=False, num_steps=10):
+def train(loss, *, is_inside=False, num_steps=10, prepare=lambda context: None):
     def script(rank):
         model = rank.wrap(WithLoss(loss) if is_inside else make_model())
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         context = types.SimpleNamespace(rank=rank, state=0.0, buffer=torch.zeros((), dtype=torch.float64))
+        context.staging = torch.zeros(64, dtype=torch.float64)
         for context.step, (x, y) in enumerate(rank.loader(make_dataset(16 * num_steps))):
             context.reward = 2 * x[:, 0] + 1
+            prepare(context)
             optimizer.zero_grad()
             rank.backward(model(x, y, context) if is_inside else loss(model(x), y, context))
             optimizer.step()
@@ -60,6 +62,16 @@ def balanced_classes(out, y, context):
     return F.binary_cross_entropy_with_logits(out[:, 0], targets, pos_weight=weight)
 
 
+def listed(values):
+    return torch.tensor(list(values), dtype=torch.float64)
+
+
+def centered_in_a_buffer(context):
+    context.staging.numpy()[: len(context.reward)] = context.reward.numpy()
+    reward = context.staging[: len(context.reward)]
+    return reward - reward.mean()
+
+
 COUPLED = {
     "over the maximum": (lambda out, y, c: (each(out, y) * c.reward / c.reward.abs().max()).mean(), "statistic"),
     "class frequencies": (lambda out, y, c: (each(out, y) / y.bincount(minlength=4)[y]).mean(), "statistic"),
@@ -72,6 +84,9 @@ COUPLED = {
     "class balance in Python": (balanced_classes, "in Python"),
     "mean times a count": (lambda out, y, c: F.cross_entropy(out, y) * (0.1 * int(y.sum())), "in Python"),
     "broadcast in a loss function": (lambda out, y, c: F.mse_loss(out[:, :1], c.reward), "with each other"),
+    "weights by place": (lambda out, y, c: (each(out, y) * listed(0.8**i for i in range(len(y)))).mean(), "place"),
+    "a list of 1 / n": (lambda out, y, c: (each(out, y) * listed([1 / len(y)] * len(y))).sum(), "place"),
+    "refilled by numpy": (lambda out, y, c: (each(out, y) * centered_in_a_buffer(c)).mean(), "statistic"),
     "every other batch": (lambda out, y, c: each(out, y).mean() if c.step % 2 else (out @ out.T).mean(), "each other"),
 }
 
@@ -112,6 +127,23 @@ SAFE = {
 def test_a_similar_safe_loss_is_balanced(name, is_inside):
     run = run_like_torch(train(SAFE[name], is_inside=is_inside))
     assert run.is_uneven and not run.warnings
+
+
+BEFORE_FORWARD = {
+    "refilled by numpy": lambda c: setattr(c, "reward", centered_in_a_buffer(c)),
+    "maximum in place": lambda c: c.buffer.copy_(c.reward.abs().max()),
+    "average in place": lambda c: c.buffer.lerp_(c.reward.mean(), 0.5),
+}
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+@pytest.mark.parametrize("name", BEFORE_FORWARD)
+def test_a_statistic_in_a_reused_tensor_keeps_the_batches_even(name, is_inside):
+    def loss(out, y, context):
+        return (each(out, y) * (context.reward - context.buffer)).mean()
+
+    run = run_like_torch(train(loss, is_inside=is_inside, prepare=BEFORE_FORWARD[name]))
+    assert not run.is_uneven and "statistic" in run.warnings
 
 
 def test_a_change_that_no_graph_shows_is_found_by_the_next_trial(monkeypatch):
