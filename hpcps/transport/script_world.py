@@ -7,6 +7,7 @@ the job closes: the script's ``Init`` and ``Finalize`` only change what the scri
 
 from __future__ import annotations
 
+import copyreg
 import ctypes
 import logging
 import sys
@@ -162,6 +163,8 @@ def _take_over(mpi: Any) -> None:
     patch(mpi, "Init_thread", lambda _: lambda required=level: level)
     patch(mpi, "Finalize", lambda _: _note_finalize)
     patch(mpi, "Is_finalized", lambda real: lambda: _state.has_finalized or real())
+    # mpi4py pickles and copies a predefined communicator by its name, but finds that by the handle.
+    copyreg.pickle(mpi.Intracomm, lambda ranks: "COMM_WORLD" if ranks is mpi.COMM_WORLD else ranks.__reduce__())
     is_safe = level == mpi.THREAD_MULTIPLE
     if _state.is_own_import:
         for name in [name for name in sys.modules if name.partition(".")[0] == "mpi4py"]:

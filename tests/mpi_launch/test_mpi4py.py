@@ -8,7 +8,7 @@ import pytest
 from launching import RunMpi
 
 DDP = """
-import atexit, importlib.util, os, subprocess, sys
+import atexit, copy, importlib.util, os, subprocess, sys
 assert importlib.util.find_spec("mpi4py") and "mpi4py" not in sys.modules  # libraries would become parallel
 import mpi4py
 assert "mpi4py.MPI" not in sys.modules
@@ -21,6 +21,7 @@ MPI.Init()
 assert MPI.Init_thread(MPI.THREAD_FUNNELED) == MPI.Query_thread() == MPI.THREAD_MULTIPLE
 assert (world.rank, world.size) == (int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
 assert world.Split_type(MPI.COMM_TYPE_SHARED).size == 2
+assert copy.deepcopy([world])[0] is world and world.bcast(world) is world
 assert pkl5.Intracomm(world).allgather(world.rank) == [0, 1]
 child = [sys.executable, "-c", "from mpi4py import MPI; print(MPI.COMM_WORLD.size)"]  # as a spawned DataLoader worker
 assert subprocess.run(child, stdout=subprocess.PIPE, check=True).stdout == b"1\\n"

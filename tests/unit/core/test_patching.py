@@ -75,6 +75,12 @@ def test_the_doctor_imports_no_library_whose_file_defines_the_target(library):
     assert "some_library" not in sys.modules
 
 
+def test_a_folder_with_the_name_of_a_library_is_not_that_library(tmp_path, monkeypatch):
+    (tmp_path / "some_configs").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert missing_targets([Patch("some_configs.loop:Loop", ("own",), Use.DDP, "")]) == []
+
+
 def test_the_doctor_names_what_is_missing(library):
     rows = [
         Patch(f"{library}:Loop", ("inherited", "gone"), Use.BALANCING, ""),
