@@ -27,6 +27,7 @@ from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, even_within, smallest_cap
 from hpcps.policy.shapes import FewShapes
+from hpcps.policy.uneven_cost import uneven_cost_frac
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 from hpcps.protocol.control import Done
 
@@ -159,16 +160,21 @@ class BatchSizer:
         groups = [group.workers for group in grouping.groups] if not (self._config.overlap or grouping.period) else []
         fits = self._speeds.fits_in(groups)
         caps = self.limits.caps(loader)
+        equal = equal_batch_sizes(batch, len(self._workers))
+        current = loader.batch_sizes or loader.early_sizes or equal
+        cost_frac = uneven_cost_frac(fits, batch) if loader.is_script and self._speeds.measured else 0.0
         decide = partial(
             self._partition.decide,
             total=batch,
-            current=loader.batch_sizes or loader.early_sizes or equal_batch_sizes(batch, len(self._workers)),
+            current=current,
             caps=caps,
             least=self.min_batch_size,
-            dead_band_frac=self._dead_band_frac(loader, step),
+            dead_band_frac=min(self._dead_band_frac(loader, step) + cost_frac * (current == equal), 0.99),
             multiples=self.limits.multiples(loader),
         )
         sizes = decide(fits)
+        if cost_frac and current != equal and 1 - 1 / sizes.speedup < cost_frac:
+            sizes = decide(fits, current=equal, dead_band_frac=2 * cost_frac)
         if not loader.batch_sizes and sizes.counts == loader.early_sizes:
             sizes = decide(fits, current=None)  # the dead band must not preserve the error of the early estimate
         capacity = self._config.capacity

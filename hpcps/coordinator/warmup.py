@@ -20,6 +20,7 @@ from hpcps.policy.capacity import TimedStep
 from hpcps.policy.early_speeds import KEPT_STEPS, SURE_STEPS, EarlySpeeds, estimate_early
 from hpcps.policy.partition import Partition, even_within, warmup_batch_sizes
 from hpcps.policy.shapes import FewShapes
+from hpcps.policy.uneven_cost import uneven_cost_frac
 
 __all__ = ["Warmup"]
 
@@ -104,6 +105,9 @@ class Warmup:
         """Split by the estimate if that gains enough."""
         current = loader.early_sizes or even
         min_gain_frac = speeds.noise_frac if loader.early_sizes else speeds.clear_gain_frac
+        if loader.is_script and not loader.early_sizes:
+            cost_frac = uneven_cost_frac(speeds.fits, loader.global_batch)
+            min_gain_frac = max(min_gain_frac, self._config.dead_band_frac + cost_frac)
         sizes = self._partition.decide(
             speeds.fits,
             loader.global_batch,

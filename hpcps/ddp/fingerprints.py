@@ -15,6 +15,8 @@ __all__ = ["NUM_PROJECTIONS", "Fingerprint", "fingerprint", "is_readable"]
 NUM_PROJECTIONS = 4
 _NUM_ELEMS = 1024
 """Evenly spaced elements that stand for a larger tensor."""
+_LARGEST = float(np.finfo(np.float32).max)
+"""Larger values are clipped, so that the squares of a mask's values stay finite."""
 _DTYPES = (
     torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.int64, torch.int32, torch.int16, torch.int8,
     torch.bool,
@@ -53,10 +55,12 @@ def is_readable(tensor: torch.Tensor) -> bool:
 def fingerprint(tensor: torch.Tensor) -> Fingerprint:
     """Return the fingerprint of a tensor that `is_readable`. Waits for its device."""
     count = min(tensor.numel(), _NUM_ELEMS)
-    indices = torch.from_numpy(np.arange(count) * tensor.numel() // count)
-    sample = tensor.detach().take(indices.to(tensor.device)).cpu().double().numpy()
-    largest = float(np.finfo(np.float32).max)  # so that the squares of a mask's values stay finite
-    sample = np.nan_to_num(sample).clip(-largest, largest)
+    elements = tensor.detach()
+    if count < tensor.numel():
+        elements = elements.take(torch.from_numpy(np.arange(count) * tensor.numel() // count).to(tensor.device))
+    sample = elements.cpu().double().numpy().ravel()
+    if not np.abs(sample).max() <= _LARGEST:
+        sample = np.nan_to_num(sample).clip(-_LARGEST, _LARGEST)
     eps = torch.finfo(tensor.dtype).eps if tensor.is_floating_point() else 0.0
     is_whole = bool((sample == sample.round()).all())
     return Fingerprint(_directions()[:, :count] @ sample, float(np.linalg.norm(sample)), eps, is_whole)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import heapq
+import itertools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -54,9 +55,13 @@ class Slot:
 
 def process_objects() -> list[Any]:
     """Return the tensors, modules and optimizers of this process."""
-    objects = gc.get_objects()
-    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, _KINDS)}
-    return [each for each in objects if type(each) in kinds]
+    kinds: set[type] = set()
+    unvisited: list[type] = list(_KINDS)
+    while unvisited:
+        kinds.add(kind := unvisited.pop())
+        unvisited += set(type.__subclasses__(kind)) - kinds
+    objects = gc.get_objects()  # several hundred thousand, so no Python code runs for each
+    return list(itertools.compress(objects, map(kinds.__contains__, map(type, objects))))
 
 
 def slots_of(objects: Iterable[Any]) -> list[Slot]:

@@ -88,7 +88,9 @@ def _zeroes(name: str, args: tuple[Any, ...]) -> bool:
     """Whether a call makes all elements of its result 0, whatever they were."""
     if name in _ZEROING:
         return True
-    is_whole = name == "__setitem__" and (args[1] is Ellipsis or isinstance(args[1], slice) and args[1] == slice(None))
+    is_whole = name == "__setitem__" and (
+        args[1] is Ellipsis or (isinstance(args[1], slice) and args[1] == slice(None))
+    )
     if len(args) < 2 or not (is_whole or name in (*_ZEROING_BY_ZERO, "data")):
         return False
     value = args[-1]

@@ -119,6 +119,14 @@ def test_a_script_keeps_even_numbers_where_that_costs_little(
     assert run((3, 1), batch, **options)[7:] == [expected] * 23
 
 
+@pytest.mark.parametrize(
+    ("speed", "sample_s", "is_even"), [(1.25, 0.0005, True), (1.25, 0.01, False), (1.6, 0.0005, False)]
+)
+def test_a_script_with_short_steps_needs_a_larger_gain(speed: float, sample_s: float, is_even: bool) -> None:
+    assert (run((speed, 1), 64, is_script=True, sample_s=sample_s)[-1] == [32, 32]) == is_even
+    assert run((speed, 1), 64, sample_s=sample_s)[-1] != [32, 32]
+
+
 @pytest.mark.parametrize("num_workers", [2, 40])
 def test_the_first_batches_of_a_script_wait_for_the_last_worker(num_workers: int) -> None:
     job = open_job(num_workers, 80, is_script=True)
