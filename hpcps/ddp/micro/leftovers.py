@@ -53,6 +53,7 @@ class Leftovers:
         models: the script's DDP models.
         is_alive: whether a storage of the trace still exists.
         allows_totals: the script has asked for moving, so it may add up single values from its batches, such as losses.
+        cache_sites: the script's lines whose copies of parameters a later micro-batch has used; it adds to them.
 
     Attributes:
         own: the storages of the trained parameters, and of the statistics of BatchNorm.
@@ -61,7 +62,12 @@ class Leftovers:
     """
 
     def __init__(
-        self, models: Sequence[torch.nn.Module], *, is_alive: Callable[[int], bool], allows_totals: bool
+        self,
+        models: Sequence[torch.nn.Module],
+        *,
+        is_alive: Callable[[int], bool],
+        allows_totals: bool,
+        cache_sites: set[str],
     ) -> None:
         layers = [layer for model in models for layer in model.modules()]
         self._layers = [each for each in layers if not isinstance(each, BatchNorm)]
@@ -75,6 +81,7 @@ class Leftovers:
         self.total_site = ""
         self._is_alive = is_alive
         self._allows_totals = allows_totals
+        self._cache_sites = cache_sites
         self._writes: dict[int, _Write] = {}
         self._gradients: set[int] = set()
         """Every storage that has held a gradient in this step."""
@@ -133,11 +140,17 @@ class Leftovers:
             # A cache is read again too, but then stays; a state is replaced by its successor.
             if not _is_cache(write) or not self._is_alive(storage):
                 self._report(write, Objection.WRITES)
-        kept = [storage for storage, write in earlier.items() if not _is_cache(write) and self._is_alive(storage)]
+            elif write.has_parameters:
+                self._cache_sites.add(write.site)
+        kept = [storage for storage, write in earlier.items() if not self._may_stay(write) and self._is_alive(storage)]
         if kept:
             gc.collect()  # a reference cycle may hold them
         for storage in filter(self._is_alive, kept):
             self._report(earlier[storage], Objection.KEEPS if earlier[storage].is_new else Objection.WRITES)
+
+    def _may_stay(self, write: _Write) -> bool:
+        """A copy of the parameters that no micro-batch uses is a record, and not a cache."""
+        return _is_cache(write) and (not write.has_parameters or write.site in self._cache_sites)
 
     def _check_gradient(self, op: Op, inputs: Sequence[View]) -> None:
         if op.is_backward:  # a hook may clip what has been accumulated

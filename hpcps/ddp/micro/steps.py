@@ -108,6 +108,7 @@ class WholeSteps:
         self._shape: LoaderSize | None = None
         """Known once it is decided that the batches stay whole."""
         self._sites: set[str] = set()
+        self._cache_sites: set[str] = set()
         self._num_dealt = 0
         self._may_move = True
 
@@ -315,7 +316,9 @@ class WholeSteps:
             step.num_traced = 1
         if step.flow is not None:
             models = self._session.ddp_models
-            step.leftovers = Leftovers(models, is_alive=step.flow.is_alive, allows_totals=self._allows_totals)
+            step.leftovers = Leftovers(
+                models, is_alive=step.flow.is_alive, allows_totals=self._allows_totals, cache_sites=self._cache_sites
+            )
 
     def _run(
         self, step: Step, placed: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel

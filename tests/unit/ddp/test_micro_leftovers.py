@@ -148,6 +148,17 @@ def test_a_loss_with_a_side_effect_or_a_constant_of_its_worker_stays(loss_of, re
     assert reason in run.warnings
 
 
+@pytest.mark.parametrize("keeps", [False, True])
+def test_a_copy_of_the_weights_from_the_first_micro_batch_is_a_cache_only_if_it_is_used(keeps):
+    def loss_of(rank, model, batch, state):
+        if "copy" not in state:
+            state["copy"] = weight(state).detach().clone()
+        return plain(rank, model, batch, state) + (0 if keeps else state["copy"].sum())
+
+    run, counts = compare(training(loss_of, before_step=lambda rank, drawn, state: state.pop("copy", None)))
+    assert (counts[0] == counts[1]) == ("keeps a result" in run.warnings) == keeps
+
+
 def test_a_side_effect_that_begins_after_a_warm_up_ends_the_moving_with_a_warning():
     def after_warm_up(rank, loss, state):
         if state["step"] >= 5:
