@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.assignment_client import AssignmentClient
 from hpcps.ddp.balancer import Balancer
+from hpcps.ddp.balancing_switch import DATA_PARALLEL, BalancingSwitch
 from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.even_steps import EvenSteps, report_even
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
@@ -65,7 +66,6 @@ from hpcps.worker.interfaces import LoopHooks
 __all__ = ["Session"]
 
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
-_DATA_PARALLEL = "use DistributedDataParallel, fully_shard or ZeRO stage 1 or 2 over all workers"
 
 
 class Session(LoopHooks):
@@ -74,18 +74,16 @@ class Session(LoopHooks):
     Attributes:
         job: the worker's job.
         notices: what the user is told.
-        shared_state: compares the script's state between the workers, if `compare_state` has asked for that.
         has_moved_batches: the workers have run different numbers of micro-batches.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self.has_moved_batches = False
-        self.shared_state: SharedState | None = None
+        self._shared_state: SharedState | None = None
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
         self.notices.say_unused_settings()
-        self._balances = worker.config.heterogeneous and worker.num_workers > 1
         self._compares = worker.config.capacity.compare_batches > 0
         self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_batch_size)
         self._first_gradient: FirstGradient | None = None
@@ -99,6 +97,7 @@ class Session(LoopHooks):
             worker, self.loaders, feed=self._feed, notices=self.notices, weighting=self._weighting
         )
         self.streams = Streams(worker, self.loaders, agree=self._balancer.agree_on_draw)
+        self._switch = BalancingSwitch(worker, self.notices, is_uneven=lambda: self._balancer.is_uneven)
         self._models = Models(worker, self.notices)
         self._local = LocalSteps(job.loop, self.notices, before_regroup=self._balancer.before_regroup)
         self._partial_gradients = PartialGradients()
@@ -106,13 +105,11 @@ class Session(LoopHooks):
         self._batch = Match(None, 0, False)
         self._phase = Phase.BETWEEN_BATCHES
         self._draws_at_begin = 0
-        self._num_unwrapped = 0
         self._uses_join = False
         self._random_before: int | None = None
         """The generators' digest, during a model's first forward pass."""
         self._is_captured = False
         """The latest forward pass was captured into a graph, which will be replayed without hpcps."""
-        self._has_model = False
         self._in_backward: list[ModelState] = []
         self._weights: list[RemovableHandle] = []
         self._place: MicroBatchSlot | None = None
@@ -128,11 +125,11 @@ class Session(LoopHooks):
 
     def add_model(self, model: Model) -> None:
         """Begin to watch a model's gradients."""
-        self._has_model = True
+        self._switch.has_model = True
         if model in self._models.states or self._is_closed:
             return
         if reason := objection(model, self._worker.num_workers):
-            self._stop_balancing(reason, remedy=_DATA_PARALLEL)
+            self._switch.stop(reason, remedy=DATA_PARALLEL)
             self._local.stop(reason)
             return
         state = ModelState(model)
@@ -148,9 +145,14 @@ class Session(LoopHooks):
     def compare_state(self, find: Callable[[], Iterable[Any]]) -> None:
         """Check that the tensors among some objects stay equal on all workers, if they are in the even steps."""
         if self._balances and self._worker.config.sync_mode == "sync":  # groups differ on purpose
-            self.shared_state = SharedState(self._worker, find)
+            self._shared_state = SharedState(self._worker, find)
 
     # --- a batch ---------------------------------------------------------------------------------------
+
+    @property
+    def shared_state(self) -> SharedState | None:
+        """Compares the script's state between the workers, if `compare_state` has asked for that."""
+        return self._shared_state if self._balances else None
 
     @property
     def ddp_models(self) -> list[DistributedDataParallel]:
@@ -200,7 +202,7 @@ class Session(LoopHooks):
         self._local.before_training(may_be_last=syncs or self._place is not None)
         if self._uses_join:
             reason = "the script uses Join"
-            self._stop_balancing(reason, remedy="give all ranks the same number of batches, and leave Join out")
+            self._switch.stop(reason, remedy="give all ranks the same number of batches, and leave Join out")
             self._local.stop(reason)
         if not state.is_started:
             with unintercepted(), untraced():
@@ -248,8 +250,7 @@ class Session(LoopHooks):
         if self._is_captured:
             return
         waiting = self._models.awaiting(losses)
-        if not self._has_model and self._worker.num_workers > 1 and torch.distributed.is_initialized():
-            self._note_backward_without_model()
+        self._switch.note_backward()
         if not waiting or self._is_closed or (self._phase.is_weighted and any(loss.numel() != 1 for loss in losses)):
             return  # a gradient that continues from a weighted loss has its weight
         self._in_backward.clear()
@@ -302,8 +303,7 @@ class Session(LoopHooks):
         if self._is_closed:
             return
         self._phase = self._phase.after(Event.JOB_CLOSES)
-        if not self._has_model and self._worker.num_workers > 1 and not (self.notices.warnings or self._num_unwrapped):
-            self.notices.warn_even("nothing was balanced: the script made no DDP, FSDP2 or ZeRO model in this process")
+        self._switch.close()
         if self.loaders.has_stopped_at_uneven:  # a limit on the number of steps may explain it too
             site = self._batch.source.loader.site if self._batch.source is not None else "its loader"
             self.notices.warn(
@@ -324,6 +324,10 @@ class Session(LoopHooks):
     # --- internals -------------------------------------------------------------------------------------
 
     @property
+    def _balances(self) -> bool:
+        return self._switch.is_on
+
+    @property
     def _is_closed(self) -> bool:
         return self._phase is Phase.CLOSED
 
@@ -342,7 +346,7 @@ class Session(LoopHooks):
         self._local.start(model, state, needs_torch=reason)
         self._weighting.note_new_model()
         if isinstance(model, ShardedModel) or getattr(model, "_comm_hooks", None):
-            self.shared_state = None  # the ranks' states may differ on purpose
+            self._shared_state = None  # the ranks' states may differ on purpose
         self._balancer.may_move = self._worker.config.partition.micro_batches and not self._models.has_sharded
         if isinstance(model, ShardedModel):
             self._replace_guard(UpdateGuard(model))
@@ -389,27 +393,8 @@ class Session(LoopHooks):
             )
         state.awaits_backward = False
         self._weighting.close()
-        self._stop_balancing(reason, remedy="use torch.compile, which makes a graph for each batch size")
+        self._switch.stop(reason, remedy="use torch.compile, which makes a graph for each batch size")
         self._local.stop(reason)
-
-    def _note_backward_without_model(self) -> None:
-        """Change nothing: it may be a memory probe on one rank, before the model is wrapped."""
-        reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
-        if self._balances and not self._num_unwrapped:
-            self.notices.warn_even(f"nothing is balanced while {reason} (at {script_site()}); {_DATA_PARALLEL}")
-        self._num_unwrapped += 1
-        if self._worker.config.capacity.probe and self._num_unwrapped > self._worker.config.capacity.settle_steps:
-            self._stop_balancing(reason, remedy=_DATA_PARALLEL)
-
-    def _stop_balancing(self, reason: str, *, remedy: str) -> None:
-        if self._worker.config.capacity.probe:  # it would not be stopped
-            raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
-        if self._balancer.is_uneven and self._balances:
-            raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
-        if self._balances:
-            self._balances = False
-            self.shared_state = None
-            self.notices.warn_even(f"nothing is balanced: {reason} (at {script_site()}); {remedy}")
 
     def _is_same_batch(self) -> bool:
         """Whether the open batch is still current: a script may drop a batch after its forward pass."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import heapq
-import itertools
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -13,6 +11,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import torch
 
+from hpcps.core.instances import instances
 from hpcps.ddp.fingerprints import Fingerprint, fingerprint, is_readable
 from hpcps.torch.trace.op_trace import untraced
 
@@ -60,8 +59,7 @@ def process_objects() -> list[Any]:
     while unvisited:
         kinds.add(kind := unvisited.pop())
         unvisited += set(type.__subclasses__(kind)) - kinds
-    objects = gc.get_objects()  # several hundred thousand, so no Python code runs for each
-    return list(itertools.compress(objects, map(kinds.__contains__, map(type, objects))))
+    return instances(kinds)
 
 
 def slots_of(objects: Iterable[Any]) -> list[Slot]:

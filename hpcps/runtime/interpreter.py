@@ -10,10 +10,8 @@ import atexit
 import builtins
 import contextlib
 import ctypes
-import gc
 import importlib.machinery
 import io
-import itertools
 import os
 import pkgutil
 import runpy
@@ -21,7 +19,8 @@ import sys
 import threading
 import types
 from collections.abc import Sequence
-from typing import Any
+
+from hpcps.core.instances import instances
 
 __all__ = ["exit_code", "finish_script", "flush_files", "run_as_main", "unbuffer_output"]
 
@@ -93,27 +92,10 @@ def finish_script() -> None:
 def flush_files(*, closes_archives: bool = False) -> None:
     """Flush every open file of this process, those of C's stdio included."""
     kinds = tuple(getattr(sys.modules.get(module), name, ()) for module, name in _ARCHIVES.items())
-    gc.unfreeze()  # frozen objects are not listed
-    found = _instances([*_BUFFERED, *kinds])
+    found = instances([*_BUFFERED, *kinds])
     flushes = [each.flush for each in found if type(each) in _BUFFERED]
     closes = [each.close for each in found if closes_archives and type(each) in kinds]
     for write_out in (*flushes, *closes, *flushes):  # an archive may have a buffer on either side
         with contextlib.suppress(Exception):  # it is closed already, or cannot be written
             write_out()
     ctypes.CDLL(None).fflush(None)
-
-
-def _instances(kinds: Sequence[object]) -> list[Any]:
-    """Return all objects of exactly these types. Unlike isinstance, this loads no lazy proxy.
-
-    Another thread might be building a tuple, which fails while the list of all objects refers to it. The three lazy
-    steps therefore run in one call without bytecode, during which no other thread runs.
-    """
-    objects: list[Any] = []
-    found: list[Any] = []
-    collect = map(objects.extend, itertools.starmap(gc.get_objects, [()]))
-    is_wanted = map(set(map(id, kinds)).__contains__, map(id, map(type, objects)))
-    select = map(found.append, itertools.compress(objects, is_wanted))
-    release = itertools.starmap(objects.clear, [()])
-    list(itertools.chain(collect, select, release))
-    return found

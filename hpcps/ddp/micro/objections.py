@@ -67,7 +67,8 @@ class Finding(NamedTuple):
     @property
     def cause(self) -> str:
         """What the script does."""
-        return self.objection.value[0].format(at=f" ({self.where})" if self.where else "", what=self.where)
+        template: str = self.objection.value[0]
+        return template.format(at=f" ({self.where})" if self.where else "", what=self.where)
 
     @property
     def remedy(self) -> str:

@@ -1,0 +1,69 @@
+"""Whether a DDP script is balanced at all, and what its user is told if its kind of training rules that out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from hpcps.ddp.notices import Notices
+from hpcps.errors import DataError
+from hpcps.torch.intercept.sites import script_site
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["DATA_PARALLEL", "BalancingSwitch"]
+
+DATA_PARALLEL = "use DistributedDataParallel, fully_shard or ZeRO stage 1 or 2 over all workers"
+"""The remedy for a model that hpcps cannot watch."""
+
+
+class BalancingSwitch:
+    """One worker's switch. Once it is off, it stays off.
+
+    Args:
+        worker: this worker.
+        notices: what the user is told.
+        is_uneven: returns whether uneven batches have been scheduled.
+
+    Attributes:
+        is_on: batches may be balanced.
+        has_model: the script has made a data-parallel model.
+    """
+
+    def __init__(self, worker: WorkerContext, notices: Notices, *, is_uneven: Callable[[], bool]) -> None:
+        self.is_on = worker.config.heterogeneous and worker.num_workers > 1
+        self.has_model = False
+        self._worker = worker
+        self._notices = notices
+        self._is_uneven = is_uneven
+        self._num_unwrapped = 0
+
+    def stop(self, reason: str, *, remedy: str) -> None:
+        """Switch balancing off.
+
+        Raises:
+            DataError: batches are uneven already, or the job only measures the script.
+        """
+        if self._worker.config.capacity.probe:  # it would not be stopped
+            raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
+        if self.is_on and self._is_uneven():
+            raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
+        if self.is_on:
+            self.is_on = False
+            self._notices.warn_even(f"nothing is balanced: {reason} (at {script_site()}); {remedy}")
+
+    def note_backward(self) -> None:
+        """Run before a backward pass. One without a model stops nothing: it may be a memory probe on one rank."""
+        if self.has_model or self._worker.num_workers == 1 or not torch.distributed.is_initialized():
+            return
+        reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
+        if self.is_on and not self._num_unwrapped:
+            self._notices.warn_even(f"nothing is balanced while {reason} (at {script_site()}); {DATA_PARALLEL}")
+        self._num_unwrapped += 1
+        if self._worker.config.capacity.probe and self._num_unwrapped > self._worker.config.capacity.settle_steps:
+            self.stop(reason, remedy=DATA_PARALLEL)
+
+    def close(self) -> None:
+        """Run when the script has ended."""
+        if not self.has_model and self._worker.num_workers > 1 and not (self._notices.warnings or self._num_unwrapped):
+            self._notices.warn_even("nothing was balanced: the script made no DDP, FSDP2 or ZeRO model in this process")
