@@ -185,10 +185,13 @@ class LossWeighting:
         digests = columns[:, _NUMBERS]
         if objection is not None:
             return Verdict(False, objection.describe(self._site(objection)))
-        may_be_local = columns[:, _HAS_READ].any() and digests.all() and np.ptp(digests)
-        if may_be_local and (place := self._local_number()) is not None:
+        may_be_local = columns[:, _HAS_READ].any() and digests.all()
+        if may_be_local and np.ptp(digests) and (place := self._local_number()) is not None:
             site = self._trial.used_numbers.sites.get(place, self._backward_site)
             return Verdict(False, Objection.NUMBER.describe(site))
+        # A number that is computed from a statistic differs between workers only if that statistic does.
+        if may_be_local and any(each[0] and not np.ptp(each) for each in self._rows(self._trial.statistics_digests).T):
+            self._trial.compare_further()
         return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
 
     def apply(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> list[RemovableHandle]:
@@ -282,11 +285,14 @@ class LossWeighting:
 
     def _local_number(self) -> int | None:
         """Return the place of a Python number that comes from a local batch. Collective over the workers."""
-        row = self._trial.used_numbers.row()
+        return local_number(self._rows(self._trial.used_numbers.row()).tolist())
+
+    def _rows(self, row: Sequence[float]) -> Floats:
+        """Return every worker's row, padded with zeros. Collective over the workers."""
         gather = partial(self._worker.client.gather, what="the other workers to reach backward")
         with self._worker.metrics.waiting():
-            width = int(gather([len(row)]).max())
-            return local_number(gather([*row, *[0.0] * (width - len(row))]).tolist())
+            width = max(1, int(gather([len(row)]).max()))
+            return gather([*row, *[0.0] * (width - len(row))])
 
     def _check(self, columns: Floats, *, shares: Floats) -> None:
         is_late = columns[:, _IS_LATE] > 0

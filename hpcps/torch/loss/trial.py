@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+import zlib
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -39,6 +40,8 @@ logger = logging.getLogger(__name__)
 NUM_BATCHES = 2
 _MAX_BATCHES = 12
 """A trial lasts up to this long while a number of the loss may equal a logged one by chance."""
+_MAX_COMPARED_BATCHES = 8
+"""The workers compare their numbers up to this long while a statistic has been the same on all of them."""
 _RETRIAL_BATCHES = 512
 """Uneven batches between trials. A traced batch takes up to three times as long."""
 _MAX_TRIALS = 4
@@ -111,6 +114,7 @@ class LossTrial:
         self._flow = SampleFlow(num_workers)
         self._num_batches = 0
         self._num_wanted = NUM_BATCHES
+        self._num_compared = NUM_BATCHES
         self._size = 0
         self._rules: dict[int, Count] = {}
         self._known_keys: dict[Hashable, list[int]] = {}
@@ -138,6 +142,19 @@ class LossTrial:
     def has_pinned(self) -> bool:
         """Whether a number that follows the batch size has been replaced."""
         return self._watch.pins.site is not None
+
+    @property
+    def statistics_digests(self) -> list[int]:
+        """A positive digest of the values of each statistic that the script has read in the running trial."""
+        return [1 + zlib.crc32(repr(values).encode()) for values in self._flow.statistics.values()]
+
+    def compare_further(self) -> None:
+        """Let the first trial record the numbers of two more batches, up to a limit."""
+        if self._num_compared < _MAX_COMPARED_BATCHES:
+            self._num_compared += NUM_BATCHES
+            self._num_wanted = max(self._num_wanted, self._num_compared)
+            self.numbers_digest = 0
+            self.used_numbers = UsedNumbers()
 
     def add_objection(self, objection: Objection, site: str = "", *, is_late: bool = False) -> None:
         """Record an objection, unless there is one; it ``is_late`` if it concerns an uneven batch."""
@@ -278,6 +295,7 @@ class LossTrial:
             self._flow = SampleFlow(self._num_workers)
             self._num_batches = 0
             self._num_wanted = NUM_BATCHES
+            self._num_compared = NUM_BATCHES
             self._is_scheduled = self._num_untraced >= _RETRIAL_BATCHES
             if self._is_scheduled:
                 self._num_untraced = 0
@@ -331,11 +349,11 @@ class LossTrial:
         self._check_size(numbers | flow.in_models if self._checks_terms else numbers & flow.pooled)
         if not self._checks_terms or not trace.is_complete:
             return
-        if not self.has_passed and self._num_batches <= NUM_BATCHES:
-            self.used_numbers.add(numbers, sites=flow.numbers.sites, is_first=self._num_batches < NUM_BATCHES)
+        if not self.has_passed and self._num_batches <= self._num_compared:
+            self.used_numbers.add(numbers, sites=flow.numbers.sites, is_first=self._num_batches < self._num_compared)
         # Each rank draws its own factor for mixup.
-        if not self.has_passed and self._num_batches == NUM_BATCHES and not flow.reorders_inputs:
-            self.has_read_statistic = flow.has_read_statistic
+        if not self.has_passed and self._num_batches == self._num_compared and not flow.reorders_inputs:
+            self.has_read_statistic = bool(flow.statistics)
             self.numbers_digest = self.used_numbers.digest
         self.is_in_doubt = False
         if flow.read.has_round_match and any(each.cause for each in rules.values()):

@@ -129,6 +129,15 @@ def test_a_similar_safe_loss_is_balanced(name, is_inside):
     assert run.is_uneven and not run.warnings
 
 
+def test_a_number_from_a_count_that_is_equal_on_all_workers_at_first_is_found():
+    def loss(out, y, context):
+        accuracy = (out.argmax(1) == y).double().mean().item()
+        return balanced_classes(out, y * (context.step >= 4 and accuracy >= 0), context)
+
+    run = run_like_torch(train(loss, num_steps=14))
+    assert not run.is_uneven and "in Python" in run.warnings
+
+
 BEFORE_FORWARD = {
     "refilled by numpy": lambda c: setattr(c, "reward", centered_in_a_buffer(c)),
     "maximum in place": lambda c: c.buffer.copy_(c.reward.abs().max()),

@@ -204,7 +204,7 @@ def test_a_logged_accuracy_may_equal_a_constant_of_the_loss(num_equal):
         ((y >= 0).double() * (y.cumsum(0) * 0 + torch.arange(len(y)) < num_right)).mean().item()
         return (0.5 * out.square() + out).mean()
 
-    run = run_like_torch(train(loss_of, num_steps=10))
+    run = run_like_torch(train(loss_of, num_steps=16))
     assert run.is_uneven and not run.warnings
 
 
