@@ -186,7 +186,7 @@ class LossWeighting:
         if objection is not None:
             return Verdict(False, objection.describe(self._site(objection)))
         may_be_local = columns[:, _HAS_READ].any() and digests.all()
-        if may_be_local and np.ptp(digests) and (place := self._local_number()) is not None:
+        if may_be_local and (place := self._local_number()) is not None:
             site = self._trial.used_numbers.sites.get(place, self._backward_site)
             return Verdict(False, Objection.NUMBER.describe(site))
         # A number that is computed from a statistic differs between workers only if that statistic does.

@@ -2,7 +2,8 @@
 
 Workers need not run the same operators: one may compute attention with a fused kernel, and another with products and a
 scale. So a number that only some workers use is harmless if they use it in both batches of the trial, and no other
-worker has another number in its place.
+worker has another number in its place. A local count may give 1 or another constant of the loss by chance, so workers
+that use different numbers in the same place are found whatever those are.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ __all__ = ["UsedNumbers", "local_number"]
 
 _Use = tuple[int, float]
 """A place and a value."""
+_NEUTRAL = {0.0, 1.0}
 
 
 class UsedNumbers:
@@ -32,12 +34,12 @@ class UsedNumbers:
     @property
     def digest(self) -> int:
         """A positive number that is equal on workers with the same values."""
-        return 1 + zlib.crc32(repr([sorted({value for _, value in each}) for each in self._batches]).encode())
+        return 1 + zlib.crc32(repr([sorted({value for _, value in each} - _NEUTRAL) for each in self._batches]).encode())
 
     def add(self, numbers: Set[Number], *, sites: Mapping[Number, str], is_first: bool) -> None:
         """Record the numbers of a loss."""
         self.sites |= {each.place: sites[each] for each in numbers}
-        self._batches[not is_first].update((each.place, each.value) for each in numbers if each.value not in (0, 1))
+        self._batches[not is_first].update((each.place, each.value) for each in numbers)
 
     def row(self) -> list[float]:
         """Return the batch, the place and the value of each use, for `local_number`."""
@@ -52,7 +54,11 @@ def local_number(rows: Sequence[Sequence[float]]) -> int | None:
     """
     workers = [_parse(row) for row in rows]
     for batch in (1, 0):
-        values = [{value for _, value in uses[batch]} for uses in workers]
+        for uses in workers[1:]:
+            only_first = {place for place, _ in workers[0][batch] - uses[batch]}
+            if places := only_first & {place for place, _ in uses[batch] - workers[0][batch]}:
+                return min(places)
+        values = [{value for _, value in uses[batch]} | _NEUTRAL for uses in workers]
         shared = set.intersection(*values)
         for uses, own in zip(workers, values, strict=True):
             replaced = {place for other in workers for place, value in other[batch] if value not in own}
@@ -64,7 +70,7 @@ def local_number(rows: Sequence[Sequence[float]]) -> int | None:
 
 def _parse(row: Sequence[float]) -> tuple[set[_Use], set[_Use]]:
     batches: tuple[set[_Use], set[_Use]] = set(), set()
-    for batch, place, value in zip(row[::3], row[1::3], row[2::3], strict=True):
+    for batch, place, value in zip(row[::3], row[1::3], row[2::3], strict=False):
         if place:
             batches[int(batch)].add((int(place), float(value)))
     return batches

@@ -138,6 +138,17 @@ def test_a_number_from_a_count_that_is_equal_on_all_workers_at_first_is_found():
     assert not run.is_uneven and "in Python" in run.warnings
 
 
+@pytest.mark.parametrize("other", [1.0, 0.2])
+def test_so_is_one_that_is_steady_at_first_and_equals_a_constant_on_one_worker(other):
+    def loss(out, y, context):
+        count = (y > 1).sum().item()
+        weight = torch.tensor(count if context.step > 9 else (0.5, other)[context.rank.index], dtype=out.dtype)
+        return 0.2 * F.binary_cross_entropy_with_logits(out[:, 0] * 0.5, (y > 1).double(), pos_weight=weight)
+
+    run = run_like_torch(train(loss, num_steps=14))
+    assert not run.is_uneven and "in Python" in run.warnings
+
+
 BEFORE_FORWARD = {
     "refilled by numpy": lambda c: setattr(c, "reward", centered_in_a_buffer(c)),
     "maximum in place": lambda c: c.buffer.copy_(c.reward.abs().max()),
