@@ -4,6 +4,8 @@ Each worker contributes one row of numbers: its cost model, its memory limits, a
 that it has drawn. Every decision follows from the rows alone, so all workers compute the same `deal` without a
 coordinator. A batch may move only if it can be packed and fits in the receiver's memory, and its transfer counts as
 part of its time. Nothing moves in a step for which the workers have drawn different numbers of batches.
+
+A worker's last batch stays, and runs last: the script's variables then hold what they hold under torchrun after a step.
 """
 
 from __future__ import annotations
@@ -161,10 +163,12 @@ class Dealer:
         self._s_per_byte *= _OPTIMISM
 
         def batches() -> Iterator[Any]:
-            yield from kept
+            yield from kept[:-1]
             yield from (self._packer.unpack(part, model.device) for part in parts)
+            yield kept[-1]
 
-        rows = np.concatenate([np.flatnonzero((runners == index) & is_own), np.flatnonzero(is_received)])
+        own_rows = np.flatnonzero((runners == index) & is_own)
+        rows = np.concatenate([own_rows[:-1], np.flatnonzero(is_received), own_rows[-1:]])
         places = rows - np.searchsorted(offers.owners, offers.owners[rows])
         origins = list(zip(offers.owners[rows].tolist(), places.tolist(), strict=True))
         return Hand(batches(), offers.table[rows, _SAMPLES].astype(int).tolist(), has_moved, origins)
@@ -227,6 +231,7 @@ class Dealer:
         if np.ptp(heads[:, [_COUNT, _CLASSES]], axis=0).any() or not (speeds or is_measured):
             return offers.owners
         fits = (features[None] <= heads[:, None, _LIMITS:]).all(axis=2) & (offers.table[:, _BYTES] > 0)
+        fits[:, np.cumsum(np.bincount(offers.owners)) - 1] = False
         seconds = predict(coefficients, features)
         is_own = offers.owners == np.arange(len(heads))[:, None]
         seconds = np.where(is_own, seconds, np.where(fits, seconds + transfer_s, np.inf))

@@ -196,6 +196,16 @@ def test_probes_are_as_frequent_as_their_cost_allows(cost_s, expected):
     assert probed == expected
 
 
+def test_a_step_ends_with_the_last_batch_that_the_worker_has_drawn():
+    def after(rank, loss, state):
+        state["latest"] = loss.item()
+
+    script = training(after=after, before_step=lambda rank, drawn, state: state["log"].append(state.get("latest", 0)))
+    run, counts = compare(script)
+    assert counts[0] > counts[1]
+    assert [log for *_, log in run.results] == [pytest.approx(log, abs=1e-6) for *_, log in with_torch(script)]
+
+
 def adds_up(rank, loss, state):
     state["total"] += loss
 
