@@ -1,7 +1,8 @@
 """The trace of a loss's trial: an `OpTrace` that also marks gradients, and gives each Python number a place.
 
-A *place* is a digest of an operator and of the operators that have made its operands. It is the same for the same step
-of a computation in other batches and on other workers, whatever else they run.
+A *place* is a digest of an operator, of the operators that have made its operands, and of whether it runs before the
+backward pass or after it. It is the same for the same step of a computation in other batches and on other workers,
+whatever else they run.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
             (self._producers.get(view.storage, ""), len(view.shape), view.requires_grad)
             for view in views_in(op.args.values())
         ]
-        op.place = 1 + zlib.crc32(repr((op.name, operands)).encode())
+        op.place = 1 + zlib.crc32(repr((op.name, operands, self._is_in_batch)).encode())
         op.ordinal = min(self._counts[op.place], _MAX_ORDINAL)
         self._counts[op.place] += 1
 

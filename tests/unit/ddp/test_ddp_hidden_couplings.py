@@ -149,6 +149,16 @@ def test_so_is_one_that_is_steady_at_first_and_equals_a_constant_on_one_worker(o
     assert not run.is_uneven and "in Python" in run.warnings
 
 
+def test_a_literal_between_two_batches_is_not_taken_for_a_constant_of_the_loss():
+    def loss(out, y, context):
+        weight = torch.tensor(2.0, dtype=out.dtype)
+        return F.binary_cross_entropy_with_logits(out[:, 0], (y > 1).double(), pos_weight=weight)
+
+    logged = []
+    run = run_like_torch(train(loss, prepare=lambda context: logged.append(torch.tensor(1.0).item())))
+    assert run.is_uneven and not run.warnings and set(logged) == {1.0}
+
+
 BEFORE_FORWARD = {
     "refilled by numpy": lambda c: setattr(c, "reward", centered_in_a_buffer(c)),
     "maximum in place": lambda c: c.buffer.copy_(c.reward.abs().max()),
