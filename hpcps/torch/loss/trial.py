@@ -145,8 +145,8 @@ class LossTrial:
 
     @property
     def statistics_digests(self) -> list[int]:
-        """A positive digest of the values of each statistic that the script has read in the running trial."""
-        return [1 + zlib.crc32(repr(values).encode()) for values in self._flow.statistics.values()]
+        """A positive digest of the values of each sum or mean that the script has read in the running trial."""
+        return [1 + zlib.crc32(repr(values).encode()) for values in self._flow.totals.values()]
 
     def compare_further(self) -> None:
         """Let the first trial record the numbers of two more batches, up to a limit."""
@@ -353,7 +353,7 @@ class LossTrial:
             self.used_numbers.add(numbers, sites=flow.numbers.sites, is_first=self._num_batches < self._num_compared)
         # Each rank draws its own factor for mixup.
         if not self.has_passed and self._num_batches == self._num_compared and not flow.reorders_inputs:
-            self.has_read_statistic = bool(flow.statistics)
+            self.has_read_statistic = flow.has_read_statistic
             self.numbers_digest = self.used_numbers.digest
         self.is_in_doubt = False
         if flow.read.has_round_match and any(each.cause for each in rules.values()):

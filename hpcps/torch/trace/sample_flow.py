@@ -49,8 +49,9 @@ class SampleFlow:
         numbers: the Python numbers behind each tensor, apart from the divisors of ``visible`` nodes.
         read: the numbers that the script has read from tensors.
         carried: finds rows that one batch hands to the next.
-        statistics: the values that the script has read into Python from its batches, other than losses. The key is the
-            number of such reads since a batch began.
+        has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
+        totals: the values of those that are sums or means, by the number of such reads since a batch began. Extremes
+            are left out, because torch reads them itself on a CPU, as in ``one_hot``.
         has_batch_norm: batch statistics have normalized a layer.
         reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
         unweighted: finds gradients that reach a parameter without weights.
@@ -67,7 +68,8 @@ class SampleFlow:
         self.numbers = NumberFlow()
         self.read = ReadNumbers()
         self.carried = CarriedRows()
-        self.statistics: dict[int, list[object]] = {}
+        self.has_read_statistic = False
+        self.totals: dict[int, list[object]] = {}
         self.has_batch_norm = False
         self.reorders_inputs = False
         self.unweighted = UnweightedGradients()
@@ -83,7 +85,7 @@ class SampleFlow:
         self._pinnable_literals: set[float] = set()
         self._takes_whole = False
         self._num_batches = 0
-        self._num_statistics = 0
+        self._num_totals = 0
         self._depth = 0
         self._is_in_batch = False
 
@@ -184,7 +186,7 @@ class SampleFlow:
 
     def _begin_batch(self) -> None:
         self._num_batches += 1
-        self._num_statistics = 0
+        self._num_totals = 0
         self.carried.begin_batch()
         for storage in self._constants.begin_batch():
             if storage in self._labels and self._labels[storage][0].cause is not Cause.GATHER:
@@ -248,8 +250,10 @@ class SampleFlow:
             self.read.add(value, label)
             is_local = label.kind is not Kind.SHARED and not label.is_guess and not isinstance(value, bool)
             if is_local and view.storage not in self._differentiable:
-                self.statistics.setdefault(self._num_statistics, []).append(value)
-                self._num_statistics += 1
+                self.has_read_statistic = True
+                if label.kind is not Kind.MIXED:
+                    self.totals.setdefault(self._num_totals, []).append(value)
+                    self._num_totals += 1
 
     def _result(self, op: Op, operands: list[Operand], output: View) -> Label | None:
         """Return the label of a result; None if its shape is to decide."""
