@@ -17,7 +17,8 @@ from hpcps.torch.trace.nested import tensors_in
 __all__ = ["GradientMark", "is_zero", "mark_like"]
 
 _ZEROING = ("zero_", "_foreach_zero_")
-_ZEROING_BY_ZERO = ("fill_", "mul_", "__imul__", "mul", "__mul__", "__rmul__", "_foreach_mul_", "copy_")
+_ZEROING_BY_ZERO = ("fill_", "mul_", "__imul__", "mul", "__mul__", "__rmul__", "_foreach_mul_", "copy_", "constant_")
+_REFILLING = ("copy_", "add_", "sub_", "__iadd__", "__isub__", "__setitem__", "data", "_foreach_copy_", "_foreach_add_")
 _IN_PLACE_OPERATORS = ("__iadd__", "__isub__", "__imul__", "__itruediv__", "__setitem__")
 
 
@@ -60,13 +61,14 @@ def is_zero(gradient: torch.Tensor) -> bool:
 def _call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     name = getattr(function, "__name__", "")
     name = function.__self__.__name__ if name in ("__get__", "__set__") else name
-    first = args[0] if args else None
+    operands = (*args, *kwargs.values())
+    first = operands[0] if operands else None
     is_in_place = name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
-    zeroes = _zeroes(name, args)
-    if zeroes and (is_in_place or name == "data"):
-        for each in tensors_in(first):
-            if isinstance(each, GradientMark):
-                _root(each).was_zeroed = True
+    zeroes = _zeroes(name, operands)
+    refills = name in _REFILLING and not all(map(is_zero, _marks_in(operands[1:])))
+    if refills or (zeroes and (is_in_place or name == "data")):
+        for each in _marks_in(first):
+            _root(each).was_zeroed = zeroes
     if is_in_place and isinstance(first, torch.Tensor) and not first.numel():
         return first
     try:
@@ -94,7 +96,13 @@ def _zeroes(name: str, args: tuple[Any, ...]) -> bool:
     if len(args) < 2 or not (is_whole or name in (*_ZEROING_BY_ZERO, "data")):
         return False
     value = args[-1]
-    return is_zero(value) if isinstance(value, GradientMark) else isinstance(value, int | float) and value == 0
+    if isinstance(value, torch.Tensor):  # clipping multiplies by a single value, whose reading would wait for a device
+        return (isinstance(value, GradientMark) or (value.is_cpu and not value.dim())) and is_zero(value)
+    return isinstance(value, int | float) and value == 0
+
+
+def _marks_in(value: object) -> list[GradientMark]:
+    return [each for each in tensors_in(value) if isinstance(each, GradientMark)]
 
 
 def _root(mark: GradientMark) -> GradientMark:

@@ -164,6 +164,8 @@ class TableWeight(_Guarded, torch.nn.Parameter):
     def grad(self, value: torch.Tensor | None) -> None:
         if self.facts is not None and self.facts.is_live:
             self.facts.grad = value
+            if type(value) is torch.Tensor and not value.numel():
+                _warn(self.facts, f"a new grad does not clear the gradient of {_title(self.facts)}; set it to None")
         else:
             self._plain_grad = value
 

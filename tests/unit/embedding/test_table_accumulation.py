@@ -30,6 +30,7 @@ CLEAR = {
     "d": lambda model, optimizer: [grad.data.mul_(0) for grad in gradients_of(model)],
     "l": lambda model, optimizer: [setattr(param, "grad", torch.zeros_like(param)) for param in model.parameters()],
     "a": lambda model, optimizer: [grad.__setitem__(..., 0) for grad in gradients_of(model)],
+    "c": lambda model, optimizer: [nn.init.constant_(grad, 0) for grad in gradients_of(model)],
     # These clear a part, or nothing.
     "t": lambda model, optimizer: model[0].zero_grad(),
     "r": lambda model, optimizer: model[1:].zero_grad(),
@@ -201,6 +202,8 @@ EDITS = {
     "noise": for_each(lambda param, grad: setattr(param, "grad", grad + torch.full(param.shape, 0.1))),
     "perturbation": for_each(lambda param, grad: param.data.add_(grad * param.data, alpha=0.1)),
     "largest": for_each(lambda param, grad: grad.div_(1 + grad.abs().max().item())),
+    "saved and restored": for_each(lambda param, grad: (saved := grad.clone(), grad.zero_(), grad.copy_(saved))),
+    "summed anew": for_each(lambda param, grad: setattr(param, "grad", torch.zeros_like(param).add_(grad))),
     "flat": split_again,
 }
 
