@@ -11,7 +11,7 @@ __all__ = ["instances"]
 
 
 def instances(kinds: Iterable[object]) -> list[Any]:
-    """Return all objects of exactly these types. Unlike isinstance, this loads no lazy proxy.
+    """Return all objects of exactly these types that are not frozen. Unlike isinstance, this loads no lazy proxy.
 
     Another thread might be building a tuple, which fails while the list of all objects refers to it. The three lazy
     steps therefore run in one call without bytecode, during which no other thread runs.
@@ -22,9 +22,5 @@ def instances(kinds: Iterable[object]) -> list[Any]:
     is_wanted = map(set(map(id, kinds)).__contains__, map(id, map(type, objects)))
     select = map(found.append, itertools.compress(objects, is_wanted))
     release = itertools.starmap(objects.clear, [()])
-    was_frozen = gc.get_freeze_count() > 0
-    gc.unfreeze()  # frozen objects are not listed
     list(itertools.chain(collect, select, release))
-    if was_frozen:
-        gc.freeze()
     return found

@@ -6,12 +6,15 @@ from typing import Generic, TypeVar
 
 import torch
 
+from hpcps.ddp.fingerprints import is_readable
 from hpcps.torch.trace.op_trace import untraced
 
 __all__ = ["BatchSamples"]
 
 _Label = TypeVar("_Label")
 _NUM_ELEMS = 64
+_MIN_UNUSUAL = 6
+"""Elements that must differ from the median. Those of a sparse input may all be 0 in many batches."""
 _NUM_BATCHES = 4096
 """The latest batches that are kept, in 1 MiB. A script that returns to older ones returns to some of these too."""
 
@@ -42,15 +45,19 @@ class BatchSamples(Generic[_Label]):
         with untraced():
             if self._table is None or (sample := self._sample(tensor)) is None:
                 return None
-            rows = (self._table[: len(self._entries)] == sample.float()).all(1).nonzero().flatten().tolist()
+            sample = sample.float()
+            is_telling = (sample != sample.median()).sum() >= _MIN_UNUSUAL
+            rows = ((self._table[: len(self._entries)] == sample).all(1) & is_telling).nonzero().flatten().tolist()
         found = [self._entries[row] for row in rows if self._entries[row][1] == tensor.shape]
         return max(found, key=lambda entry: entry[0])[2] if found else None
 
     def _sample(self, tensor: torch.Tensor) -> torch.Tensor | None:
         numel = tensor.numel()
-        if self._table is None or tensor.device != self._table.device or not numel:
+        if self._table is None or tensor.device != self._table.device:
             return None
-        if tensor.is_complex() or tensor.requires_grad:  # a generator's output is no batch
+        if tensor.requires_grad or not (
+            is_readable(tensor) or (numel and tensor.dtype is torch.uint8)
+        ):  # a generator's output is no batch
             return None
         if numel not in self._indices:
             # The odd offsets keep the elements from all lying in one column, such as that of the first token.

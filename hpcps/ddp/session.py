@@ -296,7 +296,7 @@ class Session(LoopHooks):
         if lengths is None:
             return None
         parts = gather_parts(tensor, lengths)
-        self._weighting.after_uneven_gather(parts, name=name)
+        self._weighting.after_uneven_gather(parts, name=name, has_new_batch=not self._is_same_batch())
         return parts
 
     def before_close(self) -> None:

@@ -135,15 +135,16 @@ class LossWeighting:
         """Run before the script's gather."""
         self._trial.before_gather()
 
-    def after_uneven_gather(self, parts: Sequence[torch.Tensor], *, name: str) -> None:
-        """Run after a gather of tensors whose lengths differ."""
+    def after_uneven_gather(self, parts: Sequence[torch.Tensor], *, name: str, has_new_batch: bool) -> None:
+        """Run after a gather of tensors whose lengths differ; see `LossTrial.after_uneven_gather`."""
         self._gather_name = name
-        self._trial.after_uneven_gather(parts)
+        self._trial.after_uneven_gather(parts, has_new_batch=has_new_batch)
 
     def read(
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> LossReading:
         """Run before a backward pass from these losses, which starts with these gradients."""
+        self._trial.end_gathers(losses, batch)
         if self._observed is not None:
             with untraced():
                 self._observed.watch(losses)

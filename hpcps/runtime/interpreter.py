@@ -10,6 +10,7 @@ import atexit
 import builtins
 import contextlib
 import ctypes
+import gc
 import importlib.machinery
 import io
 import os
@@ -92,6 +93,7 @@ def finish_script() -> None:
 def flush_files(*, closes_archives: bool = False) -> None:
     """Flush every open file of this process, those of C's stdio included."""
     kinds = tuple(getattr(sys.modules.get(module), name, ()) for module, name in _ARCHIVES.items())
+    gc.unfreeze()  # frozen objects are not listed
     found = instances([*_BUFFERED, *kinds])
     flushes = [each.flush for each in found if type(each) in _BUFFERED]
     closes = [each.close for each in found if closes_archives and type(each) in kinds]

@@ -170,6 +170,8 @@ class Leftovers:
         has_batch = op.name == BATCH or any(each.has_batch for each in sources)
         has_parameters = any(view.storage in self._parameters for view in inputs)
         has_parameters |= any(each.has_parameters for each in sources)
+        if op.name == "_to_copy" and op.node >= 0 and inputs[0].storage in self._parameters:
+            self._cache_sites.add(op.site)  # autocast keeps it, also for a layer that only one micro-batch uses
         written = {view.storage for view in op.written}
         for view in outputs:
             last = self._writes.get(view.storage)

@@ -34,7 +34,9 @@ class UsedNumbers:
     @property
     def digest(self) -> int:
         """A positive number that is equal on workers with the same values."""
-        return 1 + zlib.crc32(repr([sorted({value for _, value in each} - _NEUTRAL) for each in self._batches]).encode())
+        return 1 + zlib.crc32(
+            repr([sorted({value for _, value in each} - _NEUTRAL) for each in self._batches]).encode()
+        )
 
     def add(self, numbers: Set[Number], *, sites: Mapping[Number, str], is_first: bool) -> None:
         """Record the numbers of a loss."""

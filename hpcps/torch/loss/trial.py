@@ -136,7 +136,7 @@ class LossTrial:
     @property
     def is_running(self) -> bool:
         """Whether operators are being recorded."""
-        return self._trace is not None or self._gather_watch is not None
+        return self._trace is not None
 
     @property
     def has_pinned(self) -> bool:
@@ -200,8 +200,12 @@ class LossTrial:
         if not self.has_passed and self.objection is None and torch.is_grad_enabled():
             self._start()
 
-    def after_uneven_gather(self, parts: Sequence[torch.Tensor]) -> None:
-        """Follow the result of a gather to the next loss; in a trial, unless one of its kind has come at this point."""
+    def after_uneven_gather(self, parts: Sequence[torch.Tensor], *, has_new_batch: bool) -> None:
+        """Follow the result of a gather to the next loss.
+
+        The first of each kind starts a trial. A later one is watched if it comes before a backward pass: after its
+        forward pass, or when the script ``has_new_batch`` for one.
+        """
         self._num_gathers = min(self._num_gathers + 1, _MAX_GATHERS)
         shapes = self._gathers[self._is_in_batch, self._num_gathers, parts[0].dtype, parts[0].dim()]
         if parts[0].shape[1:] not in shapes and len(shapes) < _MAX_SHAPES:
@@ -209,7 +213,7 @@ class LossTrial:
             self._start()
         if self._trace is not None:
             self._trace.mark(GATHERED, list(parts), site=script_site())
-        elif self.objection is None:
+        elif self.objection is None and (self._is_in_batch or has_new_batch):
             self._gather_watch = self._gather_watch or GatherWatch()
             self._gather_watch.resume()
             self._gather_watch.add(parts, script_site())
@@ -220,12 +224,15 @@ class LossTrial:
         if self._watch.waits_for_early and threading.get_ident() == self._thread:
             self._start()
 
+    def end_gathers(self, losses: Sequence[torch.Tensor], batch: TriedBatch) -> None:
+        """Run before a backward pass, and outside `untraced`, which would put the watch of the gathers back."""
+        self._check_gathered(losses, batch)
+        self._gather_watch = None
+
     def rules(
         self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm], batch: TriedBatch
     ) -> list[tuple[int, Count]]:
         """Run before a backward pass, and return the key and the rule of each term."""
-        self._check_gathered(losses, batch)
-        self._gather_watch = None
         keys = self._keys(terms, batch)
         self._is_in_batch = False
         self._num_gathers = 0

@@ -16,7 +16,7 @@ from hpcps.torch.trace.op_trace import OpTrace, views_in
 __all__ = ["GatherWatch"]
 
 _MAX_OPS = 4096
-"""An evaluation may come between a gather and the next loss."""
+"""A script may drop the batch, and run much else before its next loss."""
 
 
 class GatherWatch(OpTrace):  # type: ignore[no-untyped-call]

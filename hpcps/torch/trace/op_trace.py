@@ -54,7 +54,7 @@ class Op:
         node: the sequence number of its autograd node; -1 without one.
         value: the number that it has returned to Python or taken from it, or the count of a mean NLL loss.
         digest: of the values of a literal with several elements; 0 otherwise.
-        is_binary: those values are only 0 and 1, as labels or masks that two batches may share by chance.
+        distinct: up to three of those values, which differ.
         place: tells it from other operators that take a Python number (``loss_trace.py``); 0 without such a number.
         ordinal: the number of earlier operators with its place in the same pass, up to a limit.
         is_pinnable: the trace could replace that number (``pins.py``).
@@ -68,7 +68,7 @@ class Op:
     node: int = -1
     value: Any = None
     digest: int = 0
-    is_binary: bool = False
+    distinct: tuple[Any, ...] = ()
     place: int = 0
     ordinal: int = 0
     is_pinnable: bool = False
@@ -234,7 +234,7 @@ def _keep_value(op: Op, result: Any) -> None:
         elif result.numel() <= _MAX_LITERAL_ELEMS:
             values = result.flatten().tolist()
             op.digest = hash(tuple(values))
-            op.is_binary = set(values) <= {0, 1}
+            op.distinct = tuple(dict.fromkeys(values))[:3]
             if result.dim() == 1 and result.dtype == torch.int64 and values == list(range(len(values))):
                 op.name = "arange"  # x[range(n), y]
 

@@ -325,7 +325,7 @@ class SampleFlow:
     def _new_tensor(self, op: Op, output: View) -> Label | None:
         number = op.args.get("fill_value", op.args.get("s", op.value))
         if self._constants.is_repeated_literal(op):
-            if output.dtype.is_floating_point and not op.is_binary:  # weights by class, or by the place in the batch
+            if output.dtype.is_floating_point and self._is_table(op.distinct):
                 return SHARED._replace(is_listed=output.shape[:1] == (self._size,))
             label = self._by_shape(output)  # such as class weights, whose number may be the batch size by chance
             return label._replace(is_guess=label.kind is Kind.ROWS)
@@ -337,6 +337,12 @@ class SampleFlow:
             label = self.read.label(number)
             return label._replace(literal=number) if label.kind is Kind.SHARED else label
         return mixed(Cause.SIZE) if not op.is_pinnable and self._is_size(number, output) else None
+
+    def _is_table(self, values: tuple[float, ...]) -> bool:
+        """Whether a repeated literal holds weights by class or by place, and not labels that are equal by chance."""
+        if set(values) <= {0, 1}:
+            return False
+        return len(values) > 1 or any(is_multiple(abs(values[0]) ** power, self._size) for power in (1, 2))
 
     def _read_operands(self, op: Op) -> list[Operand]:
         """Return the numbers among an operator's arguments that the script has computed from its batch."""

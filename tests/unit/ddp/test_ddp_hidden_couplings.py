@@ -116,6 +116,7 @@ SAFE = {
     "a value that is used twice": used_twice,
     "the size as a tensor": lambda out, y, c: each(out, y).sum() / torch.tensor(float(len(y))),
     "the size of all ranks": lambda out, y, c: each(out, y).sum() / c.rank.total(torch.tensor(float(len(y)))),
+    "a list of smoothed targets": lambda out, y, c: F.mse_loss(out[:, 0], listed([0.9] * len(y))),
     "a logged accuracy": with_logs,
     "an annealed factor": lambda out, y, c: (each(out, y) + 0.01 * (1 + c.step) * out.square().mean(1)).mean(),
 }

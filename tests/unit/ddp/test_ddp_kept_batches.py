@@ -177,6 +177,25 @@ def test_a_copy_of_the_latest_batch_is_no_replay():
     assert run.is_uneven and not run.warnings
 
 
+class Cast(torch.nn.Module):
+    def forward(self, inputs):
+        return inputs[:, :6].double()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", [torch.uint16, torch.float32])
+def test_two_passes_on_sparse_inputs_are_no_replay(dtype):
+    def batches(rank):
+        words = torch.rand(2, 240, 2000, generator=torch.Generator().manual_seed(0)) < 0.005
+        return rank.loader(torch.utils.data.TensorDataset(*words.to(dtype)))
+
+    def loss(model, pair):
+        return (model(pair[0]) * model(pair[1])).mean()
+
+    run = like_torchrun(training(batches, loss, build=lambda: torch.nn.Sequential(Cast(), make_model())))
+    assert run.ranks[0].sizes[-1] > BATCH and not run.warnings
+
+
 def stream(rank):
     x, y = make_dataset(BATCH * (22 - 8 * rank.index) + 3, seed=rank.index).tensors
     batches = copies(zip(x.split(BATCH), y.split(BATCH), strict=True))

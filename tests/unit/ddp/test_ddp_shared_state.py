@@ -1,7 +1,5 @@
 """State that is equal on all ranks in the even steps must stay equal, whatever the analyses have concluded."""
 
-import gc
-
 import pytest
 import torch
 import torch.nn.functional as F
@@ -160,15 +158,6 @@ def test_the_objects_of_the_process_are_found():
     model = make_model()
     wanted = [model, torch.ones(2), torch.optim.SGD(model.parameters())]
     assert {id(each) for each in wanted} <= {id(each) for each in process_objects()}
-
-
-def test_so_are_those_that_the_script_has_frozen():
-    tensor = torch.ones(2)
-    gc.freeze()
-    try:
-        assert any(each is tensor for each in process_objects()) and gc.get_freeze_count()
-    finally:
-        gc.unfreeze()
 
 
 def accumulating(between):
