@@ -41,7 +41,8 @@ class Objection(enum.Enum):
     )
     STATISTIC = (
         "the loss uses a statistic of the local batch, such as its mean or its maximum",
-        f"{_POOL}; otherwise {_WHOLE}",
+        f"{_POOL} (for a sum with a gradient, the differentiable torch.distributed.nn.functional.all_reduce);"
+        f" otherwise {_WHOLE}",
     )
     PAIRS = "the loss compares the samples of a local batch with each other (in-batch negatives)", _WHOLE
     UPDATE = (
