@@ -55,9 +55,9 @@ class BatchSamples(Generic[_Label]):
         numel = tensor.numel()
         if self._table is None or tensor.device != self._table.device:
             return None
-        if tensor.requires_grad or not (
-            is_readable(tensor) or (numel and tensor.dtype is torch.uint8)
-        ):  # a generator's output is no batch
+        if tensor.requires_grad:  # a generator's output is no batch
+            return None
+        if not (is_readable(tensor) or (numel and tensor.dtype is torch.uint8)):  # bytes may be images here
             return None
         if numel not in self._indices:
             # The odd offsets keep the elements from all lying in one column, such as that of the first token.

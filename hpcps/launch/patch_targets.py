@@ -40,9 +40,10 @@ def _remedy(row: Patch, package: str) -> str:
 
 
 def _is_expected(package: str, *, since: tuple[int, ...]) -> bool:
-    spec = None if package in sys.modules else PathFinder.find_spec(package)
-    if package not in sys.modules and (spec is None or spec.origin is None):  # the latter is only a folder of that name
-        return False
+    if package not in sys.modules:
+        spec = PathFinder.find_spec(package)
+        if spec is None or spec.origin is None:  # the latter is only a folder of that name
+            return False
     return not since or tuple(map(int, re.findall(r"\d+", importlib.metadata.version(package))[:2])) >= since
 
 

@@ -360,7 +360,8 @@ class WholeSteps:
                 step.trial.object(*finding)
         elif step.leftovers is not None:
             self._probes.note_cost(sum(each.overhead_s for each in step.batches) + step.overhead_s)
-            for finding in step.leftovers.findings[:1]:
+            if step.leftovers.findings:
+                finding = step.leftovers.findings[0]
                 self._wants_trial = True
                 self._session.notices.at_close = f"whole micro-batches have moved, but {finding}{_LATE}"
         self._wants_trial |= step.has_new_site
