@@ -141,7 +141,7 @@ def run_child(
         forward()
         set_mask(mask)
         relay(child)
-        code = child.wait()
+        code = _wait(child)
         if watch is not None and watcher is not None:
             watcher.join()
             code = watch.code if watch.is_overdue else code
@@ -155,6 +155,17 @@ def run_child(
             signal.signal(number, handlers[number])
         set_mask(mask)
     return _outcome(words[0], code, received, has_lost_host=bool(lost), was_relayed=deadline is not None)
+
+
+def _wait(child: subprocess.Popen[bytes]) -> int:
+    """Wait for the child, and wake now and then to run signal handlers.
+
+    Python runs them in the main thread. A signal that another thread takes, or that arrives just before a blocking
+    wait begins, does not interrupt that wait.
+    """
+    while True:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return child.wait(_POLL_S)
 
 
 def _outcome(

@@ -9,6 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -375,6 +376,22 @@ def test_only_a_signal_that_asks_for_the_end_turns_restarts_off(
     word = f"sleep 8 & trap 'kill $!; exit 42' {name}; kill -{name} $PPID; wait"
     assert main(["launch", "-n", "2", "--restarts=1", *flags, "train.py", word]) == 42
     assert capsys.readouterr().err.count("; restarting it") == num_restarts
+
+
+def test_a_signal_that_another_thread_takes_is_forwarded(tmp_path: Path) -> None:
+    ready = tmp_path / "ready"
+    os.mkfifo(ready)
+
+    def take_signal() -> None:
+        ready.read_text()
+        signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+
+    thread = threading.Thread(target=take_signal)
+    thread.start()
+    # Starting Python gives the parent the time to begin its wait.
+    word = f"sleep 8 & trap 'kill $!; exit 42' TERM; {sys.executable} -c pass; echo >{ready}; wait"
+    assert run_child(["sh", "-c", word], os.environ) == (42, True)
+    thread.join()
 
 
 def test_a_script_that_fails_twice_alike_is_not_started_again(
