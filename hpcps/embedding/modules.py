@@ -68,6 +68,11 @@ class ServerEmbedding(ServerTable):
         seed: with the id, determines the initial values of a row; None: drawn from torch's generator.
         admit_after: an id is stored and trained once it has occurred in this many steps.
         expire_after: a row is evicted soon after this many steps of the table without its id; 0: never.
+        norm_type: ignored, as in torch without ``max_norm``.
+        device: where the looked-up vectors are returned; "meta" means the CPU.
+        dtype: their type. The servers store float32.
+        _weight: the initial rows, as for `from_pretrained`.
+        _freeze: do not train the rows.
         others: further arguments of the torch class, such as ``max_norm``; they must be None or False.
 
     Raises:
@@ -85,8 +90,14 @@ class ServerEmbedding(ServerTable):
     """
 
     @uncompiled
-    def forward(self, ids: torch.Tensor) -> torch.Tensor:
-        """Look up the row of each id. The result has shape ``[*ids.shape, embedding_dim]``."""
+    def forward(self, ids: torch.Tensor | None = None, *, input: torch.Tensor | None = None) -> torch.Tensor:
+        """Look up the row of each id. The result has shape ``[*ids.shape, embedding_dim]``.
+
+        Args:
+            ids: of any shape.
+            input: torch's name for ``ids``.
+        """
+        ids = _given_ids(ids, input)
         rows, indices, padding = self._fetch(ids, self._device(ids))
         if padding is None and _can_use_kernel(rows):
             found: torch.Tensor = _Gather.apply(rows, indices, False)  # type: ignore[no-untyped-call]
@@ -138,9 +149,11 @@ class ServerEmbeddingBag(ServerTable):
     @uncompiled
     def forward(
         self,
-        ids: torch.Tensor,
+        ids: torch.Tensor | None = None,
         offsets: torch.Tensor | None = None,
         per_sample_weights: torch.Tensor | None = None,
+        *,
+        input: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """Pool the rows of each bag. The result has shape ``[number of bags, embedding_dim]``.
 
@@ -148,7 +161,9 @@ class ServerEmbeddingBag(ServerTable):
             ids: 2-D with one bag per row, or 1-D if ``offsets`` is given.
             offsets: the index in ``ids`` at which each bag starts.
             per_sample_weights: one weight per id; only for mode sum.
+            input: torch's name for ``ids``.
         """
+        ids = _given_ids(ids, input)
         device = self._device(ids)
         rows, indices, padding = self._fetch(ids, device)
         is_plain = offsets is None and per_sample_weights is None and padding is None
@@ -165,3 +180,11 @@ class ServerEmbeddingBag(ServerTable):
             padding_idx=padding,
         )
         return pooled
+
+
+def _given_ids(ids: torch.Tensor | None, alias: torch.Tensor | None) -> torch.Tensor:
+    if ids is not None and alias is None:
+        return ids
+    if alias is not None and ids is None:
+        return alias
+    raise TypeError("cannot look up rows: pass the ids once, as the first argument or as input=")

@@ -1,8 +1,7 @@
-"""The server side of embedding tables: serves row lookups, applies pushed gradients, migrates and saves rows."""
+"""The server side of embedding tables: serves row lookups, applies pushed gradients, and migrates rows."""
 
 from __future__ import annotations
 
-import dataclasses
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -11,13 +10,12 @@ from typing import Any
 import numpy as np
 
 from hpcps import kernels
-from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
 from hpcps.core.codecs import Codec
 from hpcps.core.emulation import EmulatedDevice
-from hpcps.embedding.admission import Admission, access_spec
-from hpcps.embedding.optimizers import make_table, state_dim, update_rows
-from hpcps.embedding.partition import RowPartition, initial_partition
+from hpcps.embedding.admission import Admission
+from hpcps.embedding.optimizers import state_dim, update_rows
+from hpcps.embedding.partition import RowPartition
 from hpcps.embedding.protocol import (
     Repartition,
     RowGradients,
@@ -37,15 +35,11 @@ from hpcps.embedding.row_codec import (
     ids_bytes,
     rows_bytes,
 )
-from hpcps.embedding.snapshot import RowSnapshot
+from hpcps.embedding.store import TableStore
 from hpcps.errors import ProtocolError
 from hpcps.protocol.table_spec import TableSpec
 
 __all__ = ["RowServer"]
-
-_CHUNK_ROWS = 1 << 16
-"""Rows read from a checkpoint at a time, because a table may be larger than memory."""
-_SAVED = ("ids", "values", "state", "steps", "seed", "scale")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +75,7 @@ class _Prefetch:
         return [np.flatnonzero(changed) for changed in self._changed]
 
 
-class RowServer:
+class RowServer(TableStore):
     """The embedding rows stored on one server.
 
     Args:
@@ -105,20 +99,11 @@ class RowServer:
         device: EmulatedDevice | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        super().__init__(server, tables, num_servers=len(channel.servers), memory=memory, folder=folder)
         self._channel = channel
-        self._server = server
-        tracked = tables if any(spec.tracks_accesses for spec in tables) else ()
-        self._specs = [*tables, *map(access_spec, tracked)]
-        """The job's tables, followed by an access table for each if any of them uses admission or expiry."""
-        self._memory = memory
-        self._directory = folder
-        self._tables = [make_table(spec, memory) for spec in self._specs]
-        self._num_steps = [0] * len(self._specs)
         self._protocol = RowProtocol()
         self._prefetches: dict[tuple[int, int], _Prefetch] = {}
         """By worker rank and request number."""
-        self._saved: list[dict[str, Array]] = []
-        self._partition = initial_partition([1.0] * len(channel.servers))
         self._repartition: tuple[int, int] | None = None
         """Worker rank and request number of a repartition that still waits for rows from other servers."""
         self._num_senders = 0
@@ -241,47 +226,6 @@ class RowServer:
         for message in self._protocol.waiting():
             message.bulk.release()
 
-    # --- checkpoints -------------------------------------------------------------------------------
-
-    def snapshot(self) -> RowSnapshot:
-        """Start a snapshot of all stored rows and of the step count of each table.
-
-        Raises:
-            OSError: there is not enough disk space for it.
-        """
-        metadata = {}
-        for index, spec in enumerate(self._specs):
-            metadata[f"tables/{index}/steps"] = np.array([self._num_steps[index]])
-            metadata[f"tables/{index}/seed"] = np.array([spec.seed])
-            metadata[f"tables/{index}/scale"] = np.array([spec.scale])
-        tables = [(table, spec.dim, state_dim(spec)) for table, spec in zip(self._tables, self._specs, strict=True)]
-        return RowSnapshot(tables, metadata, self._directory)
-
-    def read(self, saved: CheckpointReader) -> None:
-        """Open the tables in a checkpoint, which may have been saved by any number of servers.
-
-        Raises:
-            StorageError: a file is damaged.
-        """
-        self._saved = saved.tables() if self._tables else []
-
-    def apply_checkpoint(self) -> None:
-        """Restore this server's rows from the checkpoint passed to `read`."""
-        per_server = self._saved
-        self._saved = []
-        for index, spec in enumerate(self._specs if per_server else ()):
-            if f"{index}/seed" not in per_server[0]:
-                break  # the checkpoint has no access tables
-            seed, scale = (per_server[0][f"{index}/{key}"][0] for key in ("seed", "scale"))
-            self._specs[index] = dataclasses.replace(spec, seed=int(seed), scale=float(scale))
-            table = self._tables[index] = make_table(self._specs[index], self._memory)
-            for arrays in per_server:
-                ids, values, state, steps, *_ = (arrays[f"{index}/{name}"] for name in _SAVED)
-                owned = np.flatnonzero(self._partition.owners(ids) == self._server)
-                for rows in np.array_split(owned, owned.size // _CHUNK_ROWS + 1):
-                    table.restore(ids[rows], _select_rows(values, ids.size, rows), _select_rows(state, ids.size, rows))
-                self._num_steps[index] = int(steps[0])
-
     # --- responses ---------------------------------------------------------------------------------
 
     def _respond(self, request: _Parsed) -> None:
@@ -339,9 +283,3 @@ def _read_rows(table: kernels.RowTable, spec: TableSpec, ids: Array) -> tuple[Ar
     state = np.empty(ids.size * state_dim(spec), np.float32)
     table.read(ids, values, state)
     return values, state
-
-
-def _select_rows(flat: Array, num_rows: int, selected: Array) -> Array:
-    """Select rows of a flattened matrix; the result is flat too."""
-    rows: Array = flat.reshape(num_rows, -1)[selected].reshape(-1) if flat.size else flat
-    return rows

@@ -5,10 +5,8 @@
 
 from __future__ import annotations
 
-import contextlib
-import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -17,26 +15,20 @@ import numpy as np
 import torch
 
 from hpcps import kernels
-from hpcps.core.units import format_bytes
-from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.client import Ids
+from hpcps.embedding.contents import TableContents
 from hpcps.embedding.gradients import RowGradients
-from hpcps.embedding.modules import ANY_ID, ServerTable
+from hpcps.embedding.modules import ServerTable
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
-from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
 from hpcps.errors import ConfigError, DataError
-from hpcps.protocol.table_spec import TableSpec
-from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.client import Array
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Tables"]
-
-logger = logging.getLogger(__name__)
 
 _NO_IDS: Ids = np.empty(0, np.int64)
 
@@ -52,7 +44,7 @@ class _Prefetch:
     rows: dict[int, Array] | None = None
 
 
-class Tables(StepHooks):
+class Tables(TableContents):
     """The tables of one worker.
 
     Args:
@@ -65,20 +57,13 @@ class Tables(StepHooks):
     """
 
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
-        frozen = [number for number, table in enumerate(tables) if not table.is_trained]
-        self._tables = tuple(tables)
-        self._rows = CachedRows(loop.client, [table.spec for table in tables], frozen)
-        self._steps = steps
-        self._loop = loop
-        self._metrics = loop.metrics
-        self._any_trained = self.needs_none_grads = len(frozen) < len(tables)
+        super().__init__(tables, steps, loop)
+        self._any_trained = self.needs_none_grads = any(table.is_trained for table in tables)
         self.gradients = RowGradients(
             steps.gradients,
             tables,
             self._rows.share_needed_rows if self._any_trained else None,
         )
-        self.is_over = self._is_excluded = False
-        self._warned: set[str] = set()
         self._num_rows, self._waited_s = 0, 0.0
         """Unique rows per lookup, summed over the current step, and the time spent waiting for them."""
         self._stagings: dict[torch.device, RowStaging] = {}
@@ -86,94 +71,6 @@ class Tables(StepHooks):
         """Prefetch requests for the next batches, oldest first."""
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
-
-    def load(self) -> None:
-        """Send the first worker's initial rows to the servers. Collective over the workers."""
-        if not self._tables:
-            return
-        is_first = self._loop.worker.worker_index == 0
-        if is_first:
-            self._rows.send_partition()
-        for number, table in enumerate(self._tables if is_first else ()):
-            given = table.module.first_values
-            padding = table.module.padding_idx
-            if given is not None:
-                self._write(number, given)
-            elif padding is not None:
-                self._rows.load(number, np.array([padding]), np.zeros((1, table.spec.dim), np.float32))
-        self._rows.barrier()
-
-    # --- whole tables ----------------------------------------------------------------------------------
-
-    def read_all(self, table: int) -> torch.Tensor | None:
-        """Return all rows for a module's ``state_dict``; or None, with a warning, if that is not possible."""
-        spec = self._tables[table].spec
-        if self._is_excluded:
-            return None
-        if why := self._why_no_matrix(spec):
-            self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
-            return None
-        pieces = (
-            self._rows.look_up({table: np.arange(begin, min(begin + CHUNK_ROWS, spec.num_rows))}, exact=True)[table]
-            for begin in range(0, spec.num_rows, CHUNK_ROWS)
-        )
-        self._metrics.pause()
-        matrix = concat_chunks(pieces, (spec.num_rows, spec.dim))
-        self._metrics.resume()
-        return matrix
-
-    def write_all(self, table: int, module: ServerTable, matrix: torch.Tensor) -> None:
-        """Replace all rows with the first worker's matrix. Collective over the workers."""
-        name = self._tables[table].spec.name
-        if not matrix.numel() or module is not self._tables[table].module:
-            why = "a copy of a model has none of its own" if matrix.numel() else "the loaded state lacks them"
-            self.warn(f"the rows of table {name!r} stay as they are: {why}")
-            return
-        self._loop.before_collective(f"loads the rows of table {name!r}")
-        self._loop.client.end_of_data()
-        self._metrics.pause()
-        self._drop_prefetched()
-        self._rows.barrier()
-        if self._loop.worker.worker_index == 0:
-            self._write(table, matrix)
-            if not self._steps.num_gradients:  # a further optimizer would reset the servers
-                module.initialize_from(matrix)
-        self._rows.barrier()
-        self._rows.invalidate()
-        self._metrics.resume()
-
-    @contextlib.contextmanager
-    def excluded(self) -> Iterator[None]:
-        """Omit the rows from the ``state_dict`` of modules: the servers add them to a checkpoint."""
-        self._is_excluded = True
-        try:
-            yield
-        finally:
-            self._is_excluded = False
-
-    def warn(self, text: str) -> None:
-        """Log a warning once."""
-        if text not in self._warned and not self._is_excluded:
-            self._warned.add(text)
-            logger.warning("%s", text)
-
-    def _write(self, table: int, matrix: Any) -> None:
-        for index, piece in enumerate(iter_chunks(matrix)):
-            self._rows.load(table, index * CHUNK_ROWS + np.arange(len(piece)), piece)
-            self._rows.flush()
-
-    def _why_no_matrix(self, spec: TableSpec) -> str:
-        if self.is_over:
-            return "the job is over, and its servers have shut down; call state_dict() inside 'with hpcps.init()'"
-        num_bytes = 4 * spec.num_rows * spec.dim
-        max_bytes = self._loop.config.tables.state_dict_bytes
-        remedy = "save the job with --checkpoint-dir, and get the rows from hpcps ckpt export"
-        if spec.num_rows == ANY_ID:
-            return f"it takes any id; {remedy}"
-        if spec.expire_after:
-            return f"they expire; {remedy}"
-        sizes = f"they have {format_bytes(num_bytes)}, tables.state_dict_bytes is {format_bytes(max_bytes)}"
-        return f"{sizes}; raise that, or {remedy}" if num_bytes > max_bytes else ""
 
     # --- rows ------------------------------------------------------------------------------------------
 

@@ -71,7 +71,7 @@ MAY_IMPORT = {
 LIBRARIES = {
     "mpi4py": "transport",
     "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
-    " embedding.gradient_mark embedding.tables embedding.weight"
+    " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
     " checkpoint.script_state checkpoint.export runtime.features runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "cupy": "kernels.gpu",
