@@ -47,11 +47,53 @@ std::vector<Term> sort_by_id(const std::vector<RowGradients>& gradients, int64_t
 }
 
 // Sums, starting from zero, a term and the following terms with the same id.
-const float* sum_terms(const Term* first, const Term* end, int64_t dim, float* __restrict sum) {
+float* sum_terms(const Term* first, const Term* end, int64_t dim, float* __restrict sum) {
     for (int64_t column = 0; column < dim; ++column) sum[column] = 0.0f + first->values[column];
     for (const Term* term = first + 1; term < end && term->id == first->id; ++term)
         for (int64_t column = 0; column < dim; ++column) sum[column] += term->values[column];
     return sum;
+}
+
+int64_t state_dim_of(Rule rule, int64_t dim) {
+    return rule == Rule::SGD ? 0 : rule == Rule::ROWWISE_ADAGRAD ? 1 : rule == Rule::ADAGRAD ? dim : 2 * dim;
+}
+
+// A row whose gradient is all zeros, such as the padding row, is not in use and does not decay.
+void decay(float* __restrict row, float* __restrict gradient, int64_t dim, StepScalars scalars) {
+    if (std::all_of(gradient, gradient + dim, [](float g) { return g == 0; })) return;
+    for (int64_t i = 0; i < dim; ++i) {
+        gradient[i] += scalars.weight_decay * row[i];
+        row[i] *= scalars.shrink;
+    }
+}
+
+// Sums in eight lanes, which vectorizes and gives the same bits on every CPU.
+float mean_square(const float* values, int64_t dim) {
+    constexpr int64_t NUM_LANES = 8;
+    float lanes[NUM_LANES] = {};
+    int64_t at = 0;
+    for (; at + NUM_LANES <= dim; at += NUM_LANES)
+        for (int64_t i = 0; i < NUM_LANES; ++i) lanes[i] += values[at + i] * values[at + i];
+    for (int64_t i = 0; at + i < dim; ++i) lanes[i] += values[at + i] * values[at + i];
+    return std::accumulate(lanes, lanes + NUM_LANES, 0.0f) / static_cast<float>(dim);
+}
+
+// hpcps/torch/optim.py derives this form of FTRL-Proximal.
+void apply_ftrl(float* __restrict row, float* __restrict sum, float* __restrict penalty,
+                const float* __restrict gradient, int64_t dim, StepScalars scalars) {
+    const float lr = scalars.step_size, l1 = scalars.l1, l2 = scalars.l2;
+    for (int64_t i = 0; i < dim; ++i) sum[i] += gradient[i] * gradient[i];
+    if (lr == 0) return;
+    for (int64_t i = 0; i < dim; ++i) {
+        const float g = gradient[i], weight = row[i], before = penalty[i];
+        const float root = std::sqrt(sum[i]) + scalars.beta;
+        const float minus_z = root * weight / lr + (before - g);
+        const float clipped = minus_z < -l1 ? -l1 : minus_z > l1 ? l1 : minus_z;
+        const float moved = weight - lr * ((g + (clipped + l2 * weight - before)) / (root + lr * l2));
+        const float next = clipped == minus_z ? 0.0f : moved;
+        row[i] = g * g != 0 ? next : weight;
+        penalty[i] = g * g != 0 ? clipped + l2 * next : before;
+    }
 }
 
 }  // namespace
@@ -60,7 +102,7 @@ RowTable::RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, 
                    const std::shared_ptr<RowMemory>& memory)
     : num_rows(num_rows),
       dim(dim),
-      state_dim(dim * (static_cast<int64_t>(rule) + extra_slots)),
+      state_dim(state_dim_of(rule, dim) + dim * extra_slots),
       rule(rule),
       seed_(seed),
       unit_(static_cast<float>(scale / std::sqrt((65536.0 * 65536.0 - 1) / 3))),
@@ -86,20 +128,21 @@ void RowTable::write_initial_values(int64_t id, float* values) const {
     }
 }
 
-void RowTable::look_up(const int64_t* ids, int64_t num_ids, float* out) const {
+void RowTable::look_up(const int64_t* ids, int64_t num_ids, float* out, bool stored_only) const {
     const std::shared_lock<std::shared_mutex> lock(mutex_);
     rows_.for_rows(num_parts_of(num_ids * dim), ids, num_ids, dim, [&](int64_t i, const float* row, uint32_t) {
         if (row != nullptr) std::copy_n(row, dim, out + i * dim);
+        else if (stored_only) std::fill_n(out + i * dim, dim, 0.0f);
         else write_initial_values(ids[i], out + i * dim);
     });
 }
 
-// The order of operations is torch's, for sparse gradients.
-void RowTable::apply(float* __restrict row, const float* __restrict gradient, float factor,
+// The order of operations is torch's, for sparse gradients. The gradient is overwritten.
+void RowTable::apply(float* __restrict row, float* __restrict gradient, float factor,
                      const StepScalars& scalars) const {
     const StepScalars local = scalars;  // a local copy cannot alias the rows
     float* const __restrict first = row + dim;
-    float* const __restrict second = first + dim;
+    if (local.weight_decay != 0 || local.shrink != 1) decay(row, gradient, dim, local);
     if (rule == Rule::SGD) {
         for (int64_t i = 0; i < dim; ++i) row[i] -= local.step_size * (gradient[i] * factor);
     } else if (rule == Rule::ADAGRAD) {
@@ -108,7 +151,17 @@ void RowTable::apply(float* __restrict row, const float* __restrict gradient, fl
             first[i] += g * g;
             row[i] -= local.step_size * (g / (std::sqrt(first[i]) + local.eps));
         }
+    } else if (rule == Rule::ROWWISE_ADAGRAD) {
+        for (int64_t i = 0; i < dim; ++i) gradient[i] *= factor;
+        *first += mean_square(gradient, dim);
+        const float root = std::sqrt(*first) + local.eps;
+        const float rate = root == 0 ? 0.0f : local.step_size / root;
+        for (int64_t i = 0; i < dim; ++i) row[i] -= rate * gradient[i];
+    } else if (rule == Rule::FTRL) {
+        for (int64_t i = 0; i < dim; ++i) gradient[i] *= factor;
+        apply_ftrl(row, first, first + dim, gradient, dim, local);
     } else {
+        float* const __restrict second = first + dim;
         for (int64_t i = 0; i < dim; ++i) {
             const float g = gradient[i] * factor;
             first[i] += (g - first[i]) * local.mean_rate;

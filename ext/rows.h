@@ -13,12 +13,14 @@ namespace hpcps {
 constexpr uint64_t MAX_ROWS = uint64_t{1} << 63;
 constexpr int64_t MAX_EXTRA_SLOTS = 16;
 
-enum class Rule { SGD, ADAGRAD, SPARSE_ADAM };  // the value is the rule's number of state slots
+enum class Rule { SGD, ADAGRAD, SPARSE_ADAM, ROWWISE_ADAGRAD, FTRL };
 
 // The scalars of torch's update formulas, precomputed from the optimizer options.
 struct StepScalars {
     float step_size, eps, first_state;
     float mean_rate, square_rate;  // 1 - beta1, 1 - beta2
+    float weight_decay, shrink;    // the L2 penalty, and the factor of decoupled weight decay
+    float l1, l2, beta;            // FTRL
 };
 
 struct RowGradients {
@@ -33,8 +35,8 @@ public:
     RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, Rule rule, int64_t extra_slots,
              const std::shared_ptr<RowMemory>& memory);
 
-    // In all methods, ids are in [0, num_rows). out has dim values per id.
-    void look_up(const int64_t* ids, int64_t num_ids, float* out) const;
+    // In all methods, ids are in [0, num_rows). out has dim values per id. stored_only: other rows are zeros.
+    void look_up(const int64_t* ids, int64_t num_ids, float* out, bool stored_only = false) const;
 
     // Sums the gradients of equal ids in the order given, scales them by factor, and updates each row once.
     // Throws before any effect if allocation fails.
@@ -65,7 +67,7 @@ private:
     template <typename SetState>
     void store(const int64_t* ids, int64_t num_ids, const float* values, const SetState& set_state);
     void write_initial_values(int64_t id, float* values) const;
-    void apply(float* row, const float* gradient, float factor, const StepScalars& scalars) const;
+    void apply(float* row, float* gradient, float factor, const StepScalars& scalars) const;
     const uint64_t seed_;
     const float unit_;
     RowStore rows_;  // per row: dim values, then the optimizer state

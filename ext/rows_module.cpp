@@ -22,10 +22,12 @@ namespace {
 
 using nb::literals::operator""_a;
 
-const std::vector<std::string> RULES = {"sgd", "adagrad", "sparse_adam"};
+const std::vector<std::string> RULES = {"sgd", "adagrad", "sparse_adam", "rowwise_adagrad", "ftrl"};
 const std::vector<std::string> OPTIONS_OF[] = {{"lr"},
                                                {"lr", "lr_decay", "eps", "initial_accumulator_value", "step"},
-                                               {"lr", "beta1", "beta2", "eps", "step"}};
+                                               {"lr", "beta1", "beta2", "eps", "step"},
+                                               {"lr", "lr_decay", "eps", "initial_accumulator_value", "step"},
+                                               {"lr", "l1", "l2", "beta", "step"}};
 
 [[noreturn]] void refuse(const std::string& what, const std::string& why) {
     throw nb::value_error(("cannot " + what + ": " + why).c_str());
@@ -39,7 +41,7 @@ void make_table(RowTable* self, uint64_t num_rows, int64_t dim, int64_t seed, do
         refuse("make a RowTable", "num_rows " + std::to_string(num_rows) + ", dim " + std::to_string(dim) + ", scale " +
                                       nb::str(nb::float_(scale)).c_str() + ", rule " + rule +
                                       "; need at most 2^63 rows, a dim of at most 65536, a finite scale of at least 0"
-                                      " and sgd, adagrad or sparse_adam");
+                                      " and sgd, adagrad, sparse_adam, rowwise_adagrad or ftrl");
     if (extra_slots < 0 || extra_slots > MAX_EXTRA_SLOTS)
         refuse("make a RowTable", "extra_slots " + std::to_string(extra_slots) + ", need 0 to 16");
     new (self) RowTable(num_rows, dim, static_cast<uint64_t>(seed), scale, static_cast<Rule>(found - RULES.begin()),
@@ -70,32 +72,58 @@ View check_rows(const Array& array, const std::string& what, const View& ids, in
     return view;
 }
 
-void look_up(const RowTable& self, const Input& ids, const Output& out) {
+void look_up(const RowTable& self, const Input& ids, const Output& out, bool stored_only) {
     const View from = check_ids(self, ids, "look_up ids");
     const View to = check_rows(out, "look_up out", from, self.dim);
     refuse_overlap(to, from, "ids");
     nb::gil_scoped_release released;
-    self.look_up(readable<int64_t>(from), from.numel, writable<float>(to));
+    self.look_up(readable<int64_t>(from), from.numel, writable<float>(to), stored_only);
+}
+
+// values: the options of the rule, in the order of OPTIONS_OF.
+StepScalars scalars_of(Rule rule, const double* values, double weight_decay, double decoupled_decay) {
+    const auto real = [](double value) { return static_cast<float>(value); };
+    const bool is_adagrad = rule == Rule::ADAGRAD || rule == Rule::ROWWISE_ADAGRAD;
+    const double step = values[4];
+    const double lr = is_adagrad ? values[0] / (1 + (step - 1) * values[1]) : values[0];
+    StepScalars scalars{};
+    scalars.step_size = real(lr);
+    scalars.weight_decay = real(weight_decay);
+    scalars.shrink = real(1 - lr * decoupled_decay);
+    if (is_adagrad) {
+        scalars.eps = real(values[2]);
+        scalars.first_state = real(values[3]);
+    } else if (rule == Rule::SPARSE_ADAM) {
+        const double beta1 = values[1], beta2 = values[2];
+        scalars.step_size = real(lr * std::sqrt(1 - std::pow(beta2, step)) / (1 - std::pow(beta1, step)));
+        scalars.eps = real(values[3]);
+        scalars.mean_rate = real(1 - beta1);
+        scalars.square_rate = real(1 - beta2);
+    } else if (rule == Rule::FTRL) {
+        scalars.l1 = real(values[1]);
+        scalars.l2 = real(values[2]);
+        scalars.beta = real(values[3]);
+    }
+    return scalars;
 }
 
 StepScalars check_options(Rule rule, const nb::dict& options) {
     const std::vector<std::string>& names = OPTIONS_OF[static_cast<size_t>(rule)];
-    double values[5] = {};
-    bool fit = options.size() == names.size();
-    for (size_t i = 0; fit && i < names.size(); ++i)
-        fit = options.contains(names[i].c_str()) && nb::try_cast(options[names[i].c_str()], values[i]) &&
-              values[i] >= (names[i] == "step" ? 1 : 0) && values[i] < (names[i].rfind("beta", 0) == 0 ? 1 : INFINITY);
-    if (!fit)
+    size_t num_valid = 0;
+    const auto take = [&](const std::string& name, double& value) {
+        num_valid += options.contains(name.c_str()) && nb::try_cast(options[name.c_str()], value) &&
+                     value >= (name == "step" ? 1 : 0) && value < (name == "beta1" || name == "beta2" ? 1 : INFINITY);
+    };
+    double values[5] = {}, weight_decay = 0, decoupled_decay = 0;
+    for (size_t i = 0; i < names.size(); ++i) take(names[i], values[i]);
+    const bool has_all = num_valid == names.size();
+    if (options.size() > num_valid) take("weight_decay", weight_decay);
+    if (options.size() > num_valid) take("decoupled_decay", decoupled_decay);
+    if (!has_all || options.size() != num_valid)
         refuse("step with options", std::string(nb::repr(options).c_str()) + ", " + RULES[static_cast<size_t>(rule)] +
                                    " needs " + nb::repr(nb::cast(names)).c_str() +
                                    "; pass these, finite and at least 0, step at least 1, betas below 1");
-    const double lr = values[0], step = values[4];
-    const auto real = [](double value) { return static_cast<float>(value); };
-    if (rule == Rule::SGD) return {real(lr), 0, 0, 0, 0};
-    if (rule == Rule::ADAGRAD) return {real(lr / (1 + (step - 1) * values[1])), real(values[2]), real(values[3]), 0, 0};
-    const double beta1 = values[1], beta2 = values[2];
-    return {real(lr * std::sqrt(1 - std::pow(beta2, step)) / (1 - std::pow(beta1, step))), real(values[3]), 0,
-            real(1 - beta1), real(1 - beta2)};
+    return scalars_of(rule, values, weight_decay, decoupled_decay);
 }
 
 void step(RowTable& self, const nb::list& ids, const nb::list& grads, double factor, const nb::dict& options) {
@@ -239,7 +267,7 @@ void add_row_table(nb::module_& module) {
     nb::class_<RowTable>(module, "RowTable", "See hpcps.kernels.reference.rows")
         .def("__init__", &make_table, "num_rows"_a, "dim"_a, nb::kw_only(), "seed"_a, "scale"_a, "rule"_a,
              "memory"_a.none() = nb::none(), "extra_slots"_a = 0)
-        .def("look_up", &look_up, "ids"_a.noconvert(), "out"_a.noconvert())
+        .def("look_up", &look_up, "ids"_a.noconvert(), "out"_a.noconvert(), nb::kw_only(), "stored_only"_a = false)
         .def("step", &step, "ids"_a, "grads"_a, "factor"_a, "numbers"_a)
         .def("read", &read, "ids"_a.noconvert(), "values"_a.noconvert(), "state"_a.noconvert())
         .def("restore", &restore, "ids"_a.noconvert(), "values"_a.noconvert(), "state"_a.noconvert())

@@ -387,7 +387,8 @@ def test_an_invalid_table_is_refused(make, wrong):
         make(**wrong)
     assert str(caught.value) == (
         f"cannot make a RowTable: {', '.join(f'{name} {value}' for name, value in got.items())}; need at most"
-        " 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and sgd, adagrad or sparse_adam"
+        " 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and"
+        " sgd, adagrad, sparse_adam, rowwise_adagrad or ftrl"
     )
 
 

@@ -9,16 +9,12 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.kernels.reference.arrays import Floats, check_no_overlap, check_typed, check_writable
+from hpcps.kernels.reference.row_rules import OPTIONS_OF, apply_rule_, check_options, state_dim_of
 
 __all__ = ["Ids", "RowMemory", "RowTable", "find_ids", "sum_rows", "unique_ids"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
 
-_OPTIONS_OF = {
-    "sgd": ["lr"],
-    "adagrad": ["lr", "lr_decay", "eps", "initial_accumulator_value", "step"],
-    "sparse_adam": ["lr", "beta1", "beta2", "eps", "step"],
-}
 _MAX_EXTRA_SLOTS = 16
 _STEP = 0x9E3779B97F4A7C15  # the increment of SplitMix64
 
@@ -53,7 +49,8 @@ class RowTable:
         dim: values per row, at most 65536.
         seed: any int64.
         scale: standard deviation of the initial values.
-        rule: sgd, adagrad or sparse_adam, which have 0, 1 and 2 state slots of ``dim`` values per row.
+        rule: sgd has no state; adagrad has one slot of ``dim`` values per row, sparse_adam and ftrl have two, and
+            rowwise_adagrad has one value per row.
         memory: budget shared with other tables; None keeps all rows in memory.
         extra_slots: up to 16 more state slots, for an optimizer that the caller applies with ``read`` and ``restore``.
 
@@ -73,30 +70,34 @@ class RowTable:
         memory: RowMemory | None = None,
         extra_slots: int = 0,
     ) -> None:
-        if not (1 <= num_rows <= 1 << 63 and 1 <= dim <= 65536 and 0 <= scale < math.inf and rule in _OPTIONS_OF):
+        if not (1 <= num_rows <= 1 << 63 and 1 <= dim <= 65536 and 0 <= scale < math.inf and rule in OPTIONS_OF):
             raise ValueError(
                 f"cannot make a RowTable: num_rows {num_rows}, dim {dim}, scale {float(scale)}, rule {rule}; need at"
-                " most 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and sgd, adagrad or sparse_adam"
+                " most 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and"
+                " sgd, adagrad, sparse_adam, rowwise_adagrad or ftrl"
             )
         if not 0 <= extra_slots <= _MAX_EXTRA_SLOTS:
             raise ValueError(f"cannot make a RowTable: extra_slots {extra_slots}, need 0 to {_MAX_EXTRA_SLOTS}")
         self._num_rows = num_rows
         self._dim = dim
         self._rule = rule
-        self._state_dim = dim * (list(_OPTIONS_OF).index(rule) + extra_slots)
+        self._state_dim = state_dim_of(rule, dim) + dim * extra_slots
         self._seed = np.uint64(seed % 2**64)
         self._unit = np.float32(scale / math.sqrt((65536.0 * 65536.0 - 1) / 3))
         self._rows: dict[int, Floats] = {}
         self._snapshot: list[tuple[int, Floats]] = []
 
-    def look_up(self, ids: Ids, out: Floats) -> None:
-        """Write the current rows to ``out``, ``dim`` values per id. Ids may repeat."""
+    def look_up(self, ids: Ids, out: Floats, *, stored_only: bool = False) -> None:
+        """Write the current rows to ``out``, ``dim`` values per id. Ids may repeat.
+
+        With ``stored_only``, an id without a stored row gives zeros instead of its initial values.
+        """
         self._check_ids(ids, "look_up ids")
         self._check_rows(out, "look_up out", ids, self._dim)
         check_writable(out, "look_up out")
         check_no_overlap(out, "look_up out", ids, "ids")
         rows = out.reshape(-1, self._dim)
-        rows[:] = self._initial_values(ids)
+        rows[:] = 0 if stored_only else self._initial_values(ids)
         for row, each in zip(rows, ids.tolist(), strict=True):
             if each in self._rows:
                 row[:] = self._rows[each][: self._dim]
@@ -108,15 +109,15 @@ class RowTable:
             ids: one array per worker; ids may repeat and need not be sorted.
             grads: the gradients for each array of ids, ``dim`` values per id.
             factor: scales the sums, for example 1 / number of workers.
-            numbers: exactly the options of the rule, under torch's names. sgd: lr. adagrad: lr, lr_decay, eps,
-                initial_accumulator_value and step. sparse_adam: lr, beta1, beta2, eps and step. ``step`` counts the
-                steps of the whole table, from 1.
+            numbers: the options of the rule (`row_rules.OPTIONS_OF`). ``step`` counts the steps of the whole table,
+                from 1. Two more are optional, and act on the rows whose sum is not all zeros: ``weight_decay`` times
+                the row is added to the sum, and the row shrinks by ``lr * decoupled_decay``, as in AdamW.
         """
         if len(ids) != len(grads):
             raise ValueError(f"cannot step grads: {len(grads)} arrays, ids has {len(ids)}; pass one for each")
         if not math.isfinite(factor):
             raise ValueError("cannot step rows: the factor is not finite; pass a finite one")
-        self._check_options(numbers)
+        check_options(self._rule, numbers)
         for at, (some, values) in enumerate(zip(ids, grads, strict=True)):
             if not isinstance(some, np.ndarray) or not isinstance(values, np.ndarray):
                 raise TypeError(f"cannot step ids[{at}]: ids or gradients are not arrays; pass arrays")
@@ -131,7 +132,7 @@ class RowTable:
         rows[:, : self._dim] = self._initial_values(touched)
         for row, each in zip(rows, touched.tolist(), strict=True):
             row[:] = self._rows.get(each, row)
-        self._apply(rows, sums * np.float32(factor), numbers)
+        apply_rule_(self._rule, rows, sums=sums, factor=factor, numbers=numbers)
         self._rows.update(zip(touched.tolist(), rows.copy(), strict=True))
 
     def forget(self, ids: Ids) -> None:
@@ -221,41 +222,12 @@ class RowTable:
         values[:, 1::2] = x - y
         return values[:, : self._dim] * self._unit
 
-    def _apply(self, rows: Floats, grads: Floats, numbers: dict[str, float]) -> None:
-        values, first, second = (rows[:, at * self._dim : (at + 1) * self._dim] for at in range(3))
-        lr = numbers["lr"]
-        eps = np.float32(numbers.get("eps", 0))
-        if self._rule == "sgd":
-            values -= np.float32(lr) * grads
-        elif self._rule == "adagrad":
-            first += grads * grads
-            step_size = lr / (1 + (numbers["step"] - 1) * numbers["lr_decay"])
-            values -= np.float32(step_size) * (grads / (np.sqrt(first) + eps))
-        else:
-            beta1 = numbers["beta1"]
-            beta2 = numbers["beta2"]
-            step = numbers["step"]
-            first += (grads - first) * np.float32(1 - beta1)
-            second += (grads * grads - second) * np.float32(1 - beta2)
-            step_size = lr * math.sqrt(1 - beta2**step) / (1 - beta1**step)
-            values -= np.float32(step_size) * (first / (np.sqrt(second) + eps))
-
     def _check_ids(self, ids: Ids, what: str) -> None:
         check_typed(ids, what, np.int64)
         outside = np.flatnonzero((ids < 0) | (ids > self._num_rows - 1))
         if outside.size:
             at = outside[0]
             raise ValueError(f"cannot {what}[{at}]: row {ids[at]}, need 0 to {self._num_rows - 1}; correct the id")
-
-    def _check_options(self, numbers: dict[str, float]) -> None:
-        names = _OPTIONS_OF[self._rule]
-        if set(numbers) != set(names) or not all(
-            int(name == "step") <= numbers[name] < (1 if name.startswith("beta") else math.inf) for name in names
-        ):
-            raise ValueError(
-                f"cannot step with options: {numbers}, {self._rule} needs {names}; pass these, finite and at least 0,"
-                " step at least 1, betas below 1"
-            )
 
     @staticmethod
     def _check_rows(array: Floats, what: str, ids: Ids, dim: int) -> None:
