@@ -127,6 +127,8 @@ PATCHES = (
     Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("allreduce_gradients", "step"), Use.BALANCING, _SHARD_WAITS),
     Patch("deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer", ("average_tensor",), Use.BALANCING,
           _SHARD_WAITS),
+    Patch("torchmetrics.metric:Metric", ("__setattr__", "sync"), Use.NATIVE,
+          "Combines the workers' states of a metric that was updated in a loop over a `DistributedLoader`"),
     Patch("transformers.trainer:Trainer", ("train",), Use.BALANCING, "Assigns micro-batches to other workers"),
     *(Patch(f"accelerate.data_loader:{kind}", ("__iter__",), Use.BALANCING, "Assigns micro-batches to other workers")
       for kind in ("DataLoaderShard", "DataLoaderDispatcher")),

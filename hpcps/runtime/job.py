@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hpcps.checkpoint.client import CheckpointClient
 from hpcps.core.config import RunConfig
@@ -18,6 +18,9 @@ from hpcps.runtime.interpreter import exit_code
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.interfaces import Stepper
 from hpcps.worker.training_loop import TrainingLoop
+
+if TYPE_CHECKING:
+    import torch
 
 __all__ = ["Job"]
 
@@ -61,6 +64,7 @@ class Job:
         self._abort = abort  # ends all ranks after an error
         self._closed = False
         self.checkpoints = CheckpointClient(loop, close_job=self.close)
+        self._sync_metrics()
 
     # --- identity --------------------------------------------------------------------------------------
 
@@ -226,9 +230,35 @@ class Job:
         total = self.loop.gather([_number(value) * weight if weight else 0.0, weight])
         return float(total[:, 0].sum() / total[:, 1].sum()) if total[:, 1].any() else float("nan")
 
+    def gather(self, values: object) -> torch.Tensor:
+        """Return the values of all workers, concatenated along the first dimension in worker order. Collective.
+
+        The result has the dtype and the device of the values, and no gradient. Equally long inputs, such as scores and
+        labels, stay aligned.
+
+        Args:
+            values: a tensor, an array or a number; or a list of those, such as one tensor per batch. Lengths may differ
+                between workers, and a list may be empty.
+
+        Raises:
+            DataError: the shapes differ after the first dimension.
+        """
+        from hpcps.torch.metrics.gather import gather_tensors
+
+        return gather_tensors(self.loop, values, device=self.device)
+
     def any(self, flag: object) -> bool:
         """Return True if the flag is true on any worker, e.g. to leave a loop at the same batch. Collective."""
         return self.sum(bool(flag)) > 0
+
+    def _sync_metrics(self) -> None:
+        """Let this thread's torchmetrics objects use the job while it is open."""
+        from hpcps.torch.metrics.metric_sync import end_metric_sync, start_metric_sync
+
+        if self._closed:
+            end_metric_sync()
+        else:
+            start_metric_sync(self.loop)
 
     def barrier(self) -> None:
         """Wait for all workers. Collective."""
@@ -259,11 +289,13 @@ class Job:
         """Leave the job. Collective over all ranks; a second call does nothing."""
         if not self._closed:
             self._closed = True
+            self._sync_metrics()
             self.checkpoints.warn_if_unsaved()
             self.loop.close()
             self._close()
 
     def __enter__(self) -> Job:
+        self._sync_metrics()  # the block may run in another thread
         return self
 
     def __exit__(

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from hpcps.torch.data.micro_batches import MicroBatches
     from hpcps.torch.data.sampler import BalancedBatchSampler
     from hpcps.torch.hdf5.dataset import HDF5Dataset
+    from hpcps.torch.metrics.auc import roc_auc
     from hpcps.torch.optimizer import DistributedOptimizer
 
 __all__ = [
@@ -30,6 +31,7 @@ __all__ = [
     "ServerEmbedding",
     "ServerEmbeddingBag",
     "init",
+    "roc_auc",
     "run",
 ]
 
@@ -42,6 +44,7 @@ _MODULES = {
     "MicroBatches": "hpcps.torch.data.micro_batches",
     "ServerEmbedding": "hpcps.embedding.modules",
     "ServerEmbeddingBag": "hpcps.embedding.modules",
+    "roc_auc": "hpcps.torch.metrics.auc",
 }
 
 if not TYPE_CHECKING:  # a type checker would accept any name

@@ -77,6 +77,14 @@ class WorkerCollectives:
         self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
         return rows
 
+    def gather_bytes(self, data: bytes, what: str) -> list[bytes]:
+        """All-gather data of any length from each worker."""
+        sizes = self.gather([len(data)], what)[:, 0]
+        buffers = {rank: np.empty(int(size), np.uint8) for rank, size in zip(self.roles.workers, sizes, strict=True)}
+        buffers[self.rank][:] = np.frombuffer(data, np.uint8)
+        self.control.wait(what, handles=[self.channel.broadcast(buffer, rank) for rank, buffer in buffers.items()])
+        return [buffers.pop(rank).tobytes() for rank in self.roles.workers]
+
     def wait_for_workers(self, what: str) -> None:
         """Wait for all workers, without involving the servers."""
         self.gather([0.0], what)

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -327,12 +328,21 @@ class TrainingLoop:
 
     def gather(self, numbers: Sequence[float]) -> Array:
         """Return the numbers of all workers, one row per worker. Collective over the workers."""
-        self.before_collective("adds up numbers")
+        with self._collective("adds up numbers"):
+            return self.client.gather(numbers, "the other workers' numbers")
+
+    def gather_bytes(self, data: bytes, what: str) -> list[bytes]:
+        """Return the data of all workers; ``what`` is the waypoint. Collective over the workers."""
+        with self._collective(what):
+            return self.client.gather_bytes(data, "the other workers' tensors")
+
+    @contextmanager
+    def _collective(self, what: str) -> Iterator[None]:
+        self.before_collective(what)
         self.client.end_of_data()
         self.metrics.pause()
-        rows = self.client.gather(numbers, "the other workers' numbers")
+        yield
         self.metrics.resume()
-        return rows
 
     def finish(self) -> None:
         """Flush all pushes, wait for all workers, and pull the final parameters. Collective over the workers."""

@@ -33,6 +33,7 @@ MAY_IMPORT = {
     "torch.hdf5": "",
     "torch.device": "kernels compression exchange worker",
     "torch.state": "protocol worker torch.device",
+    "torch.metrics": "worker torch.intercept torch.state",
     "torch.trace": "torch.intercept",
     "torch.sharded": "torch.intercept torch.trace",
     "torch.server": "kernels compression protocol torch.device",
@@ -50,7 +51,7 @@ MAY_IMPORT = {
     "forecast": "policy telemetry compression.rules coordinator.cluster_facts coordinator.stalls",
     "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
     " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
-    " checkpoint embedding",
+    " torch.metrics checkpoint embedding",
     "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.loss torch.gradient torch.step"
     " runtime.job",
     "root": "torch.hdf5 runtime",
@@ -72,7 +73,7 @@ LIBRARIES = {
     "mpi4py": "transport",
     "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
     " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
-    " checkpoint.script_state checkpoint.export runtime.features runtime.models",
+    " checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"

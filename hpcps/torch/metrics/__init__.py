@@ -1,0 +1,1 @@
+"""Evaluation on all workers: gathered predictions, the exact AUC, and torchmetrics."""
