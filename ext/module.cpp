@@ -1,6 +1,7 @@
 // The Python module hpcps._native. It checks the kernels' preconditions, then releases the GIL. Arrays must be
 // one-dimensional, contiguous, aligned, in native byte order and on the CPU, and must not overlap if one is written.
-// They are never converted or copied. codec_module.cpp binds the codecs, rows_module.cpp the embedding rows.
+// They are never converted or copied. codec_module.cpp binds the codecs, rows_module.cpp the embedding rows, and
+// lookups_module.cpp the pooling of rows, which takes matrices.
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
 #include <nanobind/stl/string.h>
@@ -12,6 +13,7 @@
 #include "cuda_module.h"
 #endif
 #include "isa.h"
+#include "lookups_module.h"
 #include "rows_module.h"
 
 namespace hpcps {
@@ -41,6 +43,7 @@ NB_MODULE(_native, module) {
     module.def("checksum_terms", &checksum_terms_of, "data"_a.noconvert(), "first_block"_a, "a part of a checksum");
     add_codecs(module);
     add_row_table(module);
+    add_lookups(module);
 #if HPCPS_WITH_CUDA
     bind_cuda(module);
 #endif

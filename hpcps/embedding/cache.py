@@ -118,18 +118,23 @@ class CachedRows(RowClient):
         self._caches: dict[int, HotRows] = {}
         self._cache_generation = self._client.grouping.generation
 
-    def request(self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False) -> int:
+    def request(
+        self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False, stored_only: Collection[int] = ()
+    ) -> int:
         """Request the rows that are not cached."""
         if self._cache_generation != self._client.grouping.generation:
             self.invalidate()
         cached = {}
-        for table, wanted in ids.items() if not exact else ():
-            if self._may_cache(table):
+        uses_network = self._client.channel.slowest_link_bytes_per_s > 0
+        may_be_stale = len(self._client.grouping.groups) > 1
+        for table, wanted in ids.items() if uses_network and not exact else ():
+            # An id without a stored row has other values in training than in evaluation.
+            if table in self._frozen or (may_be_stale and table not in stored_only):
                 since = 0 if table in self._frozen else self._step + early - self._client.config.staleness.bound
                 cached[table] = self._cache_of(table).find(wanted, since)
         self._num_hits += sum(len(rows) for _, rows in cached.values())
         missing = {table: wanted[~cached[table][0]] if table in cached else wanted for table, wanted in ids.items()}
-        number = super().request(missing, early=early, exact=exact)
+        number = super().request(missing, early=early, exact=exact, stored_only=stored_only)
         self._cached_requests[number] = missing, cached
         return number
 
@@ -138,7 +143,7 @@ class CachedRows(RowClient):
         missing, cached = self._cached_requests.pop(number)
         found = super().wait(number)
         for table, (hits, rows) in cached.items():
-            merged = np.empty((hits.size, self._tables[table].dim), np.float32)
+            merged = np.empty((hits.size, self.tables[table].dim), np.float32)
             merged[hits] = rows
             if table in found:
                 merged[~hits] = found[table]
@@ -156,13 +161,9 @@ class CachedRows(RowClient):
     def _step(self) -> int:
         return self._num_steps
 
-    def _may_cache(self, table: int) -> bool:
-        uses_network = self._client.channel.slowest_link_bytes_per_s > 0
-        return uses_network and (table in self._frozen or len(self._client.grouping.groups) > 1)
-
     def _cache_of(self, table: int) -> HotRows:
         if table not in self._caches:
-            spec = self._tables[table]
+            spec = self.tables[table]
             capacity = min(-(-spec.num_rows // _ROWS_PER_ENTRY), _MAX_BYTES // (4 * spec.dim))
             self._caches[table] = HotRows(spec.num_rows, capacity, spec.dim)
         return self._caches[table]

@@ -6,16 +6,17 @@ push    each server gets its ids and gradients, and applies them once all member
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.comm.channel import Array, BulkMessage, Bytes, RequestHandle
+from hpcps.comm.channel import Array, BulkMessage, RequestHandle
 from hpcps.core.codecs import Codec
 from hpcps.core.units import MiB
+from hpcps.embedding.banks import BankIds, count_ids, make_banks, split_body
 from hpcps.embedding.load_monitor import RowLoadMonitor
 from hpcps.embedding.partition import RowPartition, initial_partition
 from hpcps.embedding.priority import Ids, PushRounds, PushScheduler
@@ -36,8 +37,8 @@ from hpcps.worker.client import WorkerClient
 
 __all__ = ["Ids", "RowClient"]
 
-_Indices: TypeAlias = list[list[npt.NDArray[np.intp]]]
-"""By server and table: the ascending indices of the server's ids among all given ids of that table."""
+_Places: TypeAlias = list[Ids | None]
+"""By bank: the ascending places of some ids among all given ones; None: all of them."""
 
 _MIGRATION_BYTES, _MIGRATION_FRAC = 64 * MiB, 0.01
 """Bytes of rows scanned per round of a migration; with bounded memory, a fraction of ``tables.memory_bytes``."""
@@ -49,15 +50,19 @@ class _Pending:
 
     Args:
         num_missing: outstanding responses.
-        indices: where each server's rows belong.
-        rows: the result, by table.
+        ids: the requested ids, by bank.
+        places: where each server's rows belong.
+        rows: the result, by bank.
         exact: the rows arrive uncompressed.
+        stored_only: the tables that give zeros for an id without a stored row.
     """
 
     num_missing: int
-    indices: _Indices = field(default_factory=list)
-    rows: dict[int, Array] = field(default_factory=dict)
+    ids: list[BankIds] = field(default_factory=list)
+    places: list[_Places] = field(default_factory=list)
+    rows: list[Array] = field(default_factory=list)
     exact: bool = False
+    stored_only: tuple[int, ...] = ()
 
 
 class RowClient:
@@ -70,7 +75,9 @@ class RowClient:
 
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec]) -> None:
         self._client = client
-        self._tables = tuple(tables)
+        self.tables = tuple(tables)
+        self._banks = make_banks(tables)
+        self._no_ids = [bank.concat({}) for bank in self._banks]
         self._servers = client.roles.servers
         self._clock = (-1, 0)
         """The generation, and this worker's number of pushes in it."""
@@ -85,7 +92,7 @@ class RowClient:
         self._num_requests = 0
         self._pending: dict[int, _Pending] = {}
         """By request number."""
-        self._prefetched: dict[int, Mapping[int, Ids]] = {}
+        self._prefetched: dict[int, list[BankIds]] = {}
         """By prefetch request: its ids, whose rows may still change before they are needed."""
         self._refreshed: dict[int, tuple[int, int]] = {}
         """By prefetch request: this worker's clock at its final refresh."""
@@ -95,61 +102,75 @@ class RowClient:
         """Send the initial partition to the servers. One worker calls this before any lookup."""
         self._migrate(self._partition)
 
-    def look_up(self, ids: Mapping[int, Ids], *, exact: bool = False) -> dict[int, Array]:
+    def look_up(
+        self, ids: Mapping[int, Ids], *, exact: bool = False, stored_only: Collection[int] = ()
+    ) -> dict[int, Array]:
         """Fetch rows, by table number, as they are after all steps of this worker."""
-        return self.wait(self.request(ids, exact=exact))
+        return self.wait(self.request(ids, exact=exact, stored_only=stored_only))
 
-    def request(self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False) -> int:
-        """Request rows and return the request number.
+    def request(
+        self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False, stored_only: Collection[int] = ()
+    ) -> int:
+        """Request rows with one message to each server, and return the request number.
 
         Args:
             ids: the row ids, by table number.
             early: prefetch rows that are needed after future steps; the ids of each table must be sorted.
             exact: bypass the tables' codecs.
+            stored_only: the tables that give zeros for an id without a stored row, instead of its initial values.
         """
-        indices = self._split_by_server(ids)
-        rows = {
-            table: np.empty((own.size, self._tables[table].dim), np.float32) for table, own in ids.items() if own.size
-        }
-        number = self._register(_Pending(num_missing=len(self._servers), indices=indices, rows=rows, exact=exact))
-        self._request(number, ids, indices, early=early)
+        wanted = [bank.concat(ids) for bank in self._banks]
+        pending = _Pending(
+            num_missing=0,
+            ids=wanted,
+            places=self._split_by_server(wanted),
+            rows=[np.empty((each.ids.size, each.bank.dim), np.float32) for each in wanted],
+            exact=exact,
+            stored_only=tuple(stored_only),
+        )
+        number = self._register(pending)
+        self._request(number, early=early)
         if early:
-            self._prefetched[number] = ids
+            self._prefetched[number] = wanted
         return number
 
     def _refresh(self, number: int, *, early: bool = False) -> None:
         """Request the prefetched rows that have changed. Unless ``early``, this is the final refresh."""
         if number not in self._refreshed:
-            self._pending[number].num_missing += len(self._servers)
-            self._request(number, {}, self._split_by_server({}), early=early, is_refresh=True)
+            self._request(number, early=early, is_refresh=True)
             if not early:
                 self._refreshed[number] = self._clock
 
     def wait(self, number: int) -> dict[int, Array]:
         """Wait for a request. Returns its rows by table, in the order of its ids, after all steps of this worker."""
-        if number in self._prefetched:
+        if self._prefetched.pop(number, None) is not None:
             self._refresh(number)
-        ids = self._prefetched.pop(number, {})
-        clock = self._refreshed.pop(number, self._clock)
-        found = self._wait(number)
         self._generation()
-        return found if clock == self._clock else self.look_up(ids)
+        if self._refreshed.pop(number, self._clock) != self._clock:  # a further step followed the final refresh
+            self._pending[number] = self._wait(number)
+            self._pending[number].places = self._split_by_server(self._pending[number].ids)
+            self._request(number)
+        pending = self._wait(number)
+        pairs = zip(pending.ids, pending.rows, strict=True)
+        return {table: rows[span] for ids, rows in pairs for table, span in ids.spans() if span.stop > span.start}
 
-    def _request(
-        self, number: int, ids: Mapping[int, Ids], indices: _Indices, *, early: bool = False, is_refresh: bool = False
-    ) -> None:
-        for rank, per_table in zip(self._servers, indices, strict=True):
+    def _request(self, number: int, *, early: bool = False, is_refresh: bool = False) -> None:
+        pending = self._pending[number]
+        pending.num_missing += len(self._servers)
+        for rank, places in zip(self._servers, pending.places, strict=True):
+            ids = self._no_ids if is_refresh else list(map(BankIds.select, pending.ids, places))
             header = RowRequest(
                 number=number,
                 generation=self._generation(),
                 group=self._client.group.index,
                 clock=self._clock[1],
-                counts=[own.size for own in per_table],
+                counts=count_ids(ids),
                 prefetch=early,
                 refresh=is_refresh,
-                exact=self._pending[number].exact,
+                exact=pending.exact,
+                stored_only=pending.stored_only,
             )
-            self._client.channel.bulk_parts(rank, pack_rows(header), self._encode_ids(ids, per_table))
+            self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids])
 
     def _register(self, pending: _Pending) -> int:
         """Register a request and return its number."""
@@ -160,7 +181,7 @@ class RowClient:
     def _migrate(self, partition: RowPartition) -> None:
         """Have the servers migrate rows to match a partition; returns when all are done."""
         num_stored = self._monitor.num_stored if self._monitor is not None else 0
-        num_bytes = 4 * num_stored * max(spec.dim for spec in self._tables)
+        num_bytes = 4 * num_stored * max(spec.dim for spec in self.tables)
         max_bytes = _MIGRATION_FRAC * self._client.config.tables.memory_bytes or _MIGRATION_BYTES
         for parts in np.array_split(np.arange(NUM_PARTS), min(1 + int(num_bytes / max_bytes), NUM_PARTS)):
             number = self._register(_Pending(num_missing=len(self._servers)))
@@ -169,11 +190,11 @@ class RowClient:
                 self._client.channel.bulk_parts(rank, head, [])
             self._wait(number)
 
-    def _wait(self, number: int) -> dict[int, Array]:
-        """Wait for the responses of all servers, and return the request's rows."""
+    def _wait(self, number: int) -> _Pending:
+        """Wait for the responses of all servers, and return the completed request."""
         pending = self._pending[number]
         self._client.control.wait("rows of embedding tables", until=lambda: not pending.num_missing)
-        return self._pending.pop(number).rows
+        return self._pending.pop(number)
 
     def share_needed_rows(self) -> list[RequestHandle]:
         """Start telling the group which rows this worker needs after the next step. Collective over the group."""
@@ -199,30 +220,29 @@ class RowClient:
         """
         self._generation()
         self._num_steps += 1
-        touched = [table in gradients for table in range(len(self._tables))]
-        codecs = [gradient_codec(spec.codec) for spec in self._tables]
-        num_members = len(self._client.group.workers)
-        ids = {table: own for table, (own, _) in gradients.items()}
+        header = RowGradients(
+            generation=self._clock[0],
+            group=self._client.group.index,
+            clock=0,
+            num_members=len(self._client.group.workers),
+            share_frac=share_frac,
+            counts=[],
+            touched=[table in gradients for table in range(len(self.tables))],
+            num_steps=num_steps,
+            options=[dict(each) for each in options],
+        )
+        by_table = {table: own for table, (own, _) in gradients.items()}
+        ids = [bank.concat(by_table) for bank in self._banks]
+        rows = [[gradients[table][1] for table in bank.tables if table in gradients] for bank in self._banks]
         scheduled = self._scheduler.schedule(ids, self._prefetched) if renews else None
-        rounds = scheduled or PushRounds(1, {}, self._prefetched.keys() if renews else ())
+        rounds = scheduled or PushRounds(1, [], self._prefetched.keys() if renews else ())
         for round_index in range(rounds.num_priority + (scheduled is not None)):
-            indices = self._split_by_server(ids, {table: own == round_index for table, own in rounds.of_ids.items()})
             before = self._clock
             self._clock = (self._clock[0], self._clock[1] + 1)
-            for rank, per_table in zip(self._servers, indices, strict=True):
-                header = RowGradients(
-                    generation=self._clock[0],
-                    group=self._client.group.index,
-                    clock=self._clock[1],
-                    num_members=num_members,
-                    share_frac=share_frac,
-                    counts=[own.size for own in per_table],
-                    touched=touched,
-                    num_steps=num_steps,
-                    options=[dict(each) for each in options],
-                    is_continuation=round_index > 0,
-                )
-                self._send_rows(rank, header, given=gradients, indices=per_table, codecs=codecs)
+            header = replace(header, clock=self._clock[1], is_continuation=round_index > 0)
+            by_server = self._split_by_server(ids, [own == round_index for own in rounds.of_ids])
+            for rank, places in zip(self._servers, by_server, strict=True):
+                self._send_gradients(rank, header, ids=ids, rows=rows, places=places)
             if round_index == rounds.num_priority:  # this round changes no row that was refreshed
                 self._refreshed |= {number: self._clock for number, clock in self._refreshed.items() if clock == before}
             else:
@@ -250,10 +270,12 @@ class RowClient:
 
     def load(self, table: int, ids: Ids, values: Array) -> None:
         """Overwrite rows while no worker looks any up; `settle` waits until that is done."""
-        codecs = [Codec.NONE] * len(self._tables)
-        for rank, per_table in zip(self._servers, self._split_by_server({table: ids}), strict=True):
-            header = RowValues(counts=[own.size for own in per_table])
-            self._send_rows(rank, header, given={table: (ids, values)}, indices=per_table, codecs=codecs)
+        owners = self._partition.owners(ids) if len(self._servers) > 1 else None
+        for server, rank in enumerate(self._servers):
+            own = slice(None) if owners is None else np.flatnonzero(owners == server)
+            header = RowValues(counts=[0] * table + [ids[own].size])
+            parts = [encode_ids(ids[own], self.tables[table].num_rows), values[own]]
+            self._client.channel.bulk_parts(rank, pack_rows(header), parts)
 
     def barrier(self) -> None:
         """Wait until the servers have applied everything that any worker sent. Collective over the workers."""
@@ -271,50 +293,34 @@ class RowClient:
             self._clock = generation, 0
         return generation
 
-    def _split_by_server(
-        self, ids: Mapping[int, Ids], only: Mapping[int, npt.NDArray[np.bool_]] | None = None
-    ) -> _Indices:
-        """Split ids by owning server; ``only`` is an optional mask per table."""
-        none = np.empty(0, np.intp)
-        num_servers = len(self._servers)
-        found = [[none] * len(self._tables) for _ in self._servers]
-        for table, wanted in ids.items():
-            owners = self._partition.owners(wanted) if num_servers > 1 else np.zeros(wanted.size, np.uint8)
-            for server in range(num_servers):
-                is_own = owners == server
-                found[server][table] = np.flatnonzero(is_own & only[table] if only else is_own)
-        return found
+    def _split_by_server(self, ids: Sequence[BankIds], only: Sequence[npt.NDArray[np.bool_]] = ()) -> list[_Places]:
+        """Split ids by owning server; ``only`` is an optional mask per bank."""
+        if len(self._servers) == 1:
+            return [[np.flatnonzero(mask) for mask in only] if only else [None] * len(ids)]
+        owners = [self._partition.owners(each.ids) for each in ids]
+        for own, mask in zip(owners, only, strict=False):
+            np.putmask(own, ~mask, -1)
+        return [[np.flatnonzero(own == server) for own in owners] for server in range(len(self._servers))]
 
-    def _encode_ids(self, ids: Mapping[int, Ids], indices: Sequence[npt.NDArray[np.intp]]) -> list[Bytes]:
-        return [encode_ids(_gather(ids[table], indices[table]), self._tables[table].num_rows) for table in sorted(ids)]
-
-    def _send_rows(
-        self,
-        rank: int,
-        header: RowGradients | RowValues,
-        *,
-        given: Mapping[int, tuple[Ids, Array]],
-        indices: Sequence[npt.NDArray[np.intp]],
-        codecs: Sequence[Codec],
+    def _send_gradients(
+        self, rank: int, header: RowGradients, *, ids: Sequence[BankIds], rows: list[list[Array]], places: _Places
     ) -> None:
-        """Send a server the ids and rows at the given indices, by table. Uncompressed rows are copied only once."""
-        ids = self._encode_ids({table: own for table, (own, _) in given.items()}, indices)
-        sizes = {table: rows_bytes(codecs[table], indices[table].size, self._tables[table].dim) for table in given}
-        offset = sum(own.size for own in ids)
-        body, then = self._client.channel.borrow(rank, offset + sum(sizes.values()))
-        if ids:
-            np.concatenate(ids, out=body[:offset])
-        for table, size in sorted(sizes.items()):
-            rows = given[table][1]
-            own = indices[table]
-            dim = self._tables[table].dim
-            part = body[offset : offset + size]
-            if codecs[table] is Codec.NONE and own.size < len(rows):  # without "clip", numpy buffers the output
-                rows.take(own, axis=0, out=part.view(np.float32).reshape(-1, dim), mode="clip")
+        """Send a server the ids and gradients at the given places. ``rows`` has the pieces of each bank's matrix."""
+        chosen = list(map(BankIds.select, ids, places))
+        encoded = [each.encode() for each in chosen]
+        sizes = [sum(each.size for each in encoded)]
+        sizes += [rows_bytes(gradient_codec(each.bank.codec), each.ids.size, each.bank.dim) for each in chosen]
+        body, then = self._client.channel.borrow(rank, sum(sizes))
+        ids_part, *parts = split_body(body, sizes)
+        np.concatenate(encoded, out=ids_part)
+        for bank, pieces, own, part in zip(self._banks, rows, places, parts, strict=True):
+            if not part.size:
+                continue
+            if bank.codec is Codec.NONE:
+                _gather(pieces, own, out=part.view(np.float32).reshape(-1, bank.dim))
             else:
-                part[:] = encode_rows(codecs[table], _gather(rows, own).ravel(), dim)
-            offset += size
-        self._client.channel.bulk(rank, pack_rows(header), body, then=then)
+                part[:] = encode_rows(gradient_codec(bank.codec), _gather(pieces, own).ravel(), bank.dim)
+        self._client.channel.bulk(rank, pack_rows(replace(header, counts=count_ids(chosen))), body, then=then)
 
     def _on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a server's response. A refresh always arrives after the first response to its request."""
@@ -322,16 +328,18 @@ class RowClient:
         pending = self._pending[response.number]
         server = self._servers.index(bulk.source)
         offset = 4 * sum(response.changed)
-        changed = bulk.body[:offset].view(np.uint32)
-        for table in sorted(pending.rows):
-            spec = self._tables[table]
-            own = pending.indices[server][table]
-            if response.changed:
-                own = own.take(changed[: response.changed[table]])
-                changed = changed[response.changed[table] :]
-            codec = Codec.NONE if pending.exact else spec.codec
-            end = offset + rows_bytes(codec, own.size, spec.dim)
-            _scatter(pending.rows[table], own, decode_rows(codec, bulk.body[offset:end], own.size, spec.dim))
+        changed = split_body(bulk.body[:offset], [4 * count for count in response.changed])
+        for index, rows in enumerate(pending.rows):
+            bank = self._banks[index]
+            own = pending.places[server][index]
+            if changed:
+                some = changed[index].view(np.uint32).astype(np.int64)
+                own = some if own is None else own.take(some)
+            count = len(rows) if own is None else own.size
+            codec = Codec.NONE if pending.exact else bank.codec
+            end = offset + rows_bytes(codec, count, bank.dim)
+            if count:
+                _scatter(rows, own, decode_rows(codec, bulk.body[offset:end], count, bank.dim))
             offset = end
         pending.num_missing -= 1
         if self._monitor is not None and response.num_rows:
@@ -339,15 +347,20 @@ class RowClient:
         bulk.release()
 
 
-def _scatter(rows: Array, indices: npt.NDArray[np.intp], flat: Array) -> None:
+def _scatter(rows: Array, indices: Ids | None, flat: Array) -> None:
     """Scatter rows to ascending indices. Treating each row as one element is three times as fast."""
-    if indices.size == len(rows):
+    if indices is None or indices.size == len(rows):
         rows.reshape(-1)[:] = flat
     else:
         row_dtype = f"V{rows[0].nbytes}"
         rows.view(row_dtype).put(indices, flat.view(row_dtype))
 
 
-def _gather(rows: Array, indices: npt.NDArray[np.intp]) -> Array:
-    """Gather the rows at ascending indices."""
-    return rows if indices.size == len(rows) else rows.take(indices, axis=0)
+def _gather(pieces: list[Array], places: Ids | None, *, out: Array | None = None) -> Array:
+    """Gather rows of a matrix that is given in pieces. A selection joins the pieces in the list, for the next one."""
+    if places is None:
+        whole: Array = np.concatenate(pieces, out=out)
+        return whole
+    if len(pieces) > 1:
+        pieces[:] = [np.concatenate(pieces)]
+    return pieces[0].take(places, axis=0, out=out, mode="clip")  # without "clip", numpy buffers the output

@@ -10,46 +10,14 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch.autograd.function import once_differentiable
 from torch.nn import functional
 
-from hpcps import kernels
-from hpcps.embedding.base import ANY_ID, ServerTable
+from hpcps.embedding.base import ANY_ID, ServerTable, request_rows
+from hpcps.embedding.pooling import Bags, bag_offsets, can_pool, pool
 from hpcps.errors import ConfigError
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["ANY_ID", "ServerEmbedding", "ServerEmbeddingBag", "ServerTable"]
-
-
-class _Gather(torch.autograd.Function):
-    """``embedding``, or ``embedding_bag`` with mode sum, on the CPU with a faster backward pass.
-
-    For 106,496 indices into 32,000 rows of 16 values, torch's backward takes 17 ms and this one 1 ms.
-    """
-
-    @staticmethod
-    def forward(ctx: Any, rows: torch.Tensor, indices: torch.Tensor, pools: bool) -> torch.Tensor:
-        ctx.save_for_backward(indices)
-        ctx.shape = rows.shape
-        if pools:
-            pooled: torch.Tensor = functional.embedding_bag(indices, rows, mode="sum")
-            return pooled
-        return functional.embedding(indices, rows)
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
-        (indices,) = ctx.saved_tensors
-        sums = torch.empty(ctx.shape)
-        kernels.sum_rows(
-            indices.reshape(-1).numpy(), gradient.contiguous().view(-1).numpy(), sums.view(-1).numpy(), ctx.shape[1]
-        )
-        return sums, None, None
-
-
-def _can_use_kernel(rows: torch.Tensor) -> bool:
-    """True if the native kernels can sum the gradients of these rows."""
-    return kernels.available() and rows.device.type == "cpu" and rows.dtype is torch.float32
+__all__ = ["ANY_ID", "ServerEmbedding", "ServerEmbeddingBag", "ServerTable", "request_rows"]
 
 
 class ServerEmbedding(ServerTable):
@@ -98,11 +66,12 @@ class ServerEmbedding(ServerTable):
             input: torch's name for ``ids``.
         """
         ids = _given_ids(ids, input)
-        rows, indices, padding = self._fetch(ids, self._device(ids))
-        if padding is None and _can_use_kernel(rows):
-            found: torch.Tensor = _Gather.apply(rows, indices, False)  # type: ignore[no-untyped-call]
-            return found
-        return functional.embedding(indices, rows, padding_idx=padding)
+        device = self._device(ids)
+        rows, found = self._fetch(ids, device)
+        padding = self._padding_index(found)
+        if can_pool(rows):
+            return pool(rows, Bags(ids.shape, found.inverse, frozen=-1 if padding is None else padding))
+        return functional.embedding(self._indices(found, ids, device), rows, padding_idx=padding)
 
 
 class ServerEmbeddingBag(ServerTable):
@@ -165,13 +134,15 @@ class ServerEmbeddingBag(ServerTable):
         """
         ids = _given_ids(ids, input)
         device = self._device(ids)
-        rows, indices, padding = self._fetch(ids, device)
-        is_plain = offsets is None and per_sample_weights is None and padding is None
-        if self.mode != "max" and is_plain and ids.dim() == 2 and ids.numel() and _can_use_kernel(rows):
-            sums: torch.Tensor = _Gather.apply(rows, indices, True)  # type: ignore[no-untyped-call]
-            return sums if self.mode == "sum" else sums / ids.shape[1]
+        rows, found = self._fetch(ids, device)
+        padding = self._padding_index(found)
+        is_plain = self.mode != "max" and per_sample_weights is None and can_pool(rows)
+        if is_plain and (bounds := bag_offsets(ids, offsets, has_last=self.include_last_offset)) is not None:
+            num_bags = bounds.size - 1 if bounds.size else ids.shape[0]
+            skipped = -1 if padding is None else padding
+            return pool(rows, Bags((num_bags,), found.inverse, bounds, mean=self.mode == "mean", padding=skipped))
         pooled: torch.Tensor = functional.embedding_bag(
-            indices,
+            self._indices(found, ids, device),
             rows,
             offsets.to(device) if offsets is not None else None,
             mode=self.mode,

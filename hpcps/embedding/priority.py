@@ -16,8 +16,8 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from hpcps import kernels
 from hpcps.comm.channel import RequestHandle
+from hpcps.embedding.banks import Bank, BankIds
 from hpcps.embedding.row_codec import gradient_codec, rows_bytes
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
@@ -25,8 +25,8 @@ from hpcps.worker.client import WorkerClient
 __all__ = ["Ids", "PushScheduler", "PushRounds"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
-_Prefetches: TypeAlias = Mapping[int, Mapping[int, Ids]]
-"""By prefetch request and table: the sorted ids whose rows are needed after this step."""
+_Prefetches: TypeAlias = Mapping[int, Sequence[BankIds]]
+"""By prefetch request and bank: the sorted ids whose rows are needed after this step."""
 
 _ROUND_S, _MAX_ROUNDS = 0.004, 4
 """A round must occupy the link this long to be worth its messages; measured by `make bench-embeddings`."""
@@ -44,12 +44,12 @@ class PushRounds:
 
     Args:
         num_priority: rounds of needed rows; one more round follows them.
-        of_ids: by table, the round of each id.
+        of_ids: by bank, the round of each id.
         requests: the prefetch requests that have no row in the last round.
     """
 
     num_priority: int
-    of_ids: dict[int, Ids]
+    of_ids: list[Ids]
     requests: Collection[int]
 
 
@@ -63,7 +63,6 @@ class PushScheduler:
 
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec]) -> None:
         self._client = client
-        self._tables = tables
         self._round_bytes = _ROUND_S * client.channel.slowest_link_bytes_per_s
         tracks_accesses = any(spec.tracks_accesses for spec in tables)  # then any step may change any row
         self._is_enabled = self._round_bytes > 0 and not tracks_accesses
@@ -82,10 +81,10 @@ class PushScheduler:
         bitmap_bytes = self._bitmap_bytes() if self._generation == self._client.grouping.generation else 0
         sizes = np.zeros((len(members), 2), np.int64)
         is_needed = np.zeros(8 * bitmap_bytes, np.bool_)
-        for table, ids in (pair for request in prefetches.values() for pair in request.items()):
-            sizes[members.index(self._client.rank)] += ids.size, self._bytes(table, ids.size)
+        for each in (each for request in prefetches.values() for each in request):
+            sizes[members.index(self._client.rank)] += each.ids.size, _bytes(each.bank, each.ids.size)
             if bitmap_bytes:
-                is_needed[_hash(table, ids, is_needed.size)] = True
+                is_needed[_hash(each, is_needed.size)] = True
         buffer = np.concatenate([sizes.reshape(-1).view(np.uint8), np.packbits(is_needed)])
         self._sizes = buffer[: sizes.nbytes].view(np.int64).reshape(-1, 2)
         self._bitmap = buffer[sizes.nbytes :]
@@ -93,38 +92,33 @@ class PushScheduler:
         self._marked = set(prefetches)
         return [self._client.allreduce(buffer)]
 
-    def schedule(self, ids: Mapping[int, Ids], prefetches: _Prefetches) -> PushRounds | None:
-        """The rounds for a step with these ids, by table; None: push everything at once."""
+    def schedule(self, ids: Sequence[BankIds], prefetches: _Prefetches) -> PushRounds | None:
+        """The rounds for a step with these ids, by bank; None: push everything at once."""
         if len(self._client.group.workers) == 1:
             return self._schedule_alone(ids, prefetches) if self._is_enabled and prefetches else None
         if self._generation != self._client.grouping.generation or not self._bitmap.any():
             return None
         bits = np.unpackbits(self._bitmap).view(np.bool_)
-        is_needed = {table: bits[_hash(table, table_ids, bits.size)] for table, table_ids in ids.items()}
+        is_needed = [bits[_hash(each, bits.size)] for each in ids]
         return self._rounds(ids, is_needed, _NEEDED_FRAC * self._sizes[:, 1].max(), self._marked)
 
-    def _schedule_alone(self, ids: Mapping[int, Ids], prefetches: _Prefetches) -> PushRounds:
-        is_needed = {}
-        num_bytes = 0
-        for table, table_ids in ids.items():
-            is_needed[table], indices = np.zeros(table_ids.size, np.bool_), np.empty_like(table_ids)
-            for request in prefetches.values():
-                kernels.find_ids(request.get(table, table_ids[:0]), table_ids, indices)
-                is_needed[table] |= indices >= 0
-            num_bytes += self._bytes(table, int(np.count_nonzero(is_needed[table])))
+    def _schedule_alone(self, ids: Sequence[BankIds], prefetches: _Prefetches) -> PushRounds:
+        is_needed = [np.zeros(each.ids.size, np.bool_) for each in ids]
+        for request in prefetches.values():
+            for mask, needed, each in zip(is_needed, request, ids, strict=True):
+                mask |= needed.find(each) >= 0
+        num_bytes = sum(_bytes(each.bank, int(mask.sum())) for each, mask in zip(ids, is_needed, strict=True))
         return self._rounds(ids, is_needed, num_bytes, prefetches.keys())
 
     def _rounds(
         self,
-        ids: Mapping[int, Ids],
-        is_needed: Mapping[int, npt.NDArray[np.bool_]],
+        ids: Sequence[BankIds],
+        is_needed: Sequence[npt.NDArray[np.bool_]],
         num_bytes: float,
         requests: Collection[int],
     ) -> PushRounds:
         num = min(max(int(num_bytes / self._round_bytes), 1), _MAX_ROUNDS)
-        of_ids = {
-            table: np.where(is_needed[table], _hash(table, table_ids, num), num) for table, table_ids in ids.items()
-        }
+        of_ids = [np.where(mask, _hash(each, num), num) for each, mask in zip(ids, is_needed, strict=True)]
         return PushRounds(num, of_ids, requests)
 
     def _bitmap_bytes(self) -> int:
@@ -133,12 +127,14 @@ class PushScheduler:
         num_bytes = self._sizes[:, 1].max()
         return size if num_bytes >= self._round_bytes and size <= _BITMAP_FRAC * num_bytes else 0
 
-    def _bytes(self, table: int, num_rows: int) -> int:
-        return rows_bytes(gradient_codec(self._tables[table].codec), num_rows, self._tables[table].dim)
+
+def _bytes(bank: Bank, num_rows: int) -> int:
+    return rows_bytes(gradient_codec(bank.codec), num_rows, bank.dim)
 
 
-def _hash(table: int, ids: Ids, size: int) -> Ids:
-    """Hash the ids of a table uniformly to [0, size), whatever their pattern."""
-    mixed = (ids.view(np.uint64) + np.uint64(table << 40)) * _HASH_MULTIPLIER >> _HALF
+def _hash(ids: BankIds, size: int) -> Ids:
+    """Hash ids and their tables uniformly to [0, size), whatever their pattern."""
+    tables = np.repeat(np.array(ids.bank.tables, np.uint64) << np.uint64(40), np.diff(ids.offsets))
+    mixed = (ids.ids.view(np.uint64) + tables) * _HASH_MULTIPLIER >> _HALF
     indices: Ids = (mixed * np.uint64(size) >> _HALF).view(np.int64)
     return indices

@@ -47,10 +47,11 @@ class RowRequest:
         generation: generation of the worker's grouping.
         group: the worker's group.
         clock: steps of the group that the worker has made in this generation.
-        counts: number of ids per table; the ids follow, table by table.
+        counts: number of ids per table, in the order of ``banks.py``; the ids follow.
         prefetch: the rows are needed after future steps; those that change until then will be refreshed.
         refresh: send only the rows that changed since the prefetch with the same number; no ids follow.
         exact: bypass the table's codec.
+        stored_only: the tables that give zeros for an id without a stored row.
     """
 
     number: int
@@ -61,15 +62,16 @@ class RowRequest:
     prefetch: bool = False
     refresh: bool = False
     exact: bool = False
+    stored_only: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowResponse:
-    """Server to worker: the requested rows, table by table.
+    """Server to worker: the requested rows, in the order of the request.
 
     Args:
         number: number of the request.
-        changed: for a refresh, the number of rows per table, whose indices in the request precede the rows; else empty.
+        changed: for a refresh, the number of rows per bank, whose indices in the request precede the rows; else empty.
         busy_s: seconds that the server has spent on rows since the job began.
         num_rows: rows that it has looked up or updated in that time.
         num_stored: rows that it stores.
@@ -92,7 +94,7 @@ class RowGradients:
         clock: the step, from 1 in each generation.
         num_members: size of the group; every member sends one message.
         share_frac: the group's fraction of a full global batch.
-        counts: number of ids per table; the ids and then the gradients follow, table by table.
+        counts: number of ids per table, in the order of ``banks.py``; the ids and then the gradients follow.
         touched: per table, whether this member has any gradients, on this or another server.
         num_steps: steps that the member's script has made; the server uses the options of the member with the most.
         options: the numeric optimizer options of each table, by name.

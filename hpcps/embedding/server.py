@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +15,7 @@ from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
 from hpcps.core.codecs import Codec
 from hpcps.core.emulation import EmulatedDevice
 from hpcps.embedding.admission import Admission
+from hpcps.embedding.banks import NO_IDS, BankIds, make_banks, read_ids, split_body
 from hpcps.embedding.optimizers import state_dim, update_rows
 from hpcps.embedding.partition import RowPartition
 from hpcps.embedding.protocol import (
@@ -44,11 +46,11 @@ __all__ = ["RowServer"]
 
 @dataclass(frozen=True, slots=True)
 class _Parsed:
-    """A parsed message: its header, and the ids and the payload for each table."""
+    """A parsed lookup or push: its header, and the ids and the gradients of each bank."""
 
     bulk: BulkMessage
     header: Any
-    ids: list[Array]
+    ids: list[BankIds]
     payloads: list[Bytes]
 
 
@@ -56,23 +58,20 @@ class _Prefetch:
     """A prefetch request, with the rows that have changed since its last response.
 
     Args:
-        ids: the sorted ids of each table.
+        ids: by bank; sorted within each table.
     """
 
-    def __init__(self, ids: list[Array]) -> None:
+    def __init__(self, ids: list[BankIds]) -> None:
         self.ids = ids
-        self._changed = [np.zeros(table_ids.size, bool) for table_ids in ids]
+        self._changed = [np.zeros(each.ids.size + 1, bool) for each in ids]  # the last one takes the place -1
 
-    def mark_changed(self, touched: list[Array]) -> None:
-        """Mark the ids, per table, that a step has changed."""
-        for table_ids, changed, selected in zip(self.ids, self._changed, touched, strict=True):
-            indices = np.empty_like(selected)
-            kernels.find_ids(table_ids, selected, indices)
-            changed[indices.compress(indices >= 0)] = True
+    def mark_changed(self, bank: int, touched: BankIds) -> None:
+        """Mark the ids of a bank that a step has changed."""
+        self._changed[bank][self.ids[bank].find(touched)] = True
 
-    def indices(self) -> list[Array]:
-        """The indices of the changed ids, per table."""
-        return [np.flatnonzero(changed) for changed in self._changed]
+    def places(self) -> list[Array]:
+        """The places of the changed ids, by bank."""
+        return [np.flatnonzero(changed[:-1]) for changed in self._changed]
 
 
 class RowServer(TableStore):
@@ -101,6 +100,7 @@ class RowServer(TableStore):
     ) -> None:
         super().__init__(server, tables, num_servers=len(channel.servers), memory=memory, folder=folder)
         self._channel = channel
+        self._banks = make_banks(tables)
         self._protocol = RowProtocol()
         self._prefetches: dict[tuple[int, int], _Prefetch] = {}
         """By worker rank and request number."""
@@ -135,6 +135,9 @@ class RowServer(TableStore):
 
     def _dispatch(self, header: Any, bulk: BulkMessage) -> None:
         try:
+            if isinstance(header, RowValues):
+                self._load(header, bulk)
+                return
             message = self._parse(header, bulk)
         except ValueError as error:
             raise ProtocolError(
@@ -142,9 +145,7 @@ class RowServer(TableStore):
                 rank=self._channel.rank,
                 op="rows",
             ) from error
-        if isinstance(header, RowValues):
-            self._load(message)
-        elif isinstance(header, RowRequest):
+        if isinstance(header, RowRequest):
             self._protocol.on_request(header, message)
         else:
             for parts in self._protocol.on_gradients(header, bulk.source, message):
@@ -152,59 +153,68 @@ class RowServer(TableStore):
         for request in self._protocol.take_ready():
             self._respond(request)
 
-    def _parse(self, header: Any, bulk: BulkMessage) -> _Parsed:
-        """Check the size of a message body, then split it into ids and payloads."""
-        counts: list[int] = header.counts + [0] * (len(self._specs) - len(header.counts))
-        sizes = [_payload_bytes(header, spec, count) for spec, count in zip(self._specs, counts, strict=True)]
-        sizes = [ids_bytes(count, spec.num_rows) for spec, count in zip(self._specs, counts, strict=True)] + sizes
-        if min(counts, default=0) < 0 or bulk.body.size != sum(sizes):
-            raise ValueError(f"got {bulk.body.size} bytes for {counts} ids, need {sum(sizes)}")
-        parts = np.split(bulk.body, np.cumsum(sizes)[:-1])
-        ids = [decode_ids(part, spec.num_rows) for part, spec in zip(parts, self._specs, strict=False)]
-        return _Parsed(bulk, header, ids, parts[len(ids) :])
+    def _parse(self, header: RowRequest | RowGradients, bulk: BulkMessage) -> _Parsed:
+        """Check the size of a message body, then split it into ids and gradients."""
+        ids, rest = read_ids(self._banks, header.counts, bulk.body)
+        pushed = ids if isinstance(header, RowGradients) else ()
+        sizes = [rows_bytes(gradient_codec(each.bank.codec), each.ids.size, each.bank.dim) for each in pushed]
+        return _Parsed(bulk, header, ids, split_body(rest, sizes))
 
     def _step(self, parts: Sequence[_Parsed]) -> None:
         """Apply one step of a group, given the gradients of all its members."""
         header: RowGradients = max((part.header for part in parts), key=lambda header: header.num_steps)
-        touched = [list(part.ids) for part in parts]
-        for index, has_gradients in enumerate(zip(*(part.header.touched for part in parts), strict=True)):
-            table = self._tables[index]
-            spec = self._specs[index]
-            if not any(has_gradients):
-                continue
-            self._num_steps[index] += not header.is_continuation
-            ids = [part.ids[index] for part in parts]
-            codec = gradient_codec(spec.codec)
-            payloads = zip((part.payloads[index] for part in parts), ids, strict=True)
-            gradients = [decode_rows(codec, payload, table_ids.size, spec.dim) for payload, table_ids in payloads]
-            if spec.tracks_accesses:
-                admission = Admission(spec, self._tables[index + len(header.touched)], self._num_steps[index])
-                ids, gradients = admission.admit(ids, gradients)
-                touched[0][index] = np.concatenate([touched[0][index], admission.evict(table)])
-            update_rows(
-                table,
-                spec,
-                ids=ids,
-                gradients=gradients,
-                options=header.options[index],
-                batch_frac=header.share_frac,
-                step=self._num_steps[index],
-            )
-            self._num_rows += sum(table_ids.size for table_ids in ids)
-        for part, per_table in zip(parts, touched, strict=True):
-            for prefetch in self._prefetches.values():
-                prefetch.mark_changed(per_table)
+        has_gradients = [any(flags) for flags in zip(*(part.header.touched for part in parts), strict=True)]
+        for index, bank in enumerate(self._banks):
+            touched = [part.ids[index] for part in parts]
+            members = [_by_table(part.ids[index], part.payloads[index]) for part in parts]
+            self._num_rows += sum(each.ids.size for each in touched)
+            evicted = {}
+            for table, *pairs in zip(bank.tables, *members, strict=True):
+                if has_gradients[table] and (gone := self._update(table, pairs, header)).size:
+                    evicted[table] = gone
+            touched += [bank.concat(evicted)] if evicted else []
+            for prefetch, ids in itertools.product(self._prefetches.values(), touched):
+                prefetch.mark_changed(index, ids)
+        for part in parts:
             part.bulk.release()
 
-    def _load(self, message: _Parsed) -> None:
-        for table, spec, ids, payload in zip(self._tables, self._specs, message.ids, message.payloads, strict=True):
-            values, state = np.split(payload.view(np.float32), [ids.size * spec.dim])
-            if message.header.is_migration:
+    def _update(self, index: int, members: Sequence[tuple[Array, Array]], header: RowGradients) -> Array:
+        """Update a table with the ids and gradients of each member. Returns the ids that the step evicts."""
+        table = self._tables[index]
+        spec = self._specs[index]
+        self._num_steps[index] += not header.is_continuation
+        ids = [own for own, _ in members]
+        gradients = [rows for _, rows in members]
+        evicted = NO_IDS
+        if spec.tracks_accesses:
+            admission = Admission(spec, self._tables[index + len(header.touched)], self._num_steps[index])
+            ids, gradients = admission.admit(ids, gradients)
+            evicted = admission.evict(table)
+        update_rows(
+            table,
+            spec,
+            ids=ids,
+            gradients=gradients,
+            options=header.options[index],
+            batch_frac=header.share_frac,
+            step=self._num_steps[index],
+        )
+        return evicted
+
+    def _load(self, header: RowValues, bulk: BulkMessage) -> None:
+        given = list(zip(self._tables, self._specs, header.counts, strict=False))
+        sizes = [ids_bytes(count, spec.num_rows) for _, spec, count in given]
+        sizes += [4 * count * (spec.dim + header.is_migration * state_dim(spec)) for _, spec, count in given]
+        parts = split_body(bulk.body, sizes)
+        for (table, spec, count), encoded, payload in zip(given, parts, parts[len(given) :], strict=False):
+            ids = decode_ids(encoded, spec.num_rows)
+            values, state = np.split(payload.view(np.float32), [count * spec.dim])
+            if header.is_migration:
                 table.restore(ids, values, state)
             else:
                 table.write(ids, values, spec.initial_state)
-        self._num_senders += message.header.is_migration
-        message.bulk.release()
+        self._num_senders += header.is_migration
+        bulk.release()
 
     def _migrate(self, partition: RowPartition, parts: Sequence[int]) -> None:
         """Switch to a new partition, and send the rows in some parts of each table to their new owners."""
@@ -231,50 +241,53 @@ class RowServer(TableStore):
     def _respond(self, request: _Parsed) -> None:
         header: RowRequest = request.header
         ids = request.ids
-        indices = [np.empty(0, np.int64)]
+        changed = []
         if header.refresh:
             prefetch = self._prefetches.pop((request.bulk.source, header.number))
-            indices = prefetch.indices()
-            ids = [table_ids[positions] for table_ids, positions in zip(prefetch.ids, indices, strict=True)]
+            changed = prefetch.places()
+            ids = list(map(BankIds.select, prefetch.ids, changed))
         if header.prefetch:
             self._prefetches[request.bulk.source, header.number] = _Prefetch(prefetch.ids if header.refresh else ids)
-        lookups = [
-            (table, table_ids, spec.dim, Codec.NONE if header.exact else spec.codec)
-            for table, table_ids, spec in zip(self._tables, ids, self._specs, strict=True)
-        ]
-        sizes = [4 * selected.size for selected in indices]
-        sizes += [rows_bytes(codec, table_ids.size, dim) for _, table_ids, dim, codec in lookups]
+        codecs = [Codec.NONE if header.exact else bank.codec for bank in self._banks]
+        sizes = [4 * places.size for places in changed]
+        sizes += [rows_bytes(codec, each.ids.size, each.bank.dim) for each, codec in zip(ids, codecs, strict=True)]
         body, then = self._channel.borrow(request.bulk.source, sum(sizes))
-        parts = iter(np.split(body, np.cumsum(sizes)[:-1]))
-        for selected, part in zip(indices, parts, strict=False):
-            part.view(np.uint32)[:] = selected
-        for (table, table_ids, dim, codec), part in zip(lookups, parts, strict=True):
-            rows = part.view(np.float32) if codec is Codec.NONE else np.empty(table_ids.size * dim, np.float32)
-            table.look_up(table_ids, rows)
-            if codec is not Codec.NONE:
-                part[:] = encode_rows(codec, rows, dim)
-        self._num_rows += sum(table_ids.size for table_ids in ids)
+        parts = iter(split_body(body, sizes))
+        for places, part in zip(changed, parts, strict=False):
+            part.view(np.uint32)[:] = places
+        for each, codec, part in zip(ids, codecs, parts, strict=True):
+            if part.size:
+                self._look_up(each, part, codec=codec, stored_only=header.stored_only)
         request.bulk.release()
         response = RowResponse(
             number=header.number,
-            changed=[table_ids.size for table_ids in ids[: len(header.counts)]] if header.refresh else [],
+            changed=[places.size for places in changed],
             busy_s=self._busy_s,
             num_rows=self._num_rows,
             num_stored=sum(table.num_touched for table in self._tables),
         )
         self._channel.bulk(request.bulk.source, pack_rows(response), body, then=then)
 
+    def _look_up(self, ids: BankIds, out: Bytes, *, codec: Codec, stored_only: Collection[int]) -> None:
+        dim = ids.bank.dim
+        rows = out.view(np.float32) if codec is Codec.NONE else np.empty(ids.ids.size * dim, np.float32)
+        for table, span in ids.spans():
+            if span.stop > span.start:
+                own = rows[span.start * dim : span.stop * dim]
+                self._tables[table].look_up(ids.ids[span], own, stored_only=table in stored_only)
+        if codec is not Codec.NONE:
+            out[:] = encode_rows(codec, rows, dim)
+        self._num_rows += ids.ids.size
+
     def _send(self, rank: int, header: RowResponse | RowValues, arrays: Sequence[Array]) -> None:
         self._channel.bulk_parts(rank, pack_rows(header), arrays)
 
 
-def _payload_bytes(header: RowRequest | RowGradients | RowValues, spec: TableSpec, count: int) -> int:
-    """The payload bytes that follow ``count`` ids of a table in a message."""
-    if isinstance(header, RowRequest):
-        return 0
-    if isinstance(header, RowGradients):
-        return rows_bytes(gradient_codec(spec.codec), count, spec.dim)
-    return 4 * count * (spec.dim + header.is_migration * state_dim(spec))
+def _by_table(ids: BankIds, payload: Bytes) -> list[tuple[Array, Array]]:
+    """Decode a member's gradients of a bank, and return the ids and the flat gradients of each table."""
+    dim = ids.bank.dim
+    rows = decode_rows(gradient_codec(ids.bank.codec), payload, ids.ids.size, dim)
+    return [(ids.ids[span], rows[span.start * dim : span.stop * dim]) for _, span in ids.spans()]
 
 
 def _read_rows(table: kernels.RowTable, spec: TableSpec, ids: Array) -> tuple[Array, Array]:

@@ -26,7 +26,7 @@ class RowGradient:
     Args:
         table: number of the table.
         ids: the ids of the rows.
-        fetch: waits for the gradient and returns it.
+        fetch: waits for the gradient and returns it. Unless that is a staging buffer, it is scaled in place.
         scale: factor to apply to it.
     """
 
@@ -39,9 +39,11 @@ class RowGradient:
     @cached_property
     def values(self) -> Array:
         """The scaled gradient, one row per id."""
-        if self._scale == 1 and not isinstance(self._fetch, _HostCopy):  # a staging buffer is reused, so copy it
-            return self._fetch()
-        found: Array = self._fetch() * self._scale
+        found = self._fetch()
+        if isinstance(self._fetch, _HostCopy):  # a staging buffer is reused, so copy it
+            found = found * self._scale
+        elif self._scale != 1:
+            found *= self._scale
         return found
 
 

@@ -5,43 +5,29 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
-from hpcps import kernels
+from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
 from hpcps.embedding.contents import TableContents
 from hpcps.embedding.gradients import RowGradients
-from hpcps.embedding.modules import ServerTable
+from hpcps.embedding.lookups import Lookups
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
 from hpcps.errors import ConfigError, DataError
+from hpcps.torch.gradient.hooks import LoaderBatch
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.client import Array
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Tables"]
-
-_NO_IDS: Ids = np.empty(0, np.int64)
-
-
-@dataclass(slots=True, eq=False)
-class _Prefetch:
-    """A prefetch request: by table, the requested ids and, once they are taken, the rows."""
-
-    ids: dict[int, Ids]
-    batches: dict[int, tuple[torch.Tensor, torch.Tensor, torch.Tensor]]
-    """The batch's ids, the unique ids, and the inverse indices."""
-    request: int
-    rows: dict[int, Array] | None = None
 
 
 class Tables(TableContents):
@@ -64,77 +50,50 @@ class Tables(TableContents):
             tables,
             self._rows.share_needed_rows if self._any_trained else None,
         )
-        self._num_rows, self._waited_s = 0, 0.0
-        """Unique rows per lookup, summed over the current step, and the time spent waiting for them."""
+        modules = [table.module for table in tables]
+        self._lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
         self._stagings: dict[torch.device, RowStaging] = {}
-        self._prefetches: list[_Prefetch] = []
-        """Prefetch requests for the next batches, oldest first."""
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
 
     # --- rows ------------------------------------------------------------------------------------------
 
-    def prefetch(self, keys: Mapping[ServerTable, torch.Tensor]) -> None:
-        """Request the rows that the next batch will look up."""
-        if self._prefetches:
-            self._drop_prefetched(before=self._prefetches[-1])  # earlier batches are done
-        numbers = {table.module: number for number, table in enumerate(self._tables)}
-        wanted: dict[int, Ids] = {}
-        batches = {}
-        for table, each in keys.items():
-            if table not in numbers:
-                raise ConfigError(
-                    f"cannot prefetch rows: {table!r} is no embedding table of the job; the loader's rows= must name"
-                    " tables of the model"
-                )
-            batch = torch.as_tensor(each).detach().to("cpu", torch.int64, copy=True)  # the script may modify its tensor
-            unique, inverse = _unique(batch)
-            batches[numbers[table]] = batch, unique, inverse
-            some = unique.numpy()
-            is_valid = (some >= 0) & (some <= table.num_embeddings - 1)  # the script may still correct the other ids
-            wanted[numbers[table]] = some[is_valid]
-        self._prefetches.append(_Prefetch(wanted, batches, self._rows.request(wanted, early=True)))
+    def announce(self, ids: Mapping[int, Ids]) -> None:
+        """Take the ids that the script is about to look up, by table."""
+        self._lookups.announce(ids)
 
-    def sort_out(self, table: int, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return a batch's sorted unique ids and the inverse indices, reusing those of a prefetched batch."""
-        for prefetch in self._prefetches:
-            if table in prefetch.batches and torch.equal(prefetch.batches[table][0], ids):
-                return prefetch.batches[table][1:]
-        return _unique(ids)
+    def deduplicate(self, table: int, ids: Ids) -> UniqueIds:
+        """Deduplicate the ids of a lookup."""
+        return self._lookups.deduplicate(table, ids)
 
-    def look_up(self, table: int, ids: torch.Tensor, device: torch.device, *, exact: bool = False) -> torch.Tensor:
+    def look_up(
+        self, table: int, ids: Ids, device: torch.device, *, exact: bool = False, stored_only: bool = False
+    ) -> torch.Tensor:
         """Return the rows of unique ids. If autograd is enabled, their gradients will be pushed."""
         if self.is_over:
             raise ConfigError(
                 "cannot look up rows of embedding tables: the job is over, and its servers have shut down; do so inside"
                 " 'with hpcps.init()'"
             )
-        wanted: Ids = ids.numpy()
-        began_s = time.monotonic()
-        self._metrics.pause()
-        if not wanted.size:
-            found = np.empty((0, self._tables[table].spec.dim), np.float32)
-        else:
-            found = self._rows.look_up({table: wanted}, exact=True)[table] if exact else self._find(table, wanted)
-        self._metrics.resume()
-        self._waited_s += time.monotonic() - began_s
-        self._num_rows += wanted.size
-        rows = self.bring(torch.from_numpy(found), device)
+        rows = torch.from_numpy(self._lookups.rows(table, ids, exact=exact, stored_only=stored_only))
         staging = self._staging(device)
+        if staging is not None:
+            rows = staging.to_device(rows)
         if torch.is_grad_enabled() and self._is_trained(table):
             rows.requires_grad_()
-            take = partial(self._on_gradient, table, wanted, staging)
+            take = partial(self._on_gradient, table, ids, staging)
             rows.register_post_accumulate_grad_hook(take)  # type: ignore[no-untyped-call]
         return rows
 
     def _is_trained(self, number: int) -> bool:
         table = self._tables[number]
-        if table.module.weight.requires_grad and table.group and not table.is_trained:
+        requires_grad = table.module.weight.requires_grad
+        if requires_grad and table.group and not table.is_trained:
             raise ConfigError(
                 f"cannot train table {table.spec.name!r}: it was frozen when its optimizer was made; let its weight"
                 " require a gradient before, and freeze it after that"
             )
-        return table.is_trained and table.module.weight.requires_grad
+        return table.is_trained and requires_grad
 
     def bring(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
         """Copy a host tensor to a device."""
@@ -147,27 +106,14 @@ class Tables(TableContents):
             self._stagings[device] = RowStaging(device)
         return self._stagings.get(device)
 
-    def _find(self, table: int, wanted: Ids) -> Array:
-        for prefetch in self._prefetches:
-            known = prefetch.ids.get(table, _NO_IDS)
-            is_all = np.array_equal(known, wanted)
-            inverse = _NO_IDS if is_all else np.searchsorted(known, wanted)  # both are sorted
-            if is_all or (inverse[-1] < known.size and np.array_equal(known[inverse], wanted)):
-                self._drop_prefetched(before=prefetch)
-                if prefetch.rows is None:
-                    prefetch.rows = self._rows.wait(prefetch.request)
-                rows: Array = prefetch.rows[table]
-                return rows if is_all else rows[inverse]
-        return self._rows.look_up({table: wanted})[table]
-
-    def _drop_prefetched(self, *, before: _Prefetch | None = None) -> None:
-        """Drop all prefetch requests, or those before one."""
-        while self._prefetches and self._prefetches[0] is not before:
-            prefetch = self._prefetches.pop(0)
-            if prefetch.rows is None:
-                self._rows.wait(prefetch.request)
+    def _drop_prefetched(self) -> None:
+        self._lookups.cancel()
 
     # --- step hooks ------------------------------------------------------------------------------------
+
+    def begin_batch(self, batch: LoaderBatch | None) -> None:
+        if not self.is_over and (self._tables or (batch is not None and batch.ids)):
+            self._lookups.begin_batch(batch)
 
     def check_grad_scaler(self) -> None:
         if self._any_trained:
@@ -205,13 +151,15 @@ class Tables(TableContents):
     def push(self, optimizer_index: int, *, share_frac: float, num_steps: int) -> None:
         if not self._tables:
             return
-        self._prefetches = [each for each in self._prefetches if each.rows is None]  # taken rows predate this step
+        self._lookups.expire()
         own = self._of(optimizer_index)
         for table in own.values():
             check_settings(table.spec.name, table.module, table.group)
         given: dict[int, list[tuple[Ids, Array]]] = {}
         for number, ids, gradient in self.gradients.take(own, batch_frac=share_frac):
             given.setdefault(number, []).append((ids, gradient))
+        groups = {id(table.group): table.group for table in self._tables}  # most tables share one group
+        numbers = {key: _hyperparameters(group) for key, group in groups.items()}
         self._rows.push(
             {
                 number: pairs[0]
@@ -221,17 +169,15 @@ class Tables(TableContents):
             },
             share_frac=share_frac,
             num_steps=num_steps,
-            options=[_hyperparameters(table.group) for table in self._tables],
+            options=[numbers[id(table.group)] for table in self._tables],
             renews=len(self._steps.models) == 1,  # other optimizers may push before the next batch
         )
 
     def end_step(self, fields: dict[str, float]) -> float:
         num_hits = self._rows.take_hits()
-        waited_s = self._waited_s
-        if self._num_rows:
-            fields.update(num_rows=self._num_rows, num_kept_rows=num_hits, rows_wait_s=waited_s)
-        self._num_rows = 0
-        self._waited_s = 0.0
+        num_rows, waited_s = self._lookups.end_step()
+        if num_rows:
+            fields.update(num_rows=num_rows, num_kept_rows=num_hits, rows_wait_s=waited_s)
         return waited_s
 
     def settle(self) -> None:
@@ -240,6 +186,7 @@ class Tables(TableContents):
             self._rows.flush()
 
     def invalidate(self) -> None:
+        self._lookups.expire()
         self._rows.invalidate()
 
     def after_refresh(self) -> None:
@@ -259,14 +206,6 @@ class Tables(TableContents):
         rows.grad = None
         assert gradient is not None  # it was just accumulated
         self.gradients.add(table, ids, staging.to_host(gradient) if staging is not None else gradient.numpy)
-
-
-def _unique(ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Compute ``torch.unique`` with the inverse, but without sorting all ids when few are distinct."""
-    unique = np.empty(ids.numel(), np.int64)
-    inverse = np.empty(ids.numel(), np.int64)
-    num_unique = kernels.unique_ids(ids.numpy().ravel(), unique, inverse)
-    return torch.from_numpy(unique[:num_unique]), torch.from_numpy(inverse).view(ids.shape)
 
 
 def _hyperparameters(group: Mapping[str, Any]) -> dict[str, float]:

@@ -4,7 +4,7 @@ Numeric arrays are one-dimensional, contiguous, float32 or float64, and are neve
 one-dimensional, contiguous uint8 arrays with any alignment. A wrong array type raises ``TypeError``; a wrong size, or
 misaligned or overlapping memory, raises ``ValueError``; both before any effect. The extension releases the GIL, and its
 codecs and RowTable use several threads for large arrays. `hpcps.kernels.load.Kernels` documents the functions,
-`hpcps.kernels.reference.rows` the classes.
+`hpcps.kernels.reference.rows` the classes, and `hpcps.kernels.reference.lookups` the kernels on a whole batch.
 
 Environment variables, read once at import: ``HPCPS_NATIVE=off`` forces numpy; ``HPCPS_ISA`` (portable, avx2, auto)
 selects the extension's instruction set.
@@ -20,6 +20,7 @@ from hpcps.kernels.reference.arrays import Bytes, RealArray
 from hpcps.kernels.reference.checksum import BLOCK_BYTES, finish_checksum
 
 if TYPE_CHECKING:
+    from hpcps.kernels.reference.lookups import find_in_tables, pool_rows, unpool_rows
     from hpcps.kernels.reference.rows import RowMemory, RowTable
 
 __all__ = [
@@ -34,7 +35,10 @@ __all__ = [
     "decode_accumulate",
     "encode",
     "find_ids",
+    "find_in_tables",
     "isa",
+    "pool_rows",
+    "unpool_rows",
     "num_threads",
     "set_num_threads",
     "sum_rows",
@@ -56,6 +60,9 @@ unique_ids = _kernels.unique_ids
 if not TYPE_CHECKING:
     RowMemory = _kernels.RowMemory
     RowTable = _kernels.RowTable
+    find_in_tables = _kernels.find_in_tables
+    pool_rows = _kernels.pool_rows
+    unpool_rows = _kernels.unpool_rows
 
 
 def checksum_pieces(pieces: Iterable[Bytes]) -> int:

@@ -12,7 +12,7 @@ from hpcps import init, run
 from hpcps.core.deprecated import look_up
 
 if TYPE_CHECKING:
-    from hpcps.embedding.modules import ServerEmbedding, ServerEmbeddingBag
+    from hpcps.embedding.modules import ServerEmbedding, ServerEmbeddingBag, request_rows
     from hpcps.torch.data.costs import LearnedCost
     from hpcps.torch.data.loader import DistributedLoader
     from hpcps.torch.data.micro_batches import MicroBatches
@@ -31,6 +31,7 @@ __all__ = [
     "ServerEmbedding",
     "ServerEmbeddingBag",
     "init",
+    "request_rows",
     "roc_auc",
     "run",
 ]
@@ -44,6 +45,7 @@ _MODULES = {
     "MicroBatches": "hpcps.torch.data.micro_batches",
     "ServerEmbedding": "hpcps.embedding.modules",
     "ServerEmbeddingBag": "hpcps.embedding.modules",
+    "request_rows": "hpcps.embedding.modules",
     "roc_auc": "hpcps.torch.metrics.auc",
 }
 

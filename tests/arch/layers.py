@@ -72,6 +72,7 @@ MAY_IMPORT = {
 LIBRARIES = {
     "mpi4py": "transport",
     "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
+    " embedding.id_columns embedding.lookups embedding.pooling"
     " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
     " checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",

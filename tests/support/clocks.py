@@ -26,7 +26,7 @@ MEASURING = (
     "hpcps.worker.",
     "hpcps.worker.encoders",
     "hpcps.embedding.load_monitor",
-    "hpcps.embedding.tables",
+    "hpcps.embedding.lookups",
 )
 """Prefixes of the worker-side modules that get the simulated clock in place of the module ``time``."""
 WAITING = (

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from hpcps.kernels.reference.checksum import checksum, checksum_terms
 from hpcps.kernels.reference.codecs import decode, decode_accumulate, encode, num_threads, set_num_threads
+from hpcps.kernels.reference.lookups import find_in_tables, pool_rows, unpool_rows
 from hpcps.kernels.reference.rows import RowMemory, RowTable, find_ids, sum_rows, unique_ids
 
 __all__ = [
@@ -18,7 +19,10 @@ __all__ = [
     "decode_accumulate",
     "encode",
     "find_ids",
+    "find_in_tables",
     "isa",
+    "pool_rows",
+    "unpool_rows",
     "num_threads",
     "set_num_threads",
     "sum_rows",

@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 import torch
 
 from hpcps.torch.device.rng import WorkerRng
-from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.gradient.hooks import LoaderBatch, StepHooks
 from hpcps.torch.loss.trial import NUM_BATCHES
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.current_batch import WorkerEpoch
@@ -29,6 +29,8 @@ The call itself draws the order of the epoch, so that a resumed job can restore 
 
 Rows: TypeAlias = Callable[[Any], Mapping[Any, torch.Tensor]]
 """Maps a batch to the ids that it will look up in each embedding table."""
+
+_Timed: TypeAlias = tuple[LoaderBatch, float]
 
 
 class EpochRunner:
@@ -61,7 +63,7 @@ class EpochRunner:
         ahead = lookahead + (rows is not None)
         epoch = self._epoch = self._loop.begin_epoch(self._loader, self._epoch, trains=self._train, lookahead=ahead)
         epoch.first_index = -(-self._loop.first_position(epoch) // self._global_batch)
-        batches = read(epoch) if rows is None else self._prefetching(read(epoch), rows)
+        batches = self._with_ids(read(epoch), rows)
         try:
             if self._train:
                 yield from self._train_on(epoch, batches, lambda: self.run(read, lookahead=lookahead, rows=rows))
@@ -70,26 +72,35 @@ class EpochRunner:
         except GeneratorExit:
             self._loop.exit_loop(epoch)
             raise
+        self._announce(None)
         self._loop.end_epoch(epoch)
 
     def _hooks(self) -> Sequence[StepHooks]:
         steps = self._loop.stepper
         return steps.hooks if isinstance(steps, Steps) else ()
 
-    def _prefetching(self, batches: Iterator[Batch], rows: Rows) -> Iterator[Batch]:
-        """Yield each batch after announcing the next one to the features."""
+    def _with_ids(self, batches: Iterator[Batch], rows: Rows | None) -> Iterator[_Timed]:
+        """Yield each batch with its ids and those of the next, for which one batch is read ahead."""
+        if rows is None:
+            for samples, read_s in batches:
+                yield LoaderBatch(self._loader, samples), read_s
+            return
         following = next(batches, None)
+        next_ids = None
         while following is not None:
-            batch = following
+            samples, read_s = following
             following = next(batches, None)
-            if following is not None and (hooks := self._hooks()):
-                keys = rows(following[0])
-                for hook in hooks:
-                    hook.prefetch(keys)
-            yield batch
+            has_model = bool(self._hooks())  # a script may look at a batch before it creates its tables
+            ids = dict(rows(samples)) if next_ids is None and has_model else next_ids
+            next_ids = dict(rows(following[0])) if following is not None and has_model else None
+            yield LoaderBatch(self._loader, samples, ids, next_ids), read_s
+
+    def _announce(self, batch: LoaderBatch | None) -> None:
+        for hook in self._hooks():
+            hook.begin_batch(batch)
 
     def _train_on(
-        self, epoch: WorkerEpoch, batches: Iterator[Batch], restart: Callable[[], Iterator[Any]]
+        self, epoch: WorkerEpoch, batches: Iterator[_Timed], restart: Callable[[], Iterator[Any]]
     ) -> Iterator[Any]:
         """Yield the training batches, with this worker's own random streams."""
         worker = self._loop.worker
@@ -110,7 +121,7 @@ class EpochRunner:
             for loop_hook in self._loop.hooks if epoch is self._epoch else ():
                 loop_hook.end_pass(peeked=peeked)
 
-    def _steps(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
+    def _steps(self, epoch: WorkerEpoch, batches: Iterator[_Timed]) -> Iterator[Any]:
         """Yield the training batches, and make sure that each one ends with a step."""
         while True:
             stepper = self._loop.stepper
@@ -128,8 +139,9 @@ class EpochRunner:
             assignment, work = epoch.pop()
             self._loop.begin_batch(epoch, assignment, fetch_s=fetch_s if assignment.count else 0.0, work=work)
             epoch.gradients_before = stepper.num_gradients if stepper is not None else 0
-            with self._audit(epoch, batch[0]):
-                yield batch[0]
+            self._announce(batch[0])
+            with self._audit(epoch, batch[0].samples):
+                yield batch[0].samples
             if epoch.peeked:
                 return
             self._loop.metrics.pause()
@@ -144,7 +156,7 @@ class EpochRunner:
             return nullcontext()
         return steps.gradients.losses.audited(batch)
 
-    def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[Batch]) -> Iterator[Any]:
+    def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[_Timed]) -> Iterator[Any]:
         """Yield the evaluation batches that have samples for this worker."""
         current = self._loop.batch
         weight = current.weight
@@ -153,7 +165,8 @@ class EpochRunner:
                 epoch.skip_empty()
                 current.weight = float(epoch.pop()[0].count)
                 self._loop.location = f" in batch {epoch.num_yielded} of an evaluation"
-                yield batch[0]
+                self._announce(batch[0])
+                yield batch[0].samples
                 self._loop.location = ""
                 epoch.num_done += 1
             epoch.skip_empty()

@@ -6,14 +6,30 @@ A feature subclasses these and overrides what it needs; the defaults do nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from hpcps.torch.device.rng import WorkerRng
 from hpcps.worker.client import RequestHandle
 
-__all__ = ["GradientHooks", "StepHooks"]
+__all__ = ["GradientHooks", "LoaderBatch", "StepHooks"]
+
+
+class LoaderBatch(NamedTuple):
+    """A batch that the script is about to get.
+
+    Attributes:
+        loader: the index of its loader.
+        samples: the batch.
+        ids: what the loader's ``rows`` function returned for it; None without that function.
+        next_ids: the same for the next batch, whose ``ids`` will be this object; None if there is none.
+    """
+
+    loader: int
+    samples: object
+    ids: Mapping[Any, torch.Tensor] | None = None
+    next_ids: Mapping[Any, torch.Tensor] | None = None
 
 
 class GradientHooks:
@@ -76,8 +92,8 @@ class StepHooks:
     def skip_batch(self) -> None:
         """Run when the script has left a training batch without a gradient."""
 
-    def prefetch(self, keys: Mapping[Any, torch.Tensor]) -> None:
-        """Receive what the loader's ``rows`` function returned for the next batch."""
+    def begin_batch(self, batch: LoaderBatch | None) -> None:
+        """Run before the script gets a batch for training or evaluation, and with None after the last one."""
 
     # --- optimizer -------------------------------------------------------------------------------------
 

@@ -641,7 +641,7 @@ def test_prefetched_ids_may_be_a_superset_and_of_any_type() -> None:
                 loss = table(ids[:, :3]).sum() + table(ids[:, 3:]).square().sum()
                 (loss + other(IDS[batch] % 9).sum() if number % 2 else loss).backward()
                 optimizer.step()
-        assert len(job.loop.stepper.hooks[0]._prefetches) <= 2
+        assert len(job.loop.stepper.hooks[0]._rows._pending) <= 2
 
     run_ranks(worker, num_workers=2, num_servers=2)
 

@@ -1,0 +1,116 @@
+"""Banks: tables with the same wire format, whose ids and rows are concatenated so that their number costs nothing.
+
+    | ids of bank 0: table 0, table 2 | ids of bank 1: table 1 | rows of bank 0 | rows of bank 1 |
+
+Lookups and pushes have this layout, and their headers count the ids of each table in the same order.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from hpcps import kernels
+from hpcps.core.codecs import Codec
+from hpcps.embedding.row_codec import decode_ids, encode_ids, ids_bytes
+from hpcps.kernels import Bytes
+from hpcps.kernels.reference.rows import Ids
+from hpcps.protocol.table_spec import TableSpec
+
+__all__ = ["NO_IDS", "Bank", "BankIds", "count_ids", "make_banks", "read_ids", "split_body"]
+
+NO_IDS: Ids = np.empty(0, np.int64)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bank:
+    """Tables of one width and codec, by number. ``num_rows`` is that of the largest, and decides the size of an id."""
+
+    tables: tuple[int, ...]
+    dim: int
+    codec: Codec
+    num_rows: int
+
+    def concat(self, ids: Mapping[int, Ids]) -> BankIds:
+        """Concatenate this bank's part of some ids by table."""
+        parts = [ids.get(table, NO_IDS) for table in self.tables]
+        return BankIds(self, np.concatenate(parts), _offsets([part.size for part in parts]))
+
+
+@dataclass(frozen=True, slots=True)
+class BankIds:
+    """Ids of a bank, table by table. ``offsets`` has the start of each table, and the end of the last."""
+
+    bank: Bank
+    ids: Ids
+    offsets: Ids
+
+    def spans(self) -> Iterator[tuple[int, slice]]:
+        """Each table's number, and its part of the ids."""
+        offsets = self.offsets.tolist()
+        return zip(self.bank.tables, map(slice, offsets, offsets[1:]), strict=True)
+
+    def select(self, places: Ids | None) -> BankIds:
+        """The ids at ascending places; None selects all."""
+        if places is None:
+            return self
+        return BankIds(self.bank, self.ids.take(places), places.searchsorted(self.offsets))
+
+    def find(self, others: BankIds) -> Ids:
+        """The place of each of other ids among these, or -1. These must be sorted within each table."""
+        places = np.empty_like(others.ids)
+        kernels.find_in_tables(self.ids, self.offsets, others.ids, others.offsets, places)
+        return places
+
+    def encode(self) -> Bytes:
+        """The ids as they are sent."""
+        return encode_ids(self.ids, self.bank.num_rows)
+
+
+def make_banks(tables: Sequence[TableSpec]) -> list[Bank]:
+    """Group the tables of a job. Every rank gets the same result."""
+    members: dict[tuple[int, Codec, int], list[int]] = {}
+    for number, spec in enumerate(tables):
+        members.setdefault((spec.dim, spec.codec, ids_bytes(1, spec.num_rows)), []).append(number)
+    return [
+        Bank(tables=tuple(numbers), dim=dim, codec=codec, num_rows=max(tables[each].num_rows for each in numbers))
+        for (dim, codec, _), numbers in members.items()
+    ]
+
+
+def count_ids(ids: Sequence[BankIds]) -> list[int]:
+    """The counts for the header of a message with these ids."""
+    return [count for each in ids for count in (each.offsets[1:] - each.offsets[:-1]).tolist()]
+
+
+def read_ids(banks: Sequence[Bank], counts: Sequence[int], body: Bytes) -> tuple[list[BankIds], Bytes]:
+    """Decode the ids at the start of a message, and return them with the rest of it.
+
+    Raises:
+        ValueError: the counts do not fit the banks or the body.
+    """
+    if len(counts) != sum(len(bank.tables) for bank in banks) or min(counts, default=0) < 0:
+        raise ValueError(f"got {list(counts)} ids, need a count for each table")
+    remaining = iter(counts)
+    offsets = [_offsets(list(itertools.islice(remaining, len(bank.tables)))) for bank in banks]
+    sizes = [ids_bytes(int(own[-1]), bank.num_rows) for bank, own in zip(banks, offsets, strict=True)]
+    parts = zip(banks, split_body(body[: sum(sizes)], sizes), offsets, strict=True)
+    return [BankIds(bank, decode_ids(part, bank.num_rows), own) for bank, part, own in parts], body[sum(sizes) :]
+
+
+def split_body(body: Bytes, sizes: Sequence[int]) -> list[Bytes]:
+    """Split a message into parts of these sizes.
+
+    Raises:
+        ValueError: they do not add up to its size.
+    """
+    if body.size != sum(sizes) or min(sizes, default=0) < 0:
+        raise ValueError(f"got {body.size} bytes, need parts of {list(sizes)}")
+    return [body[begin:end] for begin, end in itertools.pairwise(itertools.accumulate(sizes, initial=0))]
+
+
+def _offsets(counts: Sequence[int]) -> Ids:
+    return np.array([0, *itertools.accumulate(counts)], np.int64)

@@ -1,0 +1,157 @@
+"""Serves a worker's lookups with as few requests as possible: one per batch and server, if its ids are known.
+
+They are known from the loader's ``rows=``, which also prefetches them; from `request_rows`; or from the columns that
+earlier batches have looked up (``id_columns.py``). Any other lookup is a request of its own.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcps.embedding.base import ServerTable, host_ids
+from hpcps.embedding.batch_rows import BatchRows, UniqueIds
+from hpcps.embedding.client import Ids, RowClient
+from hpcps.embedding.id_columns import IdColumns
+from hpcps.errors import ConfigError
+from hpcps.torch.gradient.hooks import LoaderBatch
+from hpcps.worker.client import Array
+from hpcps.worker.step_metrics import StepMetrics
+
+__all__ = ["Lookups"]
+
+logger = logging.getLogger(__name__)
+
+_MANY_REQUESTS = 4
+_ADVICE_STEPS = 10
+"""After this many consecutive steps with many requests, the log says how to combine them."""
+
+
+class Lookups:
+    """The lookups of one worker.
+
+    Args:
+        client: fetches rows.
+        modules: the tables, by number.
+        metrics: times the worker.
+        advises: this worker logs the advice for all.
+    """
+
+    def __init__(
+        self, client: RowClient, modules: Sequence[ServerTable], metrics: StepMetrics, *, advises: bool
+    ) -> None:
+        self._client = client
+        self._modules = modules
+        self._numbers = {module: number for number, module in enumerate(modules)}
+        self._metrics = metrics
+        self._advises = advises
+        self._announced: dict[str, BatchRows] = {}
+        """The rows of the current batch, by who named them: the loader or the script."""
+        self._next: tuple[object, BatchRows] | None = None
+        """What ``rows=`` returned for the next batch, and its prefetch."""
+        self._columns: dict[int, IdColumns] = defaultdict(IdColumns)
+        """By loader."""
+        self._observer: IdColumns | None = None
+        self._num_rows = 0
+        self._num_requests = 0
+        self._waited_s = 0.0
+        self._num_slow_steps = 0
+
+    def begin_batch(self, batch: LoaderBatch | None) -> None:
+        """Switch to the rows of a loader's batch, and prefetch those of the next. None: the epoch has ended."""
+        rows = None
+        if batch is not None and self._next is not None and self._next[0] is batch.ids:
+            rows = self._next[1]
+            self._next = None
+        self.cancel()
+        self._announced = {}
+        self._next = None
+        self._observer = None
+        if batch is None:
+            return
+        if batch.ids is None:
+            self._observer = self._columns[batch.loader]
+            rows = self._batch_rows(self._observer.begin_batch(batch.samples))
+        self._announced["loader"] = rows or self._batch_rows(self._by_number(batch.ids or {}))
+        if batch.next_ids is not None:
+            self._next = batch.next_ids, self._batch_rows(self._by_number(batch.next_ids))
+            self._next[1].prefetch()
+
+    def announce(self, ids: Mapping[int, Ids]) -> None:
+        """Take the ids that the script is about to look up, by table."""
+        self._announced["script"] = self._batch_rows(ids)
+
+    def deduplicate(self, table: int, ids: Ids) -> UniqueIds:
+        """Deduplicate the ids of a lookup, unless that was done when they were announced."""
+        if self._observer is not None and ids.size:
+            self._observer.observe(table, ids, self._modules[table].num_embeddings)
+        for batch in self._announced.values():
+            if (known := batch.ids.get(table)) is not None and known.equals(ids):
+                return known
+        return UniqueIds(ids)
+
+    def rows(self, table: int, unique: Ids, *, exact: bool, stored_only: bool) -> Array:
+        """Return the rows of sorted ids; `RowClient.request` describes the options. The caller must not change them."""
+        self._num_rows += unique.size
+        if not unique.size:
+            return np.empty((0, self._modules[table].embedding_dim), np.float32)
+        for batch in () if exact else self._announced.values():
+            if (places := batch.find(table, unique, stored_only=stored_only)) is not None:
+                rows = (batch.rows() if batch.has_rows else self._wait(batch.rows))[table]
+                return rows if isinstance(places, slice) else rows.take(places, axis=0)
+        self._num_requests += not exact
+        zeroed = [table] if stored_only else []
+        return self._wait(lambda: self._client.look_up({table: unique}, exact=exact, stored_only=zeroed))[table]
+
+    def expire(self) -> None:
+        """Forget the rows that lookups have taken, because they have changed on the servers."""
+        for batch in self._announced.values():
+            batch.expire()
+
+    def cancel(self) -> None:
+        """Forget all rows, prefetched ones too. The ids stay, so that one request fetches the rows again."""
+        for batch in self._announced.values():
+            batch.cancel()
+        if self._next is not None:
+            self._next[1].cancel()
+
+    def end_step(self) -> tuple[int, float]:
+        """Return the distinct rows per lookup, summed over the step, and the seconds spent waiting for them."""
+        self._num_slow_steps = self._num_slow_steps + 1 if self._num_requests >= _MANY_REQUESTS else 0
+        if self._advises and self._num_slow_steps == _ADVICE_STEPS:
+            self._advises = False
+            logger.warning(
+                "a step waits for %d separate lookups in embedding tables, whose ids are not columns of the batch;"
+                " name the ids with the loader's rows= or with ht.request_rows, so that one request fetches all",
+                self._num_requests,
+            )
+        totals = self._num_rows, self._waited_s
+        self._num_rows = 0
+        self._num_requests = 0
+        self._waited_s = 0.0
+        return totals
+
+    def _wait(self, fetch: Callable[[], dict[int, Array]]) -> dict[int, Array]:
+        began_s = time.monotonic()
+        with self._metrics.waiting():
+            rows = fetch()
+        self._waited_s += time.monotonic() - began_s
+        return rows
+
+    def _batch_rows(self, ids: Mapping[int, Ids]) -> BatchRows:
+        return BatchRows(self._client, ids, {table for table in ids if self._modules[table].zeroes_unseen})
+
+    def _by_number(self, ids: Mapping[Any, torch.Tensor]) -> dict[int, Ids]:
+        for table in ids.keys() - self._numbers.keys():
+            if not isinstance(table, torch.nn.Embedding | torch.nn.EmbeddingBag):  # too small to be converted
+                raise ConfigError(
+                    f"cannot prefetch rows: {table!r} is no embedding table of the job; the loader's rows= must name"
+                    " tables of the model"
+                )
+        return {self._numbers[table]: host_ids(own) for table, own in ids.items() if table in self._numbers}

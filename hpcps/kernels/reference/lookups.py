@@ -1,0 +1,89 @@
+"""The kernels on the ids and rows of a whole batch, in numpy; ``ext/lookups.cpp`` computes the same bits."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from hpcps.kernels.reference.arrays import Floats
+from hpcps.kernels.reference.rows import Ids, find_ids
+
+__all__ = ["find_in_tables", "pool_rows", "unpool_rows"]
+
+
+def pool_rows(rows: Floats, places: Ids, offsets: Ids, out: Floats, *, mean: bool = False, padding: int = -1) -> None:
+    """Sum or average the rows of each bag, in order. An empty bag gives zeros.
+
+    Args:
+        rows: shape [distinct ids, dim].
+        places: the row of each id of the batch.
+        offsets: the start of each bag in ``places``, and the end of the last; empty if all bags have one size.
+        out: shape [bags, dim]; receives the result.
+        mean: divide by the size of the bag.
+        padding: a row that belongs to no bag.
+
+    Raises:
+        ValueError: a size, place or offset is invalid.
+    """
+    _check_width(rows, out)
+    places, bags, sizes = _members(places, offsets, num_rows=len(rows), num_bags=len(out), padding=padding)
+    out[:] = 0
+    np.add.at(out, bags, rows[places])
+    if mean:
+        out /= sizes
+
+
+def unpool_rows(
+    gradients: Floats, places: Ids, offsets: Ids, out: Floats, *, mean: bool = False, padding: int = -1
+) -> None:
+    """The backward pass of `pool_rows`: ``gradients`` has a row per bag, and may be a slice of a wider matrix."""
+    _check_width(gradients, out)
+    places, bags, sizes = _members(places, offsets, num_rows=len(out), num_bags=len(gradients), padding=padding)
+    out[:] = 0
+    np.add.at(out, places, (gradients / sizes if mean else gradients)[bags])
+
+
+def find_in_tables(known: Ids, known_offsets: Ids, ids: Ids, offsets: Ids, places: Ids) -> None:
+    """Look up the concatenated ids of several tables, each among the sorted known ids of its table.
+
+    Args:
+        known: the ids to search.
+        known_offsets: the start of each table in them, and the end of the last.
+        ids: the ids to find.
+        offsets: the same for these.
+        places: receives the index of each id in ``known``, or -1.
+
+    Raises:
+        ValueError: a size or offset is invalid.
+    """
+    _check_offsets("find", known_offsets, offsets.size - 1, known.size)
+    _check_offsets("find", offsets, offsets.size - 1, ids.size)
+    if places.size != ids.size:
+        raise ValueError("cannot find places: their number differs from that of the ids; pass one per id")
+    for first, last, begin, end in zip(known_offsets, known_offsets[1:], offsets, offsets[1:], strict=False):
+        found = places[begin:end]
+        find_ids(known[first:last], ids[begin:end], found)
+        found[found >= 0] += first
+
+
+def _members(places: Ids, offsets: Ids, *, num_rows: int, num_bags: int, padding: int) -> tuple[Ids, Ids, Floats]:
+    """The row and the bag of each id that is no padding, and a column with each bag's divisor."""
+    if offsets.size:
+        _check_offsets("pool", offsets, num_bags, places.size)
+    elif places.size % num_bags if num_bags else places.size:
+        raise ValueError("cannot pool places: they do not make bags of one size; pass offsets")
+    if ((places < 0) | (places >= num_rows)).any():
+        raise ValueError(f"cannot pool places: need 0 to {num_rows - 1}; correct them")
+    bags = np.repeat(np.arange(num_bags), np.diff(offsets) if offsets.size else places.size // max(1, num_bags))
+    counts = places != padding
+    sizes = np.bincount(bags[counts], minlength=num_bags).clip(min=1)
+    return places[counts], bags[counts], sizes.astype(np.float32)[:, None]
+
+
+def _check_offsets(verb: str, offsets: Ids, num_parts: int, total: int) -> None:
+    if not 0 < offsets.size == num_parts + 1 or offsets[0] or offsets[-1] != total or (np.diff(offsets) < 0).any():
+        raise ValueError(f"cannot {verb} offsets: need {num_parts + 1} that ascend from 0 to {total}; correct them")
+
+
+def _check_width(given: Floats, out: Floats) -> None:
+    if given.shape[1] != out.shape[1]:
+        raise ValueError("cannot pool input: its rows have another width; pass matrices of one width")
