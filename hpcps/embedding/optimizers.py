@@ -16,8 +16,9 @@ further code::
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 import numpy as np
@@ -42,37 +43,66 @@ class RowOptimizer:
     """How servers apply one torch optimizer to embedding rows.
 
     Args:
-        torch_class: name of the class in ``torch.optim``.
+        torch_class: name of the class in ``torch.optim``, or ``module:name``.
         options: the numeric options that the update reads at each step, including ``lr``; ``betas`` arrives as
             ``beta1`` and ``beta2``. Workers reject an optimizer that enables any other option.
         state: names of the state slots, at most 16, each with one float32 per weight. Checkpoints keep their order.
+        is_row_wise: each slot has one value per row instead. Only for a kernel.
         initial_state: the option that gives the state of a new row; empty: it starts at 0.
         is_adaptive: the size of an update does not depend on the scale of the gradient. A group's fraction of the
             global batch then scales ``lr`` instead of the gradient.
-        step: the update in numpy; None: ``kernels.RowTable`` has a rule with the entry's name.
+        step: the update in numpy; None: ``kernels.RowTable`` has the rule.
+        kernel: the name of that rule, if it is not the entry's.
+        lazy_options: further options of a kernel, with which the class changes rows outside the batch. Servers do not,
+            so workers accept them only in a parameter group with ``lazy_rows``.
+        needs_lazy_rows: the class changes such rows whatever its options are.
     """
 
     torch_class: str
     options: tuple[str, ...]
     state: tuple[str, ...] = ()
+    is_row_wise: bool = False
     initial_state: str = ""
     is_adaptive: bool
     step: StepFunction | None = None
+    kernel: str = ""
+    lazy_options: tuple[str, ...] = ()
+    needs_lazy_rows: bool = False
 
+
+_DECAY = ("weight_decay",)
+_ADAGRAD = RowOptimizer(
+    torch_class="Adagrad",
+    options=("lr", "lr_decay", "eps", "initial_accumulator_value"),
+    state=("sum",),
+    initial_state="initial_accumulator_value",
+    is_adaptive=True,
+    lazy_options=_DECAY,
+)
+_ROW_WISE = replace(_ADAGRAD, is_row_wise=True, kernel="rowwise_adagrad")
+_SPARSE_ADAM = RowOptimizer(
+    torch_class="SparseAdam",
+    options=("lr", "beta1", "beta2", "eps"),
+    state=("exp_avg", "exp_avg_sq"),
+    is_adaptive=True,
+    kernel="sparse_adam",
+    lazy_options=_DECAY,
+)
 
 ROW_OPTIMIZERS = {
-    "sgd": RowOptimizer(torch_class="SGD", options=("lr",), is_adaptive=False),
-    "adagrad": RowOptimizer(
-        torch_class="Adagrad",
-        options=("lr", "lr_decay", "eps", "initial_accumulator_value"),
-        state=("sum",),
-        initial_state="initial_accumulator_value",
-        is_adaptive=True,
+    "sgd": RowOptimizer(torch_class="SGD", options=("lr",), is_adaptive=False, lazy_options=_DECAY),
+    "adagrad": _ADAGRAD,
+    "sparse_adam": _SPARSE_ADAM,
+    "adam": replace(_SPARSE_ADAM, torch_class="Adam", needs_lazy_rows=True),
+    "adamw": replace(_SPARSE_ADAM, torch_class="AdamW", needs_lazy_rows=True),
+    "rowwise_adagrad": replace(
+        _ROW_WISE, torch_class="hpcps.torch.optim:RowWiseAdagrad", options=_ADAGRAD.options + _DECAY, lazy_options=()
     ),
-    "sparse_adam": RowOptimizer(
-        torch_class="SparseAdam",
-        options=("lr", "beta1", "beta2", "eps"),
-        state=("exp_avg", "exp_avg_sq"),
+    "torchrec_rowwise_adagrad": replace(_ROW_WISE, torch_class="torchrec.optim.rowwise_adagrad:RowWiseAdagrad"),
+    "ftrl": RowOptimizer(
+        torch_class="hpcps.torch.optim:FTRL",
+        options=("lr", "l1", "l2", "beta"),
+        state=("sum", "penalty"),
         is_adaptive=True,
     ),
 }
@@ -81,7 +111,8 @@ ROW_OPTIMIZERS = {
 
 def state_dim(spec: TableSpec) -> int:
     """The number of optimizer state values per row of a table."""
-    return spec.dim * len(ROW_OPTIMIZERS[spec.rule].state)
+    optimizer = ROW_OPTIMIZERS[spec.rule]
+    return len(optimizer.state) * (1 if optimizer.is_row_wise else spec.dim)
 
 
 def make_table(spec: TableSpec, memory: kernels.RowMemory | None) -> kernels.RowTable:
@@ -92,7 +123,9 @@ def make_table(spec: TableSpec, memory: kernels.RowMemory | None) -> kernels.Row
     seed = spec.seed
     scale = spec.scale
     if optimizer.step is None:
-        return kernels.RowTable(num_rows, dim, seed=seed, scale=scale, rule=spec.rule, memory=memory)
+        return kernels.RowTable(
+            num_rows, dim, seed=seed, scale=scale, rule=optimizer.kernel or spec.rule, memory=memory
+        )
     num_slots = len(optimizer.state)  # the sgd rule has none of its own
     return kernels.RowTable(num_rows, dim, seed=seed, scale=scale, rule="sgd", memory=memory, extra_slots=num_slots)
 
@@ -120,11 +153,18 @@ def update_rows(
     """
     optimizer = ROW_OPTIMIZERS[spec.rule]
     used = {name: options[name] for name in optimizer.options}
+    for name in optimizer.lazy_options:
+        if options.get(name):
+            used[name] = options[name]
     factor = batch_frac
     if optimizer.is_adaptive:
         used["lr"] = batch_frac * used["lr"]
         factor = 1.0
     if optimizer.step is None:
+        if spec.decoupled_decay:
+            used["decoupled_decay"] = used.pop("weight_decay", 0.0)
+        if spec.rule in ("adam", "adamw"):  # they add eps after the bias correction, and SparseAdam before it
+            used["eps"] *= math.sqrt(1 - used["beta2"] ** step)
         table.step(ids, gradients, factor, used | {"step": step} if optimizer.state else used)
         return
     unique, inverse = np.unique(np.concatenate(ids), return_inverse=True)

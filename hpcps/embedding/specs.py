@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import weakref
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -13,15 +14,34 @@ import torch
 from hpcps.core.codecs import Codec
 from hpcps.embedding.base import ServerTable
 from hpcps.embedding.optimizers import ROW_OPTIMIZERS
+from hpcps.embedding.state import TableHost
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import TableSpec
 
-__all__ = ["TrainedTable", "check_settings", "find_tables", "check_optimizer_state", "adopt_weights"]
+__all__ = [
+    "TrainedTable",
+    "check_settings",
+    "find_tables",
+    "check_optimizer_state",
+    "adopt_weights",
+    "is_in_job",
+    "note_job",
+]
 
 _DENSE_OPTIONS = ("dampening", "momentum", "nesterov", "maximize", "weight_decay")
 """Options that must be off unless a row optimizer lists them; most would change rows that a batch does not touch."""
 _IMPLEMENTATION_FLAGS = ("capturable", "differentiable", "foreach", "fused")
 """Options that do not change the formula of an update."""
+_LAZY = "lazy_rows"
+"""The option of a parameter group by which a script accepts that only the rows in use are updated."""
+_LAZY_REMEDY = (
+    "to update only the rows in use, pass the parameters as"
+    f" [{{'params': model.parameters(), '{_LAZY}': True}}], or add that option to the table's group"
+)
+_DECOUPLED = "decoupled_weight_decay"
+
+_jobs: weakref.WeakKeyDictionary[torch.nn.Module, weakref.ref[TableHost]] = weakref.WeakKeyDictionary()
+"""The latest job of each of torch's embedding layers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +100,19 @@ def find_tables(
     return found
 
 
+def note_job(model: torch.nn.Module, host: TableHost) -> None:
+    """Record that a job has laid out a model's embedding layers as dense parameters."""
+    for layer in model.modules():
+        if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag):
+            _jobs[layer] = weakref.ref(host)
+
+
+def is_in_job(layer: torch.nn.Module) -> bool:
+    """Whether a running job has an embedding layer, which therefore can no longer become a table."""
+    host = _jobs[layer]() if layer in _jobs else None
+    return host is not None and not host.is_over
+
+
 def adopt_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Before a model is trained, apply or reject the script's changes to the weights of its tables.
 
@@ -120,11 +153,16 @@ def check_settings(name: str, table: ServerTable, group: Mapping[str, Any]) -> N
     Raises:
         ConfigError: it enables an option that the table's row optimizer does not support.
     """
-    for option in _DENSE_OPTIONS if table.weight.requires_grad else ():
-        if group.get(option) and option not in ROW_OPTIMIZERS[table.rule].options:
+    optimizer = ROW_OPTIMIZERS[table.rule]
+    for option in _DENSE_OPTIONS:
+        if not group.get(option) or option in optimizer.options:
+            continue
+        may_be_lazy = option in optimizer.lazy_options
+        if not (may_be_lazy and group.get(_LAZY)) and table.weight.requires_grad:
+            remedy = _LAZY_REMEDY if may_be_lazy else "remove it (for OneCycleLR, pass cycle_momentum=False)"
             raise ConfigError(
                 f"cannot train table {name!r} with {option}={group[option]}, which updates rows that a batch does not"
-                " touch; remove it (for OneCycleLR, pass cycle_momentum=False)"
+                f" touch; {remedy}"
             )
 
 
@@ -132,13 +170,23 @@ def _choose_rule(name: str, kind: str, group: Mapping[str, Any]) -> str:
     """The row optimizer for the torch class ``kind``, if it supports all options that ``group`` enables."""
     rules = {optimizer.torch_class: rule for rule, optimizer in ROW_OPTIMIZERS.items()}
     if kind not in rules:
+        known = dict.fromkeys(each.rpartition(":")[2] for each in rules)
         raise ConfigError(
-            f"cannot train table {name!r} with {kind}, which updates rows that a batch does not touch; use one of"
-            f" {', '.join(rules)} (SparseAdam needs a separate DistributedOptimizer for the table's weight)"
+            f"cannot train table {name!r} with {kind}: servers have no row update for it; use one of"
+            f" {', '.join(known)}, if need be in a separate DistributedOptimizer for the table's weight"
         )
-    supported = ROW_OPTIMIZERS[rules[kind]].options
+    optimizer = ROW_OPTIMIZERS[rules[kind]]
+    if optimizer.needs_lazy_rows and not group.get(_LAZY):
+        raise ConfigError(
+            f"cannot train table {name!r} with {kind}, which updates rows that a batch does not touch; {_LAZY_REMEDY}"
+        )
+    if ":" in kind:  # these classes have no further options
+        return rules[kind]
+    supported = optimizer.options + optimizer.lazy_options
     for option, parameter in inspect.signature(getattr(torch.optim, kind)).parameters.items():
         if option in ("params", *_DENSE_OPTIONS, *_IMPLEMENTATION_FLAGS):  # check_settings covers the dense options
+            continue
+        if option == _DECOUPLED and optimizer.step is None:
             continue
         is_supported = option in supported or f"{option.removesuffix('s')}1" in supported
         if not is_supported and group.get(option) and group[option] != parameter.default:
@@ -164,4 +212,6 @@ def _describe(name: str, table: ServerTable, kind: str, group: Mapping[str, Any]
         codec=codec,
         admit_after=table.admit_after,
         expire_after=table.expire_after,
+        padding_idx=table.padding_idx,
+        decoupled_decay=rule == "adamw" or (rule in ("adam", "rowwise_adagrad") and bool(group.get(_DECOUPLED))),
     )

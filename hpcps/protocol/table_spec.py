@@ -27,6 +27,8 @@ class TableSpec:
         codec: compresses rows and their gradients on the wire.
         admit_after: an id is trained once it has occurred in this many steps.
         expire_after: a row is evicted after this many steps of the table without its id; 0: never.
+        decoupled_decay: weight decay shrinks a row, as in AdamW, and is not added to its gradient.
+        padding_idx: the id of the row that is never trained.
     """
 
     name: str
@@ -39,6 +41,8 @@ class TableSpec:
     codec: Codec = Codec.NONE
     admit_after: int = 1
     expire_after: int = 0
+    decoupled_decay: bool = False
+    padding_idx: int | None = None
 
     @property
     def tracks_accesses(self) -> bool:

@@ -15,7 +15,7 @@ from hpcps.checkpoint.script_state import ScriptState
 from hpcps.core.layout import TensorSpec
 from hpcps.embedding.feature import EmbeddingFeature
 from hpcps.embedding.modules import ServerTable
-from hpcps.embedding.specs import adopt_weights, find_tables
+from hpcps.embedding.specs import adopt_weights, find_tables, note_job
 from hpcps.embedding.tables import Tables
 from hpcps.runtime.job import Job
 from hpcps.server.feature import Feature, ServerContext
@@ -67,5 +67,7 @@ class StepFeatures:
         state = ScriptState(steps, self._job.checkpoints, snapshot_hooks=[tables])
         steps.hooks += [tables, state]
         steps.gradients.hooks.append(tables.gradients)
+        for model in steps.models:
+            note_job(model.module, tables)
         tables.load()
         self._job.checkpoints.state = state

@@ -12,6 +12,7 @@ from hpcps import init, run
 from hpcps.core.deprecated import look_up
 
 if TYPE_CHECKING:
+    from hpcps.embedding.convert.model import convert_embeddings
     from hpcps.embedding.modules import ServerEmbedding, ServerEmbeddingBag, request_rows
     from hpcps.torch.data.costs import LearnedCost
     from hpcps.torch.data.loader import DistributedLoader
@@ -19,17 +20,21 @@ if TYPE_CHECKING:
     from hpcps.torch.data.sampler import BalancedBatchSampler
     from hpcps.torch.hdf5.dataset import HDF5Dataset
     from hpcps.torch.metrics.auc import roc_auc
+    from hpcps.torch.optim import FTRL, RowWiseAdagrad
     from hpcps.torch.optimizer import DistributedOptimizer
 
 __all__ = [
     "BalancedBatchSampler",
     "DistributedLoader",
     "DistributedOptimizer",
+    "FTRL",
     "HDF5Dataset",
     "LearnedCost",
     "MicroBatches",
+    "RowWiseAdagrad",
     "ServerEmbedding",
     "ServerEmbeddingBag",
+    "convert_embeddings",
     "init",
     "request_rows",
     "roc_auc",
@@ -40,13 +45,16 @@ _MODULES = {
     "BalancedBatchSampler": "hpcps.torch.data.sampler",
     "DistributedLoader": "hpcps.torch.data.loader",
     "DistributedOptimizer": "hpcps.torch.optimizer",
+    "FTRL": "hpcps.torch.optim",
     "HDF5Dataset": "hpcps.torch.hdf5.dataset",
     "LearnedCost": "hpcps.torch.data.costs",
     "MicroBatches": "hpcps.torch.data.micro_batches",
+    "RowWiseAdagrad": "hpcps.torch.optim",
     "ServerEmbedding": "hpcps.embedding.modules",
     "ServerEmbeddingBag": "hpcps.embedding.modules",
     "request_rows": "hpcps.embedding.modules",
     "roc_auc": "hpcps.torch.metrics.auc",
+    "convert_embeddings": "hpcps.embedding.convert.model",
 }
 
 if not TYPE_CHECKING:  # a type checker would accept any name

@@ -55,7 +55,7 @@ MAY_IMPORT = {
     "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.loss torch.gradient torch.step"
     " runtime.job",
     "root": "torch.hdf5 runtime",
-    "torch": "embedding.modules runtime.job runtime.models root",
+    "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
     "ddp": "policy.partition policy.dealing launch.programs protocol worker torch runtime.job runtime.process"
     " runtime.failures runtime.interpreter runtime.process_groups root",
     "integrations": "launch.environment torch.intercept runtime.process ddp",
@@ -74,7 +74,7 @@ LIBRARIES = {
     "torch": "torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
     " embedding.id_columns embedding.lookups embedding.pooling"
     " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
-    " checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
+    " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"

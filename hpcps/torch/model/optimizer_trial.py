@@ -66,7 +66,7 @@ class _Trial:
         self.gradients = [[scale * self._draw(param) for param in self.params] for _ in range(_NUM_STEPS)]
         for gradients in self.gradients:
             for param, gradient in zip(self.params, gradients, strict=True):
-                param.grad = gradient.clone()
+                param.grad = gradient.clone() if param.numel() else None  # a table's weight has no state
             type(optimizer).step.__wrapped__(self.optimizer)  # type: ignore[attr-defined]  # without the step hooks
 
     @property

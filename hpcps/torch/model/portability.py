@@ -78,7 +78,7 @@ def _describe(model: TrainedModel) -> RuleSpec | None:
     if is_sparse_adam and not model.sharded:
         return dataclasses.replace(describe_class(model.optimizer), kind=model.rule.kind)  # as in checkpoints
     for name, layer in _embeddings(model) if model.refusal is not None else ():
-        if layer.sparse:
+        if layer.sparse and not getattr(kind, "_ignores_zero_rows", False):
             raise ConfigError(
                 f"cannot run {kind.__name__} on servers: they would get a dense gradient of embedding {name!r}; use"
                 " ServerEmbedding, or sparse=False"
@@ -97,7 +97,7 @@ def _check_memory(model: TrainedModel, models: Sequence[TrainedModel]) -> None:
 
 def _embeddings(model: TrainedModel) -> Iterator[tuple[str, torch.nn.Embedding | torch.nn.EmbeddingBag]]:
     """Yield the embedding layers whose weight the optimizer has, with their names."""
-    own = set(map(id, model.all_params))
+    own = {id(param) for param in model.all_params if param.numel()}  # that of a converted layer is a placeholder
     for name, layer in model.module.named_modules():
         if isinstance(layer, torch.nn.Embedding | torch.nn.EmbeddingBag) and id(layer.weight) in own:
             yield name or type(layer).__name__, layer

@@ -133,6 +133,11 @@ def describe_model(
 ) -> TrainedModel:
     """Describe a model and its optimizer, and choose each parameter's codec and, if pinned, its server."""
     names = {id(param): name for name, param in reversed(list(module.named_parameters(remove_duplicate=False)))}
+    for param in (param for group in optimizer.param_groups for param in group["params"] if param.is_meta):
+        raise ConfigError(
+            f"cannot train parameter {names.get(id(param), '')!r}: it is on the meta device; call"
+            " model.to_empty(device=job.device) and initialize the model before creating the optimizer"
+        )
     refusal = None
     try:
         rule = describe_optimizer(optimizer)

@@ -1,0 +1,1 @@
+"""Moves the embedding layers of an existing model to the servers."""

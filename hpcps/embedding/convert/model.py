@@ -1,0 +1,160 @@
+"""`convert_embeddings`: chooses the layers of a model that move to the servers, and their initial values."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import TypeVar
+
+import torch
+from torch import nn
+
+from hpcps.embedding.convert.initial_scale import Initializer, initial_std
+from hpcps.embedding.convert.layer import Layer, convert_layer_, find_obstacle, replace_values_
+from hpcps.embedding.convert.torchrec_collections import adapt_collection_, table_configs
+from hpcps.embedding.modules import ServerTable
+from hpcps.embedding.specs import is_in_job
+from hpcps.errors import ConfigError
+
+__all__ = ["convert_embeddings"]
+
+logger = logging.getLogger(__name__)
+
+_Model = TypeVar("_Model", bound=nn.Module)
+
+
+def convert_embeddings(
+    model: _Model,
+    min_rows: int = 10_000,
+    *,
+    std: float | Mapping[str, float] | None = None,
+    exclude: Collection[str] = (),
+) -> _Model:
+    """Move the large ``nn.Embedding`` and ``nn.EmbeddingBag`` layers of a model to the servers, and return the model.
+
+    Each becomes a `ServerEmbedding` or `ServerEmbeddingBag` in place, with its values, options, hooks and
+    ``state_dict`` key. A layer that a table cannot replace, such as one with a tied weight, stays, and a warning says
+    why. Call this after the model is initialized, and before the ``DistributedOptimizer`` is created.
+
+    A large layer on the meta device is never allocated: the servers generate its rows, at the scale of its TorchRec
+    config or of ``std``. Layers that stay are allocated on the CPU if either of those gives their initial values.
+
+    Args:
+        model: any module; it may contain TorchRec's ``EmbeddingBagCollection`` and ``EmbeddingCollection``.
+        min_rows: layers with fewer rows stay on the workers.
+        std: standard deviation of the initial values of layers on the meta device. A number is for all that have no
+            TorchRec config; a mapping from layer names overrides configs too.
+        exclude: names of layers that stay, as in ``model.named_modules()``.
+
+    Raises:
+        ConfigError: the scale of a layer on the meta device is unknown, an argument is invalid, or a job trains the
+            layer already. The model is unchanged.
+
+    Example:
+        Convert a table that no worker could hold::
+
+            with ht.init() as job:
+                model = torch.nn.Sequential(torch.nn.EmbeddingBag(10**9, 16, device="meta"), torch.nn.Linear(16, 1))
+                ht.convert_embeddings(model, std=0.01)
+                optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters()), model, job)
+    """
+    names = {layer: name for name, layer in model.named_modules() if isinstance(layer, Layer)}
+    names = {layer: name for layer, name in names.items() if not isinstance(layer, ServerTable)}
+    excluded = {_find_layer(model, name) for name in ([exclude] if isinstance(exclude, str) else exclude)}
+    large = {layer: name for layer, name in names.items() if layer.num_embeddings >= min_rows and layer not in excluded}
+    initializers = _find_initializers(model, [layer for layer in names if layer.weight.is_meta], std)
+    chosen = _without_obstacles(model, large)
+    stds = {layer: _scale_of(layer, name, initializers.get(layer)) for layer, name in chosen.items()}
+    for layer in names:
+        if layer in chosen:
+            convert_layer_(layer, stds[layer])
+        elif layer in initializers and type(layer.weight) is nn.Parameter:
+            _allocate_(layer, initializers[layer])
+    for collection in filter(table_configs, model.modules()):
+        adapt_collection_(collection)
+    logger.info(
+        "moved %d of %d embedding layers, with %d rows, to the servers (min_rows=%d)",
+        len(chosen),
+        len(names),
+        sum(layer.num_embeddings for layer in chosen),
+        min_rows,
+    )
+    return model
+
+
+def _find_layer(model: nn.Module, name: str) -> Layer:
+    layers = {key: layer for key, layer in model.named_modules(remove_duplicate=False) if isinstance(layer, Layer)}
+    if name not in layers:
+        raise ConfigError(f"cannot convert the model: it has no embedding layer {name!r}; use one of {list(layers)}")
+    return layers[name]
+
+
+def _find_initializers(
+    model: nn.Module, on_meta: list[Layer], std: float | Mapping[str, float] | None
+) -> dict[Layer, Initializer]:
+    """The known initializers of the layers on the meta device."""
+    found = {layer: config.init_fn for module in model.modules() for layer, config in table_configs(module).items()}
+    if isinstance(std, Mapping):
+        given = {_find_layer(model, name): value for name, value in std.items()}
+    else:
+        given = {layer: std for layer in on_meta if std is not None and layer not in found}
+    for layer, value in given.items():
+        if not 0 <= value < math.inf:
+            raise ConfigError(f"cannot convert the model with std={value}; need a finite value >= 0")
+        found[layer] = partial(nn.init.normal_, std=value)
+    if std is not None and not (given and given.keys() <= set(on_meta)):
+        logger.warning("std=%s is not used for layers that have values, nor a single number for TorchRec's", std)
+    return {layer: found[layer] for layer in on_meta if layer in found}
+
+
+def _without_obstacles(model: nn.Module, layers: Mapping[Layer, str]) -> dict[Layer, str]:
+    """The layers that tables can replace. Logs why each of the others stays."""
+    users = defaultdict(list)
+    for prefix, module in model.named_modules():
+        for key, tensor in (module._parameters | module._buffers | vars(module)).items():
+            if type(tensor) in (torch.Tensor, nn.Parameter) and tensor.layout is torch.strided:
+                users[tensor.untyped_storage()].append(f"{prefix}.{key}".lstrip("."))
+    chosen = {}
+    for layer, name in layers.items():
+        if is_in_job(layer):
+            raise ConfigError(
+                f"cannot convert embedding {name!r}: its model has a DistributedOptimizer already; call"
+                " convert_embeddings before creating that"
+            )
+        why = find_obstacle(layer)
+        if not why and len(tied := users[layer.weight.untyped_storage()]) > 1:
+            why = f"{tied[0]} and {tied[1]} are tied"
+        if why:
+            logger.warning("embedding %r stays on the workers: %s", name, why)
+        else:
+            chosen[layer] = name
+    return chosen
+
+
+def _scale_of(layer: Layer, name: str, initialize: Initializer | None) -> float | None:
+    """The standard deviation of the rows that servers generate for a layer; None if it has values."""
+    if not layer.weight.is_meta:
+        return None
+    if initialize is None:
+        raise ConfigError(
+            f"cannot convert embedding {name!r}: it is on the meta device, which does not record how the model"
+            " initializes it; pass std=, the standard deviation of its initial values (torch's default is 1.0)"
+        )
+    std = initial_std(initialize, layer.weight)
+    if std is None:
+        raise ConfigError(
+            f"cannot convert embedding {name!r} from the meta device: its config does not initialize it with normal or"
+            f" uniform values around 0; pass std={{{name!r}: ...}}, or create it on the CPU"
+        )
+    return std
+
+
+def _allocate_(layer: Layer, initialize: Initializer) -> None:
+    values = torch.empty_like(layer.weight, device="cpu").normal_()  # an initializer may build on torch's default
+    initialize(values)
+    if layer.padding_idx is not None:
+        values[layer.padding_idx] = 0
+    replace_values_(layer.weight, values)
