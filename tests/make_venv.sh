@@ -66,7 +66,7 @@ if ! has torch; then
     rm -rf "$venv/wheels"
 fi
 step "building and installing hpcps with what its examples and checks need" \
-    install -c constraints.txt --editable '.[mpi,examples,report,tensorboard,prometheus,transformers,lightning,dev]'
+    install -c constraints.txt --editable '.[mpi,files,examples,report,tensorboard,prometheus,transformers,lightning,dev]'
 
 # Two ranks must see each other: a launcher without its library, or with another one's, gives two worlds of one rank.
 works() {

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from hpcps.torch.data.loader import DistributedLoader
     from hpcps.torch.data.micro_batches import MicroBatches
     from hpcps.torch.data.sampler import BalancedBatchSampler
+    from hpcps.torch.files.columns import Column, Jagged
+    from hpcps.torch.files.dataset import FileDataset
     from hpcps.torch.hdf5.dataset import HDF5Dataset
     from hpcps.torch.metrics.auc import roc_auc
     from hpcps.torch.optim import FTRL, RowWiseAdagrad
@@ -25,10 +27,13 @@ if TYPE_CHECKING:
 
 __all__ = [
     "BalancedBatchSampler",
+    "Column",
     "DistributedLoader",
     "DistributedOptimizer",
     "FTRL",
+    "FileDataset",
     "HDF5Dataset",
+    "Jagged",
     "LearnedCost",
     "MicroBatches",
     "RowWiseAdagrad",
@@ -43,10 +48,13 @@ __all__ = [
 
 _MODULES = {
     "BalancedBatchSampler": "hpcps.torch.data.sampler",
+    "Column": "hpcps.torch.files.columns",
     "DistributedLoader": "hpcps.torch.data.loader",
     "DistributedOptimizer": "hpcps.torch.optimizer",
     "FTRL": "hpcps.torch.optim",
+    "FileDataset": "hpcps.torch.files.dataset",
     "HDF5Dataset": "hpcps.torch.hdf5.dataset",
+    "Jagged": "hpcps.torch.files.columns",
     "LearnedCost": "hpcps.torch.data.costs",
     "MicroBatches": "hpcps.torch.data.micro_batches",
     "RowWiseAdagrad": "hpcps.torch.optim",

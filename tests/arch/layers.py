@@ -31,6 +31,7 @@ MAY_IMPORT = {
     " coordinator.progress_meter",
     "torch.intercept": "kernels",
     "torch.hdf5": "",
+    "torch.files": "",
     "torch.device": "kernels compression exchange worker",
     "torch.state": "protocol worker torch.device",
     "torch.metrics": "worker torch.intercept torch.state",
@@ -53,7 +54,7 @@ MAY_IMPORT = {
     " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
     " torch.metrics checkpoint embedding",
     "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.loss torch.gradient torch.step"
-    " runtime.job",
+    " torch.files runtime.job",
     "root": "torch.hdf5 runtime",
     "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
     "ddp": "policy.partition policy.dealing launch.programs protocol worker torch runtime.job runtime.process"
@@ -76,6 +77,7 @@ LIBRARIES = {
     " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
+    "pyarrow": "torch.files.cells torch.files.dataset torch.files.parquet torch.files.text",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator.progress_meter",

@@ -1,6 +1,6 @@
 """``DistributedLoader``: a ``DataLoader`` over this worker's part of every global batch, sized by its throughput.
 
-It checks the arguments and reads samples. Its ``BalancedBatchSampler`` chooses them; a stream has none.
+It checks the arguments and reads samples. Its ``BalancedBatchSampler`` chooses them; streams and files have none.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from typing import Any, Literal, cast
 import numpy as np
 import torch
 from torch.utils.data import BatchSampler, DataLoader, Dataset, IterableDataset, SequentialSampler, TensorDataset
+from torch.utils.data._utils.pin_memory import pin_memory as pin_batch
 
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES
 from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import Cost, SampleIndices, read_costs
 from hpcps.torch.data.epochs import Batch, EpochRunner, Rows
+from hpcps.torch.data.file_batches import FileBatches
 from hpcps.torch.data.micro_batches import MicroBatcher, MicroCollate, check_micro_batch, rows_of_parts
 from hpcps.torch.data.order_source import EpochSampler
 from hpcps.torch.data.orders import NUM_FILLERS
@@ -28,7 +30,9 @@ from hpcps.torch.data.sampler import BalancedBatchSampler
 from hpcps.torch.data.samples import digest_samples, reads_like, without_bypass
 from hpcps.torch.data.splitter import JobSplitter
 from hpcps.torch.data.stream import Stream
-from hpcps.torch.device.devices import cpu_default_device
+from hpcps.torch.device.devices import accelerator, cpu_default_device
+from hpcps.torch.files.dataset import FileDataset
+from hpcps.torch.files.table import Table, num_rows, select, to_tensors
 from hpcps.worker.current_batch import WorkerEpoch
 
 __all__ = ["DistributedLoader"]
@@ -60,8 +64,8 @@ class DistributedLoader(DataLoader[Any]):
     sizes follow the workers' throughput. All workers must create the same loaders in the same order.
 
     Args:
-        dataset: a map-style dataset, the same on every worker; or an iterable one that yields the same samples on every
-            worker, each of which reads all of it and keeps its own.
+        dataset: a map-style dataset or a ``FileDataset``, the same on every worker; or an iterable one that yields the
+            same samples on every worker, each of which reads all of it and keeps its own.
         global_batch: samples of one full step over all workers, at least 1. Optional with a ``batch_sampler``.
         job: the result of ``hpcps.init()``.
         shuffle: reshuffle every epoch from the job's seed; an evaluation loader shuffles the same way every time.
@@ -71,14 +75,15 @@ class DistributedLoader(DataLoader[Any]):
         generator: its initial seed seeds the sampler and the DataLoader workers, together with the job's seed. It does
             not change the order of ``shuffle``.
         train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
-        num_workers: DataLoader worker processes; 0 loads in the main process.
-        collate_fn: merges samples into a batch; torch's by default.
+        num_workers: DataLoader worker processes, or threads for a ``FileDataset``; 0 loads in the training loop.
+        collate_fn: merges samples into a batch; torch's by default. For a ``FileDataset``, it gets the batch's dict.
         drop_last: drop the samples of an epoch that do not fill a global batch.
         pin_memory: return batches in pinned memory.
         worker_init_fn: called in each DataLoader worker with its id.
         cost: the compute cost of each sample in any unit, if samples differ: one number per sample; the key or index of
             such a field in a sample; a function of the sample; or a ``LearnedCost`` of those. With a function, key or
-            index, every worker reads the whole dataset once at construction, so pass numbers for a large one.
+            index, every worker reads the whole dataset once at construction, so pass numbers for a large one. For a
+            ``FileDataset``: the key of a number or of a sequence, whose length counts, or a function of a batch.
         rows: maps a batch to a dict of the ids that it will look up in each embedding table. The loader then reads one
             batch ahead, and prefetches those rows while the previous batch is computed.
         micro_batch: the most samples in one forward pass; it may differ between workers. The loader then yields
@@ -152,7 +157,24 @@ class DistributedLoader(DataLoader[Any]):
         self._loop = job.loop
         self._train = train
         self._splitter: JobSplitter | None = None
+        self._files: FileBatches | None = None
         has_sampler = sampler is not None or batch_sampler is not None
+        if isinstance(dataset, FileDataset):
+            _check_files(
+                sampler=sampler, batch_sampler=batch_sampler, generator=generator, worker_init_fn=worker_init_fn
+            )
+            self._files = FileBatches(
+                dataset,
+                job.loop,
+                global_batch=int(cast(int, global_batch)),
+                train=train,
+                shuffle=bool(shuffle),
+                drop_last=drop_last,
+                cost=cost,
+            )
+            self._runner = self._files.runner
+            self._add_attributes(options, sampler=None, batch_sampler=None, _dataset_kind=1)
+            return
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
             _check_stream(dataset, needs_indices=bool(num_workers or pin_memory or cost is not None or has_sampler))
             self._index = job.loop.open_loader(STREAM_SAMPLES, cast(int, global_batch), trains=train)
@@ -204,6 +226,8 @@ class DistributedLoader(DataLoader[Any]):
         """Return the number of global batches in an epoch, which is the number of steps of every worker."""
         if self._splitter is not None:
             return len(self._balanced)
+        if self._files is not None:
+            return self._files.num_batches()
         try:
             full, tail = divmod(len(self.dataset), cast(int, self.batch_size))  # type: ignore[arg-type]
         except (TypeError, NotImplementedError) as error:
@@ -223,7 +247,10 @@ class DistributedLoader(DataLoader[Any]):
             yield from map(self._micro.wrap, batches)
 
     def _batches(self) -> Generator[Any]:
-        if self._splitter is None:
+        if self._files is not None:
+            read_files = partial(self._files.read, collate=self._collate_columns, num_threads=self.num_workers)
+            yield from self._runner.run(read_files, lookahead=0, rows=self._rows)
+        elif self._splitter is None:
             yield from self._runner.run(self._read_stream, lookahead=0, rows=self._rows)
         else:
             lookahead = (self.prefetch_factor or _PREFETCH_FACTOR) * self.num_workers
@@ -233,6 +260,17 @@ class DistributedLoader(DataLoader[Any]):
     def _collate(self) -> Callable[[Sequence[Any]], Any]:
         collate = _Collate(self.collate_fn)
         return collate if self._micro is None else MicroCollate(collate, self._micro.cutter)
+
+    def _collate_columns(self, table: Table) -> Any:
+        def collate(part: Table) -> Any:
+            collate_fn: Any = self.collate_fn
+            batch = to_tensors(part) if collate_fn is None else collate_fn(to_tensors(part))
+            return pin_batch(batch) if self.pin_memory and accelerator() else batch  # type: ignore[no-untyped-call]
+
+        if self._micro is None:
+            return collate(table)
+        parts = [select(table, each) for each in self._micro.cutter.cut(num_rows(table))]
+        return [(num_rows(part), collate(part)) for part in parts]
 
     def _read_stream(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))
@@ -319,6 +357,15 @@ def _check_exclusive(sampler: object, batch_sampler: object, *, shuffle: bool, d
             f"cannot make a DistributedLoader with {first} and {others[0]}: they are mutually exclusive; leave out"
             f" {others[0]}"
         )
+
+
+def _check_files(**options: object) -> None:
+    for name, value in options.items():
+        if value is not None:
+            raise DataError(
+                f"cannot read a FileDataset with {name}=: threads read it in blocks, in an order that follows --seed;"
+                f" leave out {name}"
+            )
 
 
 def _check_stream(dataset: object, *, needs_indices: bool) -> None:

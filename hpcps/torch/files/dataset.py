@@ -1,0 +1,182 @@
+"""``FileDataset``: samples in Parquet, CSV or TSV files. pyarrow is imported when the first one is made."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import importlib
+import zlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+from torch.utils.data import Dataset
+
+from hpcps.errors import DataError, NotBuiltError
+from hpcps.torch.files.columns import Column, Columns, Fields, stored_names, to_fields
+from hpcps.torch.files.dialect import TextOptions
+from hpcps.torch.files.index import FileIndex, Selection
+from hpcps.torch.files.order import FileOrder, Run
+from hpcps.torch.files.reader import LaneReader
+from hpcps.torch.files.source import Paths, Source, find_files
+from hpcps.torch.files.table import to_tensors
+
+__all__ = ["FileDataset"]
+
+_HEAD_BYTES = 1 << 14
+
+
+class FileDataset(Dataset[Any]):
+    """The rows of Parquet, CSV or TSV files, plain or gzipped. Pass all files on every worker; each reads its part.
+
+    A batch is a dict with a tensor or a ``Jagged`` for each of ``columns``. It needs ``pip install 'hpcps[files]'``.
+
+    Args:
+        paths: a file, a directory or a glob pattern, or a list of them.
+        columns: by key in a batch, a ``Column``, or the kind of the stored column with that name. Or a list of names.
+            By default, all columns of the first file.
+        names: the names of all columns, for text files that have no header.
+        header: with ``names``, whether to skip a text file's first line. By default, a header is recognized.
+        separator: the character between cells. By default, it is recognized in each file.
+        decimal: the decimal mark in text files.
+        encoding: that of text files without a byte order mark.
+        lanes: the places in the files from which each global batch takes samples. Use at least twice the number of
+            workers, and keep it when you resume. With 1 and ``shuffle=False``, batches are in file order.
+        buffer_rows: the rows that all lanes together decode and shuffle at a time.
+
+    Attributes:
+        files: the paths of the files.
+        decoded_bytes: the uncompressed size of what this worker's loaders have decoded in their past epochs.
+
+    Raises:
+        DataError: a file or a column is missing. While reading: a file is damaged; names its row.
+        NotBuiltError: pyarrow is not installed.
+
+    Example:
+        clicks = ht.FileDataset("day_*.parquet", {"click": "label", "user": "hash", "history": "int"})
+        loader = ht.DistributedLoader(clicks, 4096, job, num_workers=2, cost="history")
+    """
+
+    def __init__(
+        self,
+        paths: Paths,
+        columns: Columns | None = None,
+        *,
+        names: Sequence[str] | None = None,
+        header: bool | None = None,
+        separator: str | None = None,
+        decimal: str = ".",
+        encoding: str = "utf-8",
+        lanes: int = 16,
+        buffer_rows: int = 262_144,
+    ) -> None:
+        _require_pyarrow()
+        if not all(isinstance(each, int) and each > 0 for each in (lanes, buffer_rows)):
+            raise DataError(f"cannot use lanes={lanes!r} and buffer_rows={buffer_rows!r}; need whole numbers above 0")
+        names = None if names is None else list(names)
+        options = TextOptions(names=names, header=header, separator=separator, decimal=decimal, encoding=encoding)
+        self.files = find_files(paths)
+        fields = to_fields((names or {}) if columns is None else columns)
+        sources = [_open(path, options, fields) for path in self.files]
+        filled = [source for source in sources if source.header]
+        if not filled:
+            raise DataError(f"cannot read {self.files[0]}: all files are empty; need at least one sample")
+        fields = fields or to_fields([name for name in filled[0].header if name])
+        for source in filled:
+            for name in stored_names(fields):
+                source.position(name)
+        self.columns = {key: filled[0].complete(column) for key, column in fields.items()}
+        self.lanes = lanes
+        self.buffer_rows = buffer_rows
+        self.decoded_bytes = 0
+        self.index = FileIndex(sources, lanes)
+        self.selection = Selection()
+
+    @classmethod
+    def criteo(
+        cls, paths: Paths, *, modulo: int | Sequence[int] | None = None, fill: float = 0, **options: Any
+    ) -> FileDataset:
+        """Read Criteo's click logs as ``label`` [samples], ``dense`` [samples, 13] and ``sparse`` [samples, 26].
+
+        ``modulo`` applies to the hexadecimal ids, and ``fill`` to empty counts. An empty id is 0.
+        """
+        counts = [f"I{number}" for number in range(1, 14)]
+        categories = [f"C{number}" for number in range(1, 27)]
+        columns = {
+            "label": Column("label", "label"),
+            "dense": Column(counts, "float", fill=fill),
+            "sparse": Column(categories, "hex", modulo=modulo),
+        }
+        return cls(paths, columns, names=["label", *counts, *categories], **options)
+
+    @staticmethod
+    def hash(values: Sequence[str | int | None]) -> torch.Tensor:
+        """Return the ids that the kind ``"hash"`` gives to some values, for serving. That of an empty value is 0."""
+        _require_pyarrow()
+        import pyarrow as pa
+
+        from hpcps.torch.files.cells import convert
+
+        cells = {"ids": pa.array(values)}
+        return torch.as_tensor(convert(cells, {"ids": Column("ids", "hash")}, place="value {}".format)["ids"])
+
+    def __len__(self) -> int:
+        """Return the number of samples. Before a loader has shared that work, this scans all text files."""
+        return sum(map(self.selection.size_of, self.index.blocks()))
+
+    def __getitem__(self, index: object) -> NoReturn:
+        raise DataError(
+            "cannot read a FileDataset by index: it reads whole batches; pass it directly to ht.DistributedLoader, or"
+            " loop over dataset.batches(size); for a test set, use dataset.split(10)"
+        )
+
+    def split(self, every: int) -> tuple[FileDataset, FileDataset]:
+        """Return a training set and a test set. The latter has each file's samples 0, ``every``, ``2 * every``, ..."""
+        if not isinstance(every, int) or every < 2:
+            raise DataError(f"cannot hold out one sample in {every!r}; need a whole number of at least 2")
+        parts = copy.copy(self), copy.copy(self)
+        for part, is_held_out in zip(parts, (False, True), strict=True):
+            part.selection = Selection((*self.selection.splits, (every, is_held_out)))
+        return parts
+
+    def batches(self, size: int) -> Iterator[dict[str, Any]]:
+        """Yield all samples in file order, in this process alone. It needs no job."""
+        if size < 1:
+            raise DataError(f"cannot use a batch of {size}; need at least 1")
+        window_rows = max(size, self.buffer_rows // self.lanes)
+        order = FileOrder(self.index.blocks(), self.selection, num_lanes=1, buffer_rows=window_rows, seed=None)
+        reader = LaneReader(order, self.columns)
+        for start in range(0, order.num_samples, size):
+            yield to_tensors(reader.read([Run(0, start, min(order.num_samples, start + size))]))
+
+    def digest(self) -> str:
+        """Return a hash of the samples that does not depend on the files' names or the chosen columns."""
+        return hashlib.sha256(f"{self.index.digest} {self.selection.splits}".encode()).hexdigest()[:16]
+
+
+def _require_pyarrow() -> None:
+    try:
+        importlib.import_module("pyarrow")
+    except ImportError as error:
+        raise NotBuiltError(f"cannot read files without pyarrow: {error}; run pip install 'hpcps[files]'") from error
+
+
+def _open(path: Path, options: TextOptions, fields: Fields) -> Source:
+    """Recognize a file by its first bytes. By its name, a Parquet file that lacks them is damaged rather than text."""
+    from hpcps.torch.files.parquet import ParquetSource
+    from hpcps.torch.files.text import TextSource
+
+    try:
+        with path.open("rb") as file:
+            head = file.read(_HEAD_BYTES)
+    except OSError as error:
+        raise DataError(f"cannot read {path}: {error.strerror}; make it readable on every host") from error
+    if is_gzip := head.startswith(b"\x1f\x8b"):
+        try:
+            head = zlib.decompressobj(wbits=31).decompress(head, _HEAD_BYTES)
+        except zlib.error:
+            head = b""  # reading it as text names the line
+    if head.startswith(b"PAR1\x15") or path.suffix == ".parquet":
+        return ParquetSource(path, is_gzip=is_gzip)
+    return TextSource(path, options, fields=fields, head=head, is_gzip=is_gzip)

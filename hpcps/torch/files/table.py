@@ -1,0 +1,95 @@
+"""Decoded samples in columns. Every operation works on whole arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from hpcps.torch.files.columns import Jagged
+
+__all__ = ["Array", "Lists", "Table", "concat", "num_rows", "select", "to_tensors"]
+
+Array: TypeAlias = npt.NDArray[Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Lists:
+    """A sequence per sample; ``bounds`` starts at 0 and has one more element than there are samples."""
+
+    values: Array
+    bounds: Array
+
+    @classmethod
+    def of_lengths(cls, values: Array, lengths: Array) -> Lists:
+        """Cut values into consecutive sequences."""
+        return cls(values, _bounds_of(lengths))
+
+    def __len__(self) -> int:
+        return len(self.bounds) - 1
+
+    def __getitem__(self, rows: slice) -> Lists:
+        start, stop, _ = rows.indices(len(self))
+        bounds = self.bounds[start : stop + 1]
+        return Lists(self.values[bounds[0] : bounds[-1]], bounds - bounds[0])
+
+    @property
+    def lengths(self) -> Array:
+        """The items of each sequence."""
+        return self.bounds[1:] - self.bounds[:-1]
+
+    def take(self, rows: Array, axis: int) -> Lists:
+        """Copy some sequences, like ``ndarray.take`` along axis 0."""
+        starts = self.bounds[rows]
+        lengths = self.bounds[rows + 1] - starts
+        bounds = _bounds_of(lengths)
+        indices = np.repeat(starts - bounds[:-1], lengths)
+        indices += np.arange(len(indices))
+        return Lists(self.values.take(indices), bounds)
+
+
+Table: TypeAlias = dict[str, Array | Lists]
+
+
+def num_rows(table: Table) -> int:
+    """Return the number of samples."""
+    return len(next(iter(table.values())))
+
+
+def select(table: Table, rows: slice | Array) -> Table:
+    """Return a view of a range of samples, or a copy of those with some indices."""
+    if isinstance(rows, slice):
+        return {key: each[rows] for key, each in table.items()}
+    return {key: each.take(rows, 0) for key, each in table.items()}
+
+
+def concat(tables: Sequence[Table]) -> Table:
+    """Copy the samples of several tables into one."""
+    return {key: _join([table[key] for table in tables]) for key in tables[0]}
+
+
+def to_tensors(table: Table) -> dict[str, Any]:
+    """Return a batch that shares the table's memory."""
+    return {
+        key: Jagged(*map(torch.from_numpy, (each.values, each.bounds[:-1], each.lengths)))
+        if isinstance(each, Lists)
+        else torch.from_numpy(each)
+        for key, each in table.items()
+    }
+
+
+def _join(parts: Sequence[Any]) -> Array | Lists:
+    if not isinstance(parts[0], Lists):
+        return np.concatenate(parts)
+    values = np.concatenate([each.values for each in parts])
+    return Lists.of_lengths(values, np.concatenate([each.lengths for each in parts]))
+
+
+def _bounds_of(lengths: Array) -> Array:
+    bounds = np.zeros(len(lengths) + 1, np.int64)
+    np.cumsum(lengths, out=bounds[1:])
+    return bounds

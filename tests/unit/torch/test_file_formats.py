@@ -1,0 +1,207 @@
+"""A ``FileDataset`` reads every spelling of a table alike, and names the row of a damaged one."""
+
+from __future__ import annotations
+
+import gzip
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import torch
+
+import hpcps.torch as ht
+from hpcps.errors import DataError, NotBuiltError
+
+BIG = 2**62 + 1
+COLUMNS = {
+    "click": "label",
+    "price": ht.Column("price", "float", fill=-1),
+    "user": "int",
+    "city": "hash",
+    "ad": "hex",
+    "seen": ht.Column("seen", "int", split="|"),
+}
+PLAIN = f"click,price,user,city,ad,seen\n1,0.5,{BIG},Zürich,68fd1e64,1|2|3\n0,,,,,\n0,2,7,New York City,a,4\n"
+STORED = {
+    "seen": [[1, 2, 3], None, [4]],
+    "click": [True, False, False],
+    "price": [0.5, float("nan"), 2],
+    "user": [BIG, None, 7],
+    "city": ["Zürich", None, "New York City"],
+    "ad": ["68fd1e64", "", "0xA"],
+}
+
+
+def reference_hash(text: str) -> int:
+    data = text.encode()
+    state = len(data) * 0x9E3779B97F4A7C15 % 2**64
+    for start in range(0, len(data), 8):
+        state ^= int.from_bytes(data[start : start + 8], "little")
+        state = (state ^ state >> 30) * 0xBF58476D1CE4E5B9 % 2**64
+        state = (state ^ state >> 27) * 0x94D049BB133111EB % 2**64
+        state ^= state >> 31
+    return state >> 1
+
+
+WANTED = {
+    "click": [1, 0, 0],
+    "price": [0.5, -1, 2],
+    "user": [BIG, 0, 7],
+    "city": [reference_hash("Zürich"), 0, reference_hash("New York City")],
+    "ad": [0x68FD1E64, 0, 10],
+    "seen": [[1, 2, 3, 4], [0, 3, 3], [3, 0, 1]],
+}
+
+
+def parquet(columns: dict[str, Any], **options: Any) -> bytes:
+    sink = pa.BufferOutputStream()
+    pq.write_table(pa.table(columns), sink, **options)
+    return sink.getvalue().to_pybytes()
+
+
+def read(folder: Path, content: str | bytes, columns: Any = COLUMNS, **options: Any) -> dict[str, Any]:
+    (folder / "log").write_bytes(content.encode() if isinstance(content, str) else content)
+    (batch,) = ht.FileDataset(folder / "log", columns, **options).batches(10**6)
+    return {
+        key: [x.tolist() for x in each] if isinstance(each, tuple) else each.tolist() for key, each in batch.items()
+    }
+
+
+def by_line(change: Any) -> str:
+    return "".join(",".join(change(line.split(","))) + "\n" for line in PLAIN.splitlines())
+
+
+SPELLINGS = {
+    "plain": PLAIN,
+    "tabs": PLAIN.replace(",", "\t"),
+    "semicolons": "sep=;\n" + PLAIN.replace(",", ";"),
+    "spaces": PLAIN.replace(",", " , "),
+    "CRLF and BOM": "\ufeff" + PLAIN.replace("\n", "\r\n"),
+    "CR": PLAIN.replace("\n", "\r"),
+    "UTF-16": PLAIN.encode("utf-16"),
+    "title": "Clicks, by day\n\n" + PLAIN,
+    "blank rows": PLAIN.replace("\n", "\n,,,,,\n \n"),
+    "no last newline": PLAIN[:-1],
+    "capitals": PLAIN.replace("click,price", "Click,PRICE"),
+    "quotes": by_line(lambda cells: [f'"{cell}"' for cell in cells]),
+    "other order": by_line(reversed),
+    "a note over two lines": by_line(lambda cells: [*cells, "note" if "ad" in cells else '"a ""b"",\n\nc"']),
+    "inches": by_line(lambda cells: ['5" disk', *cells]),
+    "pandas": PLAIN.replace(",7,", ",7.0,").replace("0,,,,,", "False,NaN,NA,,,[]").replace("1|2|3", "[1| 2| 3]"),
+    "gzip": gzip.compress(PLAIN[:50].encode()) + gzip.compress(PLAIN[50:].encode()),
+    "Parquet": parquet(STORED),
+    "row groups": parquet(STORED, row_group_size=1),
+    "categories": parquet(STORED | {"city": pa.array(STORED["city"]).dictionary_encode()}),
+    "large types": parquet(STORED | {"seen": pa.array(STORED["seen"], pa.large_list(pa.uint8()))}),
+    "gzipped Parquet": gzip.compress(parquet(STORED)),
+}
+
+
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_spellings_are_read_alike(tmp_path: Path, spelling: str) -> None:
+    assert read(tmp_path, SPELLINGS[spelling]) == WANTED
+
+
+def test_options_for_text(tmp_path: Path) -> None:
+    assert read(tmp_path, PLAIN.encode("cp1252"), encoding="cp1252") == WANTED
+    assert read(tmp_path, PLAIN.replace(",", ";").replace(".", ","), decimal=",") == WANTED
+    rows = PLAIN.partition("\n")[2]
+    for content in (rows, "\ufeff" + rows, PLAIN, "a,b,c,d,e,f\n" + rows, SPELLINGS["other order"]):
+        assert read(tmp_path, content, names=list(COLUMNS)) == WANTED
+    with pytest.raises(DataError, match="cannot tell whether line 1 of .* is a header"):
+        read(tmp_path, "price,b,c,d,e,f\n" + rows, names=list(COLUMNS))
+
+
+def test_parquet_types_give_the_kinds(tmp_path: Path) -> None:
+    found = read(tmp_path, parquet(STORED), None)
+    assert found == WANTED | {"price": [0.5, 0, 2], "ad": list(map(reference_hash, STORED["ad"]))}
+
+
+def test_an_id_does_not_depend_on_the_stored_type(tmp_path: Path) -> None:
+    stored = {"a": [10**15, None], "b": [1e15, float("nan")], "c": [str(10**15), ""], "d": [None, None]}
+    found = read(tmp_path, parquet(stored), {"ids": ht.Column(list(stored), "hash", modulo=[7, 1000, 1000, 5])})
+    wanted = reference_hash(str(10**15))
+    assert found["ids"] == [[wanted % 7, wanted % 1000, wanted % 1000, 0], [0] * 4]
+    texts = ["é" * size + "x" * (size % 3) for size in range(30)]
+    assert ht.FileDataset.hash(texts).tolist() == list(map(reference_hash, texts))
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        (PLAIN + "\n1,2\n", "line 6 of .*log: it has 2 fields separated by ',', need 6"),
+        (PLAIN + PLAIN, "line 5 of .*: column 'click' is 'click', need 0 or 1"),
+        (PLAIN + ",1,,,,\n", "line 5 of .*: column 'click' is empty"),
+        (PLAIN.replace(",7,", ",7.5,"), "line 4 of .*: column 'user' is '7.5', need a whole number"),
+        (PLAIN.replace("68fd", "68fg"), "line 2 of .*: column 'ad' is '68fg1e64'"),
+        (PLAIN.replace("|3", "|x"), r"line 2 of .*: column 'seen' is '1\|2\|x', need a sequence"),
+        (PLAIN.replace("Z", '"Z').replace("New York City", '"NY"'), "line 2 of .*: a quote is not closed"),
+        (PLAIN.encode("cp1252"), "line 2 of .*: column 'city' .* pass its encoding="),
+        (PLAIN.replace("user", "buyer"), "it has no columns named 'user'"),
+        (gzip.compress(PLAIN.encode())[:-14], "line 4 of .*; copy the file again"),
+        (parquet(STORED)[:-9], "log: .*; copy or write the file again"),
+        (parquet(STORED | {"user": [1, 2, 2.5]}, row_group_size=2), "row 3 of .*: column 'user' is 2.5"),
+        ("", "all files are empty"),
+    ],
+    ids=range(13),
+)
+def test_damage_is_named(tmp_path: Path, content: str | bytes, said: str) -> None:
+    with pytest.raises(DataError, match=said):
+        read(tmp_path, content)
+
+
+def test_a_damaged_page_is_named_with_its_rows(tmp_path: Path) -> None:
+    content = bytearray(parquet({"n": np.arange(3000)}, row_group_size=1000, write_page_checksum=True))
+    content[len(content) // 2] ^= 1
+    with pytest.raises(DataError, match="rows 1001 to 2000 of .*log"):
+        read(tmp_path, bytes(content), ["n"])
+
+
+@pytest.mark.parametrize("note", ["x" * 24, '"' + "x" * 21 + '\n"', "y" * 30], ids=["aligned", "two lines", "plain"])
+def test_a_large_text_file_has_each_row_once_and_the_right_line_numbers(tmp_path: Path, note: str) -> None:
+    content = "n,note\n" + "".join(f"{n:06},{note}\n" for n in range(40_000))
+    assert read(tmp_path, content, {"n": "int"})["n"] == list(range(40_000))
+    line = content[: content.index("039000")].count("\n") + 1
+    with pytest.raises(DataError, match=f"line {line} of"):
+        read(tmp_path, content.replace("039000", "oops"), {"n": "int"})
+
+
+def test_directories_splits_and_digests(tmp_path: Path) -> None:
+    day = tmp_path / "monday"
+    day.mkdir()
+    for name, content in {"p10": "n\n5\n6\n", "p2": "n\n0\n1\n2\n3\n4\n", "p3": "", "p4": "n", "_log": "x"}.items():
+        (day / name).write_text(content)
+    dataset = ht.FileDataset(day)
+    train, test = dataset.split(3)
+    parts = (dataset, train, test, *train.split(2))
+    assert [next(each.batches(9))["n"].tolist() for each in parts] == [
+        [*range(7)],
+        [1, 2, 4, 6],
+        [0, 3, 5],
+        [2],
+        [1, 4, 6],
+    ]
+    assert len({each.digest() for each in parts}) == 5
+    assert ht.FileDataset(shutil.copytree(day, tmp_path / "copy") / "*").digest() == dataset.digest()
+    (day / "p10").write_text("n\n5\n7\n")
+    assert ht.FileDataset(day).digest() != dataset.digest()
+    (day / "p10").unlink()
+    with pytest.raises(DataError, match="p10: it was changed or removed"):
+        list(dataset.batches(9))
+
+
+def test_padding_keeps_the_latest_items() -> None:
+    ids, mask = ht.Jagged(*map(torch.tensor, WANTED["seen"])).padded(2, fill=9)
+    assert ids.tolist() == [[2, 3], [9, 9], [4, 9]]
+    assert torch.equal(mask, ids != 9)
+
+
+def test_without_pyarrow_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    with pytest.raises(NotBuiltError, match=r"hpcps\[files\]"):
+        ht.FileDataset("any")
