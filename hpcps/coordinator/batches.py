@@ -33,7 +33,7 @@ class Part:
     Args:
         starts: first sample of each member, including members without samples.
         counts: local batch size of each member.
-        share_frac: the group's fraction of a full global batch.
+        share_frac: the group's fraction of the batch's samples.
         terms: if samples have costs, what the members need to divide the group's samples among themselves.
     """
 
@@ -276,7 +276,7 @@ class Loader:
         if template is not None and template.grouping is grouping and not (is_tail or self.costs):
             batch = Batch(grouping, start, template.parts, num_waiting, shift=start - template.start)
         else:
-            parts = _cut(grouping, dict(zip(wanted, sizes, strict=True)), wanted=wanted, start=start)
+            parts = _cut(grouping, dict(zip(wanted, sizes, strict=True)), start=start)
             batch = Batch(grouping, start, parts, num_waiting)
             if not is_tail:
                 self.templates[self.last_sizes] = batch
@@ -288,23 +288,17 @@ class Loader:
         return batch
 
 
-def _cut(grouping: Grouping, counts: Mapping[int, int], *, wanted: Mapping[int, int], start: int) -> list[Part]:
-    """Lay out the groups' parts from sample ``start`` on; ``wanted`` has the sizes of a full batch."""
+def _cut(grouping: Grouping, counts: Mapping[int, int], *, start: int) -> list[Part]:
+    """Lay out the groups' parts from sample ``start`` on."""
     parts = []
-    weights = []
+    total = sum(counts.values())
     for group in grouping.groups:
         starts = {}
         own = {}
-        weight = 0
         for rank in group.workers:
             starts[rank], own[rank] = start, counts[rank]
             start += counts[rank]
-            weight += wanted[rank]
-        parts.append(Part(starts=starts, counts=own, share_frac=0.0))
-        weights.append(weight if parts[-1].num_samples else 0)
-    total = sum(weights)
-    for part, weight in zip(parts, weights, strict=True):
-        part.share_frac = weight / total
+        parts.append(Part(starts=starts, counts=own, share_frac=sum(own.values()) / total))
     return parts
 
 
