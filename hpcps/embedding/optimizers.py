@@ -49,8 +49,8 @@ class RowOptimizer:
         state: names of the state slots, at most 16, each with one float32 per weight. Checkpoints keep their order.
         is_row_wise: each slot has one value per row instead. Only for a kernel.
         initial_state: the option that gives the state of a new row; empty: it starts at 0.
-        is_adaptive: the size of an update does not depend on the scale of the gradient. A group's fraction of the
-            global batch then scales ``lr`` instead of the gradient.
+        is_adaptive: the size of an update does not depend on the scale of the gradient.
+        sums_squares: it adapts by the sum of all squared gradients, not by a moving average; see `_lr_factor`.
         step: the update in numpy; None: ``kernels.RowTable`` has the rule.
         kernel: the name of that rule, if it is not the entry's.
         lazy_options: further options of a kernel, with which the class changes rows outside the batch. Servers do not,
@@ -64,6 +64,7 @@ class RowOptimizer:
     is_row_wise: bool = False
     initial_state: str = ""
     is_adaptive: bool
+    sums_squares: bool = False
     step: StepFunction | None = None
     kernel: str = ""
     lazy_options: tuple[str, ...] = ()
@@ -77,6 +78,7 @@ _ADAGRAD = RowOptimizer(
     state=("sum",),
     initial_state="initial_accumulator_value",
     is_adaptive=True,
+    sums_squares=True,
     lazy_options=_DECAY,
 )
 _ROW_WISE = replace(_ADAGRAD, is_row_wise=True, kernel="rowwise_adagrad")
@@ -104,6 +106,7 @@ ROW_OPTIMIZERS = {
         options=("lr", "l1", "l2", "beta"),
         state=("sum", "penalty"),
         is_adaptive=True,
+        sums_squares=True,
     ),
 }
 """Keyed by `TableSpec.rule`."""
@@ -148,7 +151,8 @@ def update_rows(
         ids: one array per worker.
         gradients: one flat array per worker, ``spec.dim`` values per id.
         options: the current numeric options of the table's parameter group.
-        batch_frac: the group's fraction of a full global batch.
+        batch_frac: the group's fraction of a full global batch; it turns the group's mean gradient into its part of
+            that batch's.
         step: number of this step of the table, from 1.
     """
     optimizer = ROW_OPTIMIZERS[spec.rule]
@@ -156,16 +160,16 @@ def update_rows(
     for name in optimizer.lazy_options:
         if options.get(name):
             used[name] = options[name]
-    factor = batch_frac
-    if optimizer.is_adaptive:
-        used["lr"] = batch_frac * used["lr"]
-        factor = 1.0
+    lr_factor = _lr_factor(optimizer, batch_frac)
+    used["lr"] *= lr_factor
+    if "lr_decay" in used:  # step counts the steps of all groups
+        used["lr_decay"] *= batch_frac
     if optimizer.step is None:
         if spec.decoupled_decay:
-            used["decoupled_decay"] = used.pop("weight_decay", 0.0)
+            used["decoupled_decay"] = used.pop("weight_decay", 0.0) * batch_frac / (lr_factor or 1.0)
         if spec.rule in ("adam", "adamw"):  # they add eps after the bias correction, and SparseAdam before it
             used["eps"] *= math.sqrt(1 - used["beta2"] ** step)
-        table.step(ids, gradients, factor, used | {"step": step} if optimizer.state else used)
+        table.step(ids, gradients, batch_frac, used | {"step": step} if optimizer.state else used)
         return
     unique, inverse = np.unique(np.concatenate(ids), return_inverse=True)
     weight, grad = np.empty((2, unique.size, spec.dim), np.float32)
@@ -175,5 +179,15 @@ def update_rows(
     table.write(unique, weight.reshape(-1), spec.initial_state)  # stores the new rows, with their initial state
     table.read(unique, weight.reshape(-1), state.reshape(-1))
     slots = {name: state[:, index] for index, name in enumerate(optimizer.state)}
-    optimizer.step(weight, grad * np.float32(factor), slots, used | {"step": step})
+    optimizer.step(weight, grad * np.float32(batch_frac), slots, used | {"step": step})
     table.restore(unique, weight.reshape(-1), state.reshape(-1))
+
+
+def _lr_factor(optimizer: RowOptimizer, batch_frac: float) -> float:
+    """Return the factor of ``lr`` with which the groups' steps together move rows about as far as one pooled step.
+
+    A row's gradients from different groups are nearly uncorrelated, or only one group has any. Their squares therefore
+    add up to that of the pooled gradient, and a sum of squares needs no factor. A moving average sees only one group's
+    part of that square, as with a smaller batch, for which Adam's rate scales with the square root.
+    """
+    return math.sqrt(batch_frac) if optimizer.is_adaptive and not optimizer.sums_squares else 1.0
