@@ -2,8 +2,10 @@
 
 One group can reduce its gradient and step the script's own optimizer on every member, and so can each group that makes
 local steps. Several groups that push gradients share one optimizer on the servers. Some features require the servers,
-such as embedding tables. Others only prefer them, such as 16-bit parameters, and that preference counts only if the
+such as sharded gradients. Others only prefer them, such as 16-bit parameters, and that preference counts only if the
 servers can run the optimizer. A setting that contradicts a requirement is an error.
+
+The decision is about the dense parameters: the servers always update the rows of embedding tables.
 """
 
 from __future__ import annotations
@@ -67,15 +69,15 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
         ConfigError: ``optimizer_on=workers`` is set, or ``local_steps`` has a number, but a feature needs the servers.
     """
     may_split = config.sync_mode != "sync" and facts.num_workers > 1
+    steps_locally = may_split and config.wants_local_steps
     needs = {
         "optimizer_on=servers": config.optimizer_on == "servers",
-        "the model has embedding tables on the servers": facts.has_tables,
+        "the model has embedding tables on the servers": facts.has_tables and not steps_locally,
         "with gradients='sharded' no worker has the full gradient": facts.is_sharded,
         "overlap=1 computes the next step while the servers apply this one": config.overlap > 0
         and not facts.is_embedded,
     }
     need = next((reason for reason, holds in needs.items() if holds), "")
-    steps_locally = may_split and config.wants_local_steps
     is_demanded = steps_locally and config.fixed_period > 0
     if need and is_demanded:
         raise ConfigError(

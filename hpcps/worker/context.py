@@ -41,3 +41,9 @@ class WorkerContext:
             device=emulated,
         )
         self.flow = ControlFlow(client, self.batch, self.metrics)
+
+    @property
+    def batch_frac(self) -> float:
+        """The group's fraction of the global batch; outside a loader's loop, its fraction of the workers."""
+        assignment = self.batch.assignment
+        return assignment.batch_frac if assignment is not None else len(self.client.group.workers) / self.num_workers

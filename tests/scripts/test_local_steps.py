@@ -466,16 +466,16 @@ def test_an_export_is_the_merged_model(folder, tmp_path):
 # --- what needs the servers' optimizer -----------------------------------------------------------------
 
 
-def with_table(job):
-    model = nn.Sequential(ht.ServerEmbedding(10, 4), nn.Linear(4, 1))
-    ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+def with_sharded_gradients(job):
+    model = nn.Linear(4, 1)
+    ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job, gradients="sharded")
     return job.loop.stepper.site.on_servers
 
 
-def test_embedding_tables_are_refused_by_name_and_auto_pushes_gradients_for_them():
-    with pytest.raises(ConfigError, match="cannot accept local_steps=4: .* embedding tables"):
-        run_ranks(with_table, num_workers=4, config=settings())
-    assert all(run_ranks(with_table, num_workers=4, config=settings(local_steps="auto")).results)
+def test_sharded_gradients_are_refused_by_name_and_auto_pushes_gradients_for_them():
+    with pytest.raises(ConfigError, match="cannot accept local_steps=4: .* gradients='sharded'"):
+        run_ranks(with_sharded_gradients, num_workers=4, config=settings())
+    assert all(run_ranks(with_sharded_gradients, num_workers=4, config=settings(local_steps="auto")).results)
 
 
 @pytest.mark.slow

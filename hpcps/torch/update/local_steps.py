@@ -8,6 +8,7 @@ from typing import Any
 
 from hpcps.core.layout import TensorSpec
 from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.shard_reducer import group_reducer
@@ -30,14 +31,21 @@ class LocalUpdate(WorkerUpdate):
         worker: this worker.
         models: all models of the job.
         specs: their parameters.
+        hooks: the hooks of the features, which push in every step.
 
     Attributes:
         merger: exchanges the group's changes.
     """
 
-    def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], specs: Sequence[TensorSpec]) -> None:
+    def __init__(
+        self,
+        worker: WorkerContext,
+        models: Sequence[TrainedModel],
+        specs: Sequence[TensorSpec],
+        hooks: Sequence[StepHooks],
+    ) -> None:
         params = [param for model in models for param in model.params]
-        super().__init__(worker, models, group_reducer(worker, params, specs))
+        super().__init__(worker, models, group_reducer(worker, params, specs), hooks)
         parameters = ShardParameters(params, lambda: [model.optimizer for model in models])
         self.merger = Merger(worker.client, parameters, num_optimizers=len(models))
 
@@ -65,12 +73,10 @@ class LocalUpdate(WorkerUpdate):
     ) -> float:
         waited_s = super().apply(gradients, optimizer_index, num_steps=num_steps, run=run)
         summed = gradients.state.last
-        assignment = self._worker.batch.assignment
-        even_frac = len(self._client.group.workers) / self._worker.num_workers
         return waited_s + self.merger.after_step(
             optimizer_index,
             weight=summed.step_weight,
-            batch_frac=assignment.batch_frac if assignment is not None else even_frac,
+            batch_frac=self._worker.batch_frac,
             num_arrived=int(summed.rows[:, _FIRST_COUNT + optimizer_index].min()),
         )
 

@@ -129,10 +129,9 @@ class ServerUpdate:
         present = self._gather(summed.present, computed=computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)
-        assignment = self._worker.batch.assignment
         contribution = Contribution(
             weight=summed.step_weight,
-            share_frac=assignment.batch_frac if assignment is not None else 1.0,
+            share_frac=self._worker.batch_frac,
             options=self._group_options(optimizer_index, num_steps),
             present=present,
             sample_cost=metrics.sample_cost,

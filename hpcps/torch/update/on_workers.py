@@ -10,13 +10,14 @@ import contextlib
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeGuard
 
 import numpy as np
 import torch
 
 from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.server.rules import restore_numbers_
@@ -36,16 +37,20 @@ class WorkerUpdate:
         worker: this worker.
         models: all models of the job.
         reducer: sums their gradients over the group.
+        hooks: the hooks of the features, which push in every step.
 
     Attributes:
         transfer: moves the state to and from the servers.
         source: if some members skipped the last step, the index of one that made it.
     """
 
-    def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
+    def __init__(
+        self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer, hooks: Sequence[StepHooks]
+    ) -> None:
         self._worker = worker
         self._client = worker.client
         self._models = models
+        self._hooks = hooks
         self.reducer = reducer
         self._replicas = Replicas(worker.client, models, reducer.params)
         self.transfer = StateTransfer(worker, models, reducer)
@@ -75,9 +80,32 @@ class WorkerUpdate:
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
+        self._client.commit_step(gradients.state.num_reduced)
+        optimizer = self._models[optimizer_index].optimizer
+        # The features take their gradients before the optimizer can see them, and the servers work while it steps.
+        if not getattr(optimizer, "_optimizer_step_pre_hooks", None):
+            return self._push(optimizer_index, num_steps) + self._update(gradients, optimizer_index, run)
+        push_once = cache(partial(self._push, optimizer_index, num_steps))
+
+        def after_own_hooks(*_: object) -> None:  # those of the script may set the learning rate
+            push_once()
+
+        with optimizer.register_step_pre_hook(after_own_hooks):
+            waited_s = self._update(gradients, optimizer_index, run)
+        push_once()  # also if this member has made no step
+        return waited_s
+
+    def _push(self, optimizer_index: int, num_steps: int) -> float:
+        """Let the features push their part of the step, and return the seconds that this took."""
+        began_s = time.monotonic()
+        for hook in self._hooks:
+            hook.push(optimizer_index, share_frac=self._worker.batch_frac, num_steps=num_steps)
+        return time.monotonic() - began_s
+
+    def _update(self, gradients: GroupGradients, optimizer_index: int, run: Callable[[], object] | None) -> float:
+        """Step the script's optimizer on all members alike, and return the seconds spent waiting for them."""
         summed = gradients.state.last
         metrics = self._worker.metrics
-        self._client.commit_step(gradients.state.num_reduced)
         if self._is_alone:
             if summed.total_weight > 0 and run is not None:
                 self._step(run)

@@ -53,7 +53,7 @@ class UpdateSite:
         models: all models of the job.
         specs: their parameters.
         facts: the input of `place_optimizer`.
-        hooks: the hooks of the features, for `ServerUpdate`.
+        hooks: the hooks of the features, for the update.
 
     Raises:
         ConfigError: the job needs servers that cannot run an optimizer, or the settings are contradictory.
@@ -255,7 +255,7 @@ class UpdateSite:
             if isinstance(self.update.reducer, ChunkReducer):
                 self.update.reducer.drop_residuals()  # those of gradients cannot be added to a change
             self._choose_transport()
-            self.update = LocalUpdate(self._worker, self._models, self._specs)
+            self.update = LocalUpdate(self._worker, self._models, self._specs, self._hooks)
         return self.update
 
     def _choose_transport(self) -> None:
@@ -299,7 +299,7 @@ class UpdateSite:
                 choose_exchange(self._client, self._model_bytes, on_gpu=on_gpu)
                 self._exchange = GroupExchange(self._client)
             reducer = ChunkReducer(params, [each.codec for each in self._specs], self._client, self._exchange)
-        self.update = update = WorkerUpdate(self._worker, self._models, reducer)
+        self.update = update = WorkerUpdate(self._worker, self._models, reducer, self._hooks)
         self._num_unchecked = len(self._models)
         return update
 
