@@ -154,6 +154,8 @@ def _api() -> Iterator[str]:
             yield from _entry(f"## {name}", kind, is_constructed=kind is not Job)
             for member, value in _members(kind):
                 yield from _entry(f"### {name.removeprefix('ht.')}.{member}", value)
+        elif kind not in (hpcps.init, hpcps.run):
+            yield from _entry(f"## {name}", kind)
     for name in adapter.__all__:
         yield from _entry(f"## hpcps.integrations.ddp.{name}", getattr(adapter, name))
     yield "## hpcps.errors"
