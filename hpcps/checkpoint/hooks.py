@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hpcps.checkpoint.reader import CheckpointReader
+from hpcps.checkpoint.saved_table import SavedTable
 from hpcps.comm.channel import Array
 
 __all__ = ["SnapshotHook"]
@@ -55,3 +56,7 @@ class SnapshotHook(abc.ABC):
     @abc.abstractmethod
     def apply_checkpoint(self) -> None:
         """Replace the state by what was read. Must not fail."""
+
+    def start_from(self, table: int, saved: SavedTable) -> str:
+        """Give one of the job's tables the rows of another job, if the feature holds it; say what it got."""
+        return ""

@@ -57,6 +57,16 @@ class Admission:
             [each[mask].reshape(-1) for each, mask in zip(rows, masks, strict=True)],
         )
 
+    def admit_loaded(self, ids: Array) -> None:
+        """Treat ids whose rows were loaded without an access table as admitted, and as used in this step."""
+        accesses = np.tile(np.array([self._spec.admit_after, self._step], np.float32), ids.size)
+        self._accesses.restore(ids, accesses, np.empty(0, np.float32))
+
+    def restore(self, ids: Array, accesses: Array, *, saved_step: int) -> None:
+        """Store rows of an access table that was saved at ``saved_step``; each id keeps its age."""
+        shifted = accesses + np.array([0, self._step - saved_step], np.float32)
+        self._accesses.restore(ids, shifted.reshape(-1), np.empty(0, np.float32))
+
     def evict(self, table: kernels.RowTable) -> Array:
         """Evict the expired rows in one part of the table, and return their ids.
 
@@ -67,6 +77,8 @@ class Admission:
             return np.empty(0, np.int64)
         ids = self._accesses.touched(self._step // period % NUM_PARTS)
         expired = ids[self._step - self._look_up(ids)[:, 1] >= self._spec.expire_after]
+        if self._spec.padding_idx is not None:  # it would return with random values
+            expired = expired[expired != self._spec.padding_idx]
         table.forget(expired)
         self._accesses.forget(expired)
         return expired

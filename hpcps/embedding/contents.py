@@ -5,14 +5,17 @@ from __future__ import annotations
 import contextlib
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 
+from hpcps.checkpoint.keyed_rows import KeyedRows
+from hpcps.comm.channel import Array
 from hpcps.core.units import format_bytes
 from hpcps.embedding.cache import CachedRows
+from hpcps.embedding.messages import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.modules import ANY_ID
 from hpcps.embedding.specs import TrainedTable
 from hpcps.embedding.state import TableState
@@ -25,6 +28,18 @@ from hpcps.worker.training_loop import TrainingLoop
 __all__ = ["TableContents"]
 
 logger = logging.getLogger(__name__)
+
+
+class _InitialRows(StepHooks):
+    """Frees the initial rows of tables at the first gradient, after which no further optimizer resets the servers."""
+
+    def __init__(self, modules: Iterable[TableState], steps: Steps) -> None:
+        self._modules = list(modules)
+        self._steps = steps
+
+    def check_step(self, optimizer_index: int) -> None:
+        while self._modules and self._steps.num_gradients:
+            self._modules.pop().release_first_values()
 
 
 class TableContents(StepHooks, ABC):
@@ -56,6 +71,24 @@ class TableContents(StepHooks, ABC):
             elif padding is not None:
                 self._rows.load(number, np.array([padding]), np.zeros((1, table.spec.dim), np.float32))
         self._rows.barrier()
+        for table in self._tables if not is_first else ():
+            table.module.first_values = None
+        self._steps.hooks.append(_InitialRows((table.module for table in self._tables), self._steps))
+
+    def placeholders(self) -> list[torch.Tensor]:
+        """Return the weight of each table."""
+        return [table.module.weight for table in self._tables]
+
+    def before_load(self) -> None:
+        """Wait until no worker uses rows, and forget those that this one has. Collective over the workers."""
+        if self._tables:
+            self._drop_prefetched()
+            self._rows.barrier()
+            self._rows.invalidate()
+
+    def note_loaded(self, table: int) -> None:
+        """Record that the servers have read a table's rows from a file."""
+        self._tables[table].module._has_moved = True
 
     def read_all(self, table: int) -> torch.Tensor | None:
         """Return all rows for a module's ``state_dict``; or None, with a warning, if that is not possible."""
@@ -74,24 +107,22 @@ class TableContents(StepHooks, ABC):
         self._metrics.resume()
         return matrix
 
-    def write_all(self, table: int, module: TableState, matrix: torch.Tensor) -> None:
-        """Replace all rows with the first worker's matrix. Collective over the workers."""
+    def write_all(self, table: int, module: TableState, rows: torch.Tensor | KeyedRows | None) -> None:
+        """Replace all rows with the first worker's; None only warns. Collective over the workers."""
         name = self._tables[table].spec.name
-        if not matrix.numel() or module is not self._tables[table].module:
-            why = "a copy of a model has none of its own" if matrix.numel() else "the loaded state lacks them"
+        if rows is None or module is not self._tables[table].module:
+            why = "a copy of a model has none of its own" if rows is not None else "the loaded state lacks them"
             self.warn(f"the rows of table {name!r} stay as they are: {why}")
             return
         self._loop.before_collective(f"loads the rows of table {name!r}")
         self._loop.client.end_of_data()
         self._metrics.pause()
-        self._drop_prefetched()
-        self._rows.barrier()
+        self.before_load()
         if self._loop.worker.worker_index == 0:
-            self._write(table, matrix)
+            self._write(table, rows)
             if not self._steps.num_gradients:  # a further optimizer would reset the servers
-                module.initialize_from(matrix)
+                module.keep_rows(rows)
         self._rows.barrier()
-        self._rows.invalidate()
         self._metrics.resume()
 
     @contextlib.contextmanager
@@ -109,10 +140,32 @@ class TableContents(StepHooks, ABC):
             self._warned.add(text)
             logger.warning("%s", text)
 
-    def _write(self, table: int, matrix: Any) -> None:
-        for index, piece in enumerate(iter_chunks(matrix)):
-            self._rows.load(table, index * CHUNK_ROWS + np.arange(len(piece)), piece)
-            self._rows.flush()
+    def _write(self, table: int, given: Any) -> None:
+        if not isinstance(given, KeyedRows):
+            pieces = enumerate(iter_chunks(given))
+            self._send(table, ((index * CHUNK_ROWS + np.arange(len(piece)), piece) for index, piece in pieces))
+            return
+        rank = self._loop.client.rank
+        seed, scale = given.initial or ("", 0.0)
+        self._tell_servers(BeginTableLoad(rank=rank, table=table, seed=str(seed), scale=scale))
+        self._send(table, given.chunks(CHUNK_ROWS))
+        self._tell_servers(EndTableLoad(rank=rank, table=table))
+
+    def _send(self, table: int, chunks: Iterable[tuple[Array, Array]]) -> None:
+        """Send each chunk while the servers store the previous one, and wait until they have all."""
+        pending = self._rows.request({})
+        for ids, rows in chunks:
+            self._rows.load(table, ids, rows)
+            self._rows.wait(pending)
+            pending = self._rows.request({})
+        self._rows.wait(pending)
+
+    def _tell_servers(self, message: BeginTableLoad | EndTableLoad) -> None:
+        client = self._loop.client
+        acks: list[TableLoadAck] = []
+        client.control.register(TableLoadAck, acks.append)
+        client.control.send_to_servers(message)
+        client.control.wait("the servers to load a table", until=lambda: len(acks) == len(client.roles.servers))
 
     def _why_no_matrix(self, spec: TableSpec) -> str:
         if self.is_over:

@@ -9,11 +9,14 @@ from typing import Any
 from hpcps import kernels
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.reader import CheckpointReader
+from hpcps.checkpoint.saved_table import SavedTable
 from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.names import plain_name
+from hpcps.embedding.messages import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.protocol import is_row_message
 from hpcps.embedding.server import RowServer
 from hpcps.embedding.snapshot import RowSnapshot
+from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.feature import Feature, ServerContext
 from hpcps.server.parts import ServerParts
@@ -33,6 +36,7 @@ class EmbeddingFeature(Feature, SnapshotHook):
         self._rows: RowServer | None = None
         self._sizes: list[list[str | int]] = []
         """Name, number of rows and width of each table."""
+        self._rules: list[str] = []
         self._snapshot: RowSnapshot | None = None
 
     def open(self, parts: ServerParts) -> None:
@@ -46,6 +50,9 @@ class EmbeddingFeature(Feature, SnapshotHook):
             context.channel, context.index, tables, memory=memory, folder=spill_dir, device=context.emulated
         )
         self._sizes = [[table.name, table.num_rows, table.dim] for table in tables]
+        self._rules = [table.rule for table in tables]
+        context.handlers.on_control(BeginTableLoad, self._on_load)
+        context.handlers.on_control(EndTableLoad, self._on_load)
         for kind in filter(is_row_message, BulkKind):
             context.handlers.on_bulk(kind, self._on_rows)
 
@@ -59,6 +66,13 @@ class EmbeddingFeature(Feature, SnapshotHook):
         self._opened.on_bulk(bulk)
         self._context.channel.timeline.add("apply", began_s, what="rows of tables")
 
+    def _on_load(self, message: BeginTableLoad | EndTableLoad) -> None:
+        if isinstance(message, BeginTableLoad):
+            self._opened.begin_load(message.table, (int(message.seed), message.scale) if message.seed else None)
+        else:
+            self._opened.end_load(message.table)
+        self._context.channel.send(message.rank, encode_control(TableLoadAck(server=self._context.index)))
+
     @property
     def _opened(self) -> RowServer:
         assert self._rows is not None  # messages about rows and checkpoints come after the shard layout
@@ -67,15 +81,18 @@ class EmbeddingFeature(Feature, SnapshotHook):
     # --- snapshot hook -----------------------------------------------------------------------------
 
     def index_fields(self) -> dict[str, Any]:
-        """The names and sizes of the tables."""
-        return {"tables": self._sizes}
+        """The names, sizes and row optimizers of the tables."""
+        return {"tables": self._sizes, "table_rules": self._rules}
 
     def mismatches(self, index: Mapping[str, Any]) -> list[str]:
-        """A checkpoint must have tables of the same names and sizes."""
+        """A checkpoint must have tables of the same names, sizes and row optimizers."""
         saved, own = (
             [[plain_name(str(name)), *size] for name, *size in each] for each in (index.get("tables", []), self._sizes)
         )
-        return [f"its embedding tables were {saved}, are {own}"] if saved != own else []
+        if saved != own:
+            return [f"its embedding tables were {saved}, are {own}"]
+        rules = zip(own, index.get("table_rules", self._rules), self._rules, strict=True)
+        return [f"table {name!r} was trained by {old}, now {new}" for (name, *_), old, new in rules if old != new]
 
     def begin_snapshot(self) -> None:
         """Begin a copy-on-write snapshot of the stored rows."""
@@ -104,3 +121,7 @@ class EmbeddingFeature(Feature, SnapshotHook):
     def apply_checkpoint(self) -> None:
         """Load the rows that belong to this server."""
         self._opened.apply_checkpoint()
+
+    def start_from(self, table: int, saved: SavedTable) -> str:
+        """Load those of another job's rows that belong to this server."""
+        return self._opened.start_from(table, saved)

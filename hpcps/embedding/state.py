@@ -5,10 +5,13 @@ from __future__ import annotations
 import copy
 from typing import Any, Protocol, TypeVar
 
+import numpy as np
 import torch
+from torch.nn import functional
 
+from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, initial_rows
 from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, refuse_gradients
-from hpcps.errors import ConfigError
+from hpcps.errors import ConfigError, DataError
 from hpcps.protocol.table_spec import ANY_ID
 
 __all__ = ["TableHost", "TableState"]
@@ -26,8 +29,8 @@ class TableHost(Protocol):
     def read_all(self, table: int) -> torch.Tensor | None:
         """All rows, for a module's ``state_dict``; None if they are unavailable."""
 
-    def write_all(self, table: int, module: TableState, matrix: torch.Tensor) -> None:
-        """Overwrite all rows. Collective over the workers."""
+    def write_all(self, table: int, module: TableState, rows: torch.Tensor | KeyedRows | None) -> None:
+        """Overwrite all rows; None only warns. Collective over the workers."""
 
     def warn(self, text: str) -> None:
         """Log a warning, once per text."""
@@ -87,7 +90,7 @@ class TableState(torch.nn.Module):
         self.expire_after = expire_after
         self.seed = int(torch.randint(2**62, (), device=_real_device(None))) if seed is None else seed
         self.first_values: Any = None
-        """The initial rows, as any matrix that supports slicing; None: random initialization."""
+        """The initial rows, as `KeyedRows` or any matrix that supports slicing; None: random, or already sent."""
         self.weight = torch.nn.Parameter(
             torch.empty(0, embedding_dim, device=_real_device(device), dtype=dtype), requires_grad=not _freeze
         )
@@ -100,7 +103,7 @@ class TableState(torch.nn.Module):
         self._number = 0
         self._name = ""
         self._has_moved = False
-        """True if the rows on the servers may differ from their initial values."""
+        """True if the table is trained in a job or has loaded rows, so that they may differ from the first ones."""
         self._guard()
         if _weight is not None:
             self._check_matrix(_weight)
@@ -138,6 +141,26 @@ class TableState(torch.nn.Module):
     def begin_with(self, matrix: torch.Tensor) -> None:
         """Alias of `initialize_from`."""
         self.initialize_from(matrix)
+
+    def keep_rows(self, rows: torch.Tensor | KeyedRows) -> None:
+        """Use a copy of loaded rows as the initial ones.
+
+        :meta private:
+        """
+        if not isinstance(rows, KeyedRows):
+            self.initialize_from(rows)
+            return
+        shape = len(rows.ids), self.embedding_dim
+        values = concat_chunks(iter_chunks(rows.rows), shape) if shape[0] else torch.empty(shape, device="cpu")
+        self.first_values = KeyedRows(rows.ids.clone(), values, rows.initial)
+
+    def release_first_values(self) -> None:
+        """Free the initial rows, unless they stay the current ones and so can start the table in another job.
+
+        :meta private:
+        """
+        if self._has_moved:
+            self.first_values = None
 
     def take_weight(self, name: str) -> None:
         """Adopt a matrix that the script assigned to ``weight`` as the initial rows. ``DistributedOptimizer`` calls
@@ -196,7 +219,7 @@ class TableState(torch.nn.Module):
         """Pickle the rows, as the initial values for another job, but not the connection to the servers."""
         if facts := getattr(self.weight, "facts", None):
             facts.is_pickling = True
-        return {**self._state(), "_source": None, "first_values": self._matrix()}
+        return {**self._state(), "_source": None, "first_values": self._keyed_rows() or self._matrix()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__ |= state
@@ -225,20 +248,55 @@ class TableState(torch.nn.Module):
             return self.weight.detach()
         return self.first_values if isinstance(self.first_values, torch.Tensor) else None
 
+    def _keyed_rows(self) -> KeyedRows | None:
+        """The ids and rows that a table without a job has loaded."""
+        is_local = self._source is None and not self.weight.numel()
+        return self.first_values if is_local and isinstance(self.first_values, KeyedRows) else None
+
+    def _local_rows(self, unique_ids: torch.Tensor) -> torch.Tensor | None:
+        """The rows of a table that belongs to no job, on the device that holds them; None if it has loaded none."""
+        keyed = self._keyed_rows()
+        if keyed is None:
+            matrix = self._matrix()
+            return None if matrix is None else functional.embedding(unique_ids.to(matrix.device), matrix)
+        ids = unique_ids.cpu().long().numpy()
+        if (outside := ids[(ids < 0) | (ids > self.num_embeddings - 1)]).size:
+            raise DataError(
+                f"cannot look up id {outside[0]}: the table has {self.num_embeddings} rows; correct the data, or make"
+                " the table larger"
+            )
+        if self.num_embeddings == ANY_ID:
+            rows = np.zeros((ids.size, self.embedding_dim), np.float32)
+        else:
+            own = self.seed, 1.0 if self.std is None else self.std
+            rows = initial_rows(ids, self.embedding_dim, keyed.initial or own)
+        if self.padding_idx is not None:
+            rows[ids == self.padding_idx] = 0
+        keyed.look_up(ids, rows)
+        return torch.from_numpy(rows)
+
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        if not keep_vars and (matrix := self._matrix()) is not None:
+        if not keep_vars and (keyed := self._keyed_rows()) is not None:
+            del destination[f"{prefix}weight"]
+            destination.update(keyed.entries(prefix))
+        elif not keep_vars and (matrix := self._matrix()) is not None:
             destination[f"{prefix}weight"] = matrix
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
-        """Load the rows; an empty weight in the state dict leaves them unchanged."""
+        """Load a matrix, or the ids and rows of an export; an empty weight leaves the rows unchanged."""
         key = f"{prefix}weight"
         hooks = self._load_state_dict_pre_hooks
         for hook in hooks.values():  # they may rename or resize the matrix
             hook(state_dict, prefix, *others)
         is_changed = self._is_changed
-        if key in state_dict and not self.weight.numel():
-            self._take_matrix(state_dict[key])
+        if (keyed := KeyedRows.find(state_dict, prefix)) is not None:
+            self._take_rows(keyed)
+            is_changed = False
+            taken = [prefix + name for name in ENTRIES]
+            state_dict = {name: each for name, each in state_dict.items() if name not in taken} | {key: self.weight}
+        elif key in state_dict and not self.weight.numel():
+            self._take_rows(state_dict[key] if state_dict[key].numel() else None)
             is_changed &= not state_dict[key].numel()
             state_dict = {**state_dict, key: self.weight}
         self._load_state_dict_pre_hooks = {}
@@ -248,23 +306,35 @@ class TableState(torch.nn.Module):
             self._load_state_dict_pre_hooks = hooks
         self._unchanged = self.weight._version - is_changed
 
-    def _take_matrix(self, matrix: torch.Tensor) -> None:
-        if matrix.numel():
-            self._check_matrix(matrix)
+    def _take_rows(self, rows: torch.Tensor | KeyedRows | None) -> None:
+        if isinstance(rows, KeyedRows):
+            self._check_keyed(rows)
+        elif rows is not None:
+            self._check_matrix(rows)
         if self._source is not None and not self._source.is_over:
-            self._source.write_all(self._number, self, matrix)
-            self._has_moved |= matrix.numel() > 0
-        elif matrix.numel():
+            self._source.write_all(self._number, self, rows)
+            self._has_moved |= rows is not None
+        elif rows is not None:
             self._source = None
-            self._has_moved = False
+            self._has_moved = isinstance(rows, KeyedRows)
+            if self.weight.numel():  # a matrix that the script has assigned
+                self.weight.data = self.weight.new_empty(0, self.embedding_dim)
             self._guard()
-            self.initialize_from(matrix)
+            self.keep_rows(rows)
 
     def _refuse_late_weight(self) -> None:
         if self.weight.numel():
             raise ConfigError(
                 f"cannot replace the weight of table {self._name!r}: the table has already joined a job; assign it"
                 " before the DistributedOptimizer is created, or use load_state_dict"
+            )
+
+    def _check_keyed(self, keyed: KeyedRows) -> None:
+        largest = int(keyed.ids[-1]) if len(keyed.ids) else 0
+        if keyed.rows.shape[1] != self.embedding_dim or largest >= self.num_embeddings:
+            raise ConfigError(
+                f"cannot set the rows of {self!r}: got rows of {keyed.rows.shape[1]} values with ids up to {largest};"
+                " give the table the size of the exported one"
             )
 
     def _check_matrix(self, matrix: Any) -> None:

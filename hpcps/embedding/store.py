@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 
 from hpcps import kernels
 from hpcps.checkpoint.reader import CheckpointReader
+from hpcps.checkpoint.saved_table import Chunk, SavedTable, saved_tables
 from hpcps.comm.channel import Array
-from hpcps.embedding.admission import access_spec
+from hpcps.embedding.admission import Admission, access_spec
 from hpcps.embedding.optimizers import make_table, state_dim
 from hpcps.embedding.partition import initial_partition
+from hpcps.embedding.protocol import NUM_PARTS
 from hpcps.embedding.snapshot import RowSnapshot
-from hpcps.protocol.table_spec import TableSpec
+from hpcps.protocol.table_spec import ANY_ID, TableSpec
 
 __all__ = ["TableStore"]
-
-_CHUNK_ROWS = 1 << 16
-"""Rows read from a checkpoint at a time, because a table may be larger than memory."""
-_SAVED = ("ids", "values", "state", "steps", "seed", "scale")
 
 
 class TableStore:
@@ -36,6 +34,7 @@ class TableStore:
         folder: str,
     ) -> None:
         self._server = server
+        self._num_tables = len(tables)
         tracked = tables if any(spec.tracks_accesses for spec in tables) else ()
         self._specs = [*tables, *map(access_spec, tracked)]
         """The job's tables, followed by an access table for each if any of them uses admission or expiry."""
@@ -43,7 +42,9 @@ class TableStore:
         self._directory = folder
         self._tables = [make_table(spec, memory) for spec in self._specs]
         self._num_steps = [0] * len(self._specs)
-        self._saved: list[dict[str, Array]] = []
+        self._saved: list[SavedTable] = []
+        self._replaced: dict[int, kernels.RowTable] = {}
+        """The previous rows of a table, from `begin_load` to `end_load`."""
         self._partition = initial_partition([1.0] * num_servers)
 
     def snapshot(self) -> RowSnapshot:
@@ -66,27 +67,105 @@ class TableStore:
         Raises:
             StorageError: a file is damaged.
         """
-        self._saved = saved.tables() if self._tables else []
+        self._saved = saved_tables(saved.metadata["tables"], saved.tables()) if self._tables else []
 
     def apply_checkpoint(self) -> None:
         """Restore this server's rows from the checkpoint passed to `read`."""
-        per_server = self._saved
+        tables = self._saved
         self._saved = []
-        for index, spec in enumerate(self._specs if per_server else ()):
-            if f"{index}/seed" not in per_server[0]:
-                break  # the checkpoint has no access tables
-            seed, scale = (per_server[0][f"{index}/{key}"][0] for key in ("seed", "scale"))
-            self._specs[index] = dataclasses.replace(spec, seed=int(seed), scale=float(scale))
-            table = self._tables[index] = make_table(self._specs[index], self._memory)
-            for arrays in per_server:
-                ids, values, state, steps, *_ = (arrays[f"{index}/{name}"] for name in _SAVED)
-                owned = np.flatnonzero(self._partition.owners(ids) == self._server)
-                for rows in np.array_split(owned, owned.size // _CHUNK_ROWS + 1):
-                    table.restore(ids[rows], _select_rows(values, ids.size, rows), _select_rows(state, ids.size, rows))
-                self._num_steps[index] = int(steps[0])
+        for index, saved in enumerate(tables):
+            self._reset(index, saved.initial)
+            self._fill(index, saved, with_state=True)
+
+    def start_from(self, index: int, saved: SavedTable) -> str:
+        """Give a table the rows of another job's table of the same width; returns what it got, for the log."""
+        spec = self._specs[index]
+        initial = saved.initial
+        if initial is not None and spec.num_rows == ANY_ID:  # std matters only for new ids, so the script decides
+            initial = initial[0], spec.scale
+        previous = self._reset(index, initial)
+        for part in range(NUM_PARTS) if spec.num_rows > saved.num_rows else ():
+            ids = previous.touched(part)
+            self._copy_rows(index, previous, ids[ids >= saved.num_rows])
+        self._fill(index, saved, with_state=saved.rule == spec.rule)
+        return _describe_start(spec, saved)
+
+    def begin_load(self, index: int, initial: tuple[int, float] | None) -> None:
+        """Empty a table for the rows of an export. ``initial`` is its new seed and standard deviation, if any."""
+        self._replaced[index] = self._reset(index, initial)
+
+    def end_load(self, index: int) -> None:
+        """Admit the loaded rows. As in torch, loading leaves their optimizer state as it was."""
+        previous = self._replaced.pop(index)
+        table = self._tables[index]
+        spec = self._specs[index]
+        for part in range(NUM_PARTS) if previous.num_touched or spec.tracks_accesses else ():
+            ids = table.touched(part)
+            self._admit_loaded(index, ids)
+            ids = np.intersect1d(ids, previous.touched(part), assume_unique=True)
+            values = np.empty(ids.size * spec.dim, np.float32)
+            table.look_up(ids, values)
+            self._copy_rows(index, previous, ids)
+            table.write(ids, values, spec.initial_state)
+
+    def _reset(self, index: int, initial: tuple[int, float] | None) -> kernels.RowTable:
+        """Replace a table by one that has only its padding row, and return the previous one."""
+        previous = self._tables[index]
+        if initial is not None:
+            self._specs[index] = dataclasses.replace(self._specs[index], seed=initial[0], scale=initial[1])
+        for each in range(index, len(self._specs), self._num_tables):  # the table and its access table
+            self._tables[each] = make_table(self._specs[each], self._memory)
+        spec = self._specs[index]
+        padding = np.array([] if spec.padding_idx is None else [spec.padding_idx], np.int64)
+        padding = padding[self._partition.owners(padding) == self._server]
+        self._tables[index].write(padding, np.zeros(padding.size * spec.dim, np.float32), spec.initial_state)
+        return previous
+
+    def _fill(self, index: int, saved: SavedTable, *, with_state: bool) -> None:
+        """Store this server's part of saved rows. A new optimizer counts the table's steps from 0."""
+        spec = self._specs[index]
+        self._num_steps[index] = saved.num_steps if with_state else 0
+        for ids, values, state in self._own_chunks(spec, saved):
+            if with_state:
+                self._tables[index].restore(ids, values.reshape(-1), state.reshape(-1))
+            else:
+                self._tables[index].write(ids, values.reshape(-1), spec.initial_state)
+            if saved.accesses is None:
+                self._admit_loaded(index, ids)
+        if saved.accesses is not None and spec.tracks_accesses:
+            for ids, accesses, _ in self._own_chunks(spec, saved.accesses):
+                self._admission(index).restore(ids, accesses, saved_step=saved.num_steps)
+
+    def _own_chunks(self, spec: TableSpec, saved: SavedTable) -> Iterator[Chunk]:
+        for ids, values, state in saved.chunks():
+            own = np.flatnonzero((self._partition.owners(ids) == self._server) & (ids <= spec.num_rows - 1))
+            yield ids.take(own), values.take(own, axis=0), state.take(own, axis=0)
+
+    def _copy_rows(self, index: int, source: kernels.RowTable, ids: Array) -> None:
+        spec = self._specs[index]
+        values = np.empty(ids.size * spec.dim, np.float32)
+        state = np.empty(ids.size * state_dim(spec), np.float32)
+        source.read(ids, values, state)
+        self._tables[index].restore(ids, values, state)
+
+    def _admit_loaded(self, index: int, ids: Array) -> None:
+        if self._specs[index].tracks_accesses:
+            self._admission(index).admit_loaded(ids)
+
+    def _admission(self, index: int) -> Admission:
+        return Admission(self._specs[index], self._tables[index + self._num_tables], self._num_steps[index])
 
 
-def _select_rows(flat: Array, num_rows: int, selected: Array) -> Array:
-    """Select rows of a flattened matrix; the result is flat too."""
-    rows: Array = flat.reshape(num_rows, -1)[selected].reshape(-1) if flat.size else flat
-    return rows
+def _describe_start(spec: TableSpec, saved: SavedTable) -> str:
+    notes = [f"{saved.num_stored} rows"]
+    if state_dim(spec):
+        notes.append("optimizer state" if saved.rule == spec.rule else "new optimizer state")
+    if spec.tracks_accesses:
+        notes.append("admission and expiry state" if saved.accesses is not None else "all admitted")
+    if spec.num_rows < saved.num_rows:
+        notes.append(f"except ids from {spec.num_rows}")
+    elif spec.num_rows > saved.num_rows:
+        notes.append(f"ids from {saved.num_rows} are new")
+    if saved.initial is None and saved.num_stored < min(saved.num_rows, spec.num_rows) and spec.num_rows != ANY_ID:
+        notes.append("the others are drawn anew")
+    return ", ".join(notes)
