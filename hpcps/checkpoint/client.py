@@ -33,6 +33,7 @@ from hpcps.checkpoint.signals import interrupts
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.config import REQUEUE, CheckpointConfig
 from hpcps.core.layout import Shard
+from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError
 from hpcps.protocol.arrays import write_arrays
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
@@ -54,6 +55,7 @@ class WorkerState(Script, Protocol):
     def staged_shards(self) -> list[Shard]: ...
     def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None: ...
     def restore(self, data: bytes) -> dict[str, Any]: ...
+    def start_from(self, path: str) -> None: ...
 
 
 class CheckpointClient(LoopHooks):
@@ -79,6 +81,9 @@ class CheckpointClient(LoopHooks):
         self._is_first = loop.worker.worker_index == 0
         self._started = False
         """The worker has searched for a checkpoint, and saves from now on."""
+        self._has_resumed = False
+        self._warm_state: WorkerState | None = None
+        """The state that got the warm start. A further optimizer replaces it, and resets the servers."""
         self._saved_steps = 0
         """The step count of the final checkpoint, or of the one that the job resumed from."""
         self._first_epochs: list[int] = []
@@ -108,7 +113,9 @@ class CheckpointClient(LoopHooks):
 
     # --- called by Job ---------------------------------------------------------------------------------
 
-    def configure(self, directory: str, *, every: str, keep: int, objects: dict[str, Any]) -> None:
+    def configure(
+        self, directory: str, *, every: str, keep: int, objects: dict[str, Any], start_from: str = ""
+    ) -> None:
         """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
         given = self.config
         default = CheckpointConfig()
@@ -118,18 +125,34 @@ class CheckpointClient(LoopHooks):
             dir="" if self._loop.config.capacity.probe else directory,
             every=given.every if given.every != default.every else every or default.every,
             keep=given.keep if given.keep != default.keep else keep or default.keep,
+            start_from=given.start_from or absolute_path(start_from),
         )
         self.objects = objects
         if not self.config.dir:
             logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a directory")
 
     def resume(self) -> bool:
-        """Resume from the latest checkpoint, once; return whether this call did. Collective over the workers.
+        """Resume from the latest checkpoint, or else start from another job's, once. Collective over the workers.
+
+        Returns: whether this call has resumed.
 
         Raises:
-            ConfigError: the checkpoint belongs to another model, or an object cannot be saved.
+            ConfigError: the checkpoint belongs to another model, ``start_from`` is unusable, or an object cannot be
+                saved.
             DataError: it lies in the middle of an epoch of other data.
         """
+        resumes = self._resume_own()
+        self._has_resumed |= resumes
+        path = self.config.start_from
+        if path and not self._has_resumed and self.state is not None and self.state is not self._warm_state:
+            if self.state.num_steps:
+                raise ConfigError(f"cannot start from {path}: the job trains already; call job.checkpoint() earlier")
+            self._loop.before_collective("starts from another job")
+            self.state.start_from(path)
+            self._warm_state = self.state
+        return resumes
+
+    def _resume_own(self) -> bool:
         config = self.config
         control = self._client.control
         if self._started or not config.dir or self.state is None:

@@ -43,6 +43,7 @@ __all__ = [
     "find_faults",
     "encode_index",
     "mark_damaged",
+    "newest_checkpoint",
     "read_checkpoint",
     "write_index",
 ]
@@ -274,6 +275,12 @@ def find_checkpoints(path: Path) -> list[Path]:
             f"cannot find checkpoints in {path}: {what}; pass the job's --checkpoint-dir, or one checkpoint in it"
         )
     return found
+
+
+def newest_checkpoint(path: Path) -> Path:
+    """The newest of `find_checkpoints`; a complete one if there is any."""
+    found = find_checkpoints(path)
+    return next((each for each in found if each.suffix not in (_PARTIAL, _DAMAGED)), found[0])
 
 
 def find_faults(path: Path, *, reads: bool) -> list[str]:

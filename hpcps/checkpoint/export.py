@@ -2,24 +2,38 @@
 
 from __future__ import annotations
 
-import uuid
+import shutil
+import tempfile
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import numpy as np
 import torch
 
-from hpcps import kernels
+from hpcps.checkpoint.export_file import export_id, flatten, replacing, write_tensors
+from hpcps.checkpoint.keyed_rows import KeyedRows, initial_rows
+from hpcps.checkpoint.reader import CheckpointReader
+from hpcps.checkpoint.saved_table import SavedTable, saved_tables
+from hpcps.checkpoint.sorted_rows import merge_keyed, merge_matrix, sorted_runs
 from hpcps.core.layout import Shard
 from hpcps.core.names import plain_name
+from hpcps.core.units import format_bytes
 from hpcps.errors import StorageError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.torch.state.optimizer_state import OptimizerStates, join_optimizer_state
 from hpcps.torch.state.serialization import unpack_tree
 from hpcps.worker.client import Array
 
-__all__ = ["describe_modules", "join_states", "insert_tables", "write_states"]
+__all__ = [
+    "describe_modules",
+    "join_states",
+    "insert_tables",
+    "read_states",
+    "table_matrix",
+    "table_prefixes",
+    "write_states",
+]
 
 States: TypeAlias = list[dict[str, Any]]
 """The ``state_dict`` of each model or optimizer."""
@@ -72,8 +86,34 @@ def join_states(
     return models, optimizers
 
 
+def read_states(saved: CheckpointReader) -> tuple[States, States]:
+    """The result of `join_states` for a checkpoint.
+
+    Raises:
+        StorageError: a file is damaged.
+    """
+    pairs = list(saved.per_tensor())
+    return join_states(
+        saved.arrays(0)["workers/0"].tobytes(),
+        tensors=[tensor for tensor, _ in pairs],
+        values=[state.values for _, state in pairs],
+        states_by_key={tensor.key: state.optimizer_state for tensor, state in pairs},
+    )
+
+
+def table_prefixes(models: States, sizes: Sequence[tuple[str, int, int]]) -> list[list[str]]:
+    """For each table, the prefixes of its entries after `flatten`. A table that modules share has several."""
+    entries = flatten(models).items()
+    return [_prefixes(entries, weight) for weight in _placeholders(models, sizes)]
+
+
 def insert_tables(
-    models: States, sizes: Sequence[tuple[str, int, int]], parts: Sequence[dict[str, Array]], *, whole: bool
+    models: States,
+    sizes: Sequence[tuple[str, int, int]],
+    parts: Sequence[dict[str, Array]],
+    *,
+    whole: bool | Sequence[bool],
+    folder: Path | None = None,
 ) -> None:
     """Insert embedding tables into the state dicts of their models.
 
@@ -81,25 +121,42 @@ def insert_tables(
         models: state dicts without the tables.
         sizes: name, number of rows and width of each table.
         parts: the rows that each server saved.
-        whole: export a dense ``torch.nn.Embedding`` weight, with initial values in untrained rows. Otherwise, and
-            always for tables with unbounded ids, export ``ids`` and ``rows`` of the trained rows.
+        whole: for all tables or for each, export a dense ``torch.nn.Embedding`` weight, with initial values in
+            untrained rows. Otherwise, and always for tables with unbounded ids, export `KeyedRows`.
+        folder: holds the temporary files that back large tensors.
     """
-    for index, (name, num_rows, dim) in enumerate(sizes):
-        prefix = f"{plain_name(name)}." if plain_name(name) else ""
-        state = next(each for each in models if tuple(each.get(f"{prefix}weight", torch.empty(())).shape) == (0, dim))
-        ids, values = (np.concatenate([part[f"{index}/{word}"] for part in parts]) for word in ("ids", "values"))
-        if not whole or num_rows == ANY_ID:
-            del state[f"{prefix}weight"]
-            order = np.argsort(ids)
-            state[f"{prefix}ids"] = torch.from_numpy(ids[order])
-            state[f"{prefix}rows"] = torch.from_numpy(values.reshape(-1, dim)[order])
-            continue
-        seed, scale = (parts[0][f"{index}/{word}"][0] for word in ("seed", "scale"))
-        table = kernels.RowTable(num_rows, dim, seed=int(seed), scale=float(scale), rule="sgd")
-        rows = np.empty(num_rows * dim, np.float32)
-        table.look_up(np.arange(num_rows), rows)
-        rows.reshape(-1, dim)[ids] = values.reshape(-1, dim)
-        state[f"{prefix}weight"] = torch.from_numpy(rows).view(-1, dim)
+    forms = [whole] * len(sizes) if isinstance(whole, bool) else whole
+    for table, weight, is_whole in zip(saved_tables(sizes, parts), _placeholders(models, sizes), forms, strict=True):
+        if is_whole and table.num_rows != ANY_ID:
+            entries = {"weight": table_matrix(table, folder)}
+        else:
+            rows = merge_keyed(sorted_runs(table, folder), table.dim, folder)
+            initial = None if table.num_rows == ANY_ID else table.initial  # evaluation gives unknown hashed ids zeros
+            entries = KeyedRows(torch.from_numpy(rows.ids), torch.from_numpy(rows.rows), initial).entries("")
+        for state in models:
+            for prefix in _prefixes(state.items(), weight):
+                state |= {prefix + name: tensor for name, tensor in entries.items()}
+                if "weight" not in entries:
+                    del state[f"{prefix}weight"]
+
+
+def table_matrix(table: SavedTable, folder: Path | None) -> torch.Tensor:
+    """All rows of a sized table of a checkpoint, backed by a temporary file in ``folder``.
+
+    Raises:
+        StorageError: there is no space for it.
+    """
+    assert table.initial is not None
+    folder = folder or Path(tempfile.gettempdir())
+    num_bytes = 4 * table.num_rows * table.dim
+    if (free_bytes := shutil.disk_usage(folder).free) < num_bytes:
+        raise StorageError(
+            f"cannot export a table of {table.num_rows} rows: it takes {format_bytes(num_bytes)}, {folder} has"
+            f" {format_bytes(free_bytes)} free; use --trained-rows, or a larger disk"
+        )
+    base = partial(initial_rows, dim=table.dim, initial=table.initial)
+    shape = table.num_rows, table.dim
+    return torch.from_numpy(merge_matrix(base, sorted_runs(table, folder), shape=shape, folder=folder))
 
 
 def write_states(path: Path, models: States, optimizers: States) -> None:
@@ -111,29 +168,28 @@ def write_states(path: Path, models: States, optimizers: States) -> None:
     Raises:
         StorageError: the file cannot be written.
     """
-    from safetensors import SafetensorError
-    from safetensors.torch import save_file
+    if path.suffix == ".safetensors":
+        state = flatten(models)
+        write_tensors(path, state, model_id=export_id(state))
+        return
+    with replacing(path) as part:
+        found = {"model": models, "optimizer": optimizers}
+        torch.save({name: each[0] if len(each) == 1 else each for name, each in found.items()}, part)
 
-    part = path.with_name(f"{path.name}.{uuid.uuid4().hex[:8]}.partial")
-    try:
-        part.touch()
-        mode = part.stat().st_mode
-        if path.suffix == ".safetensors":
-            named: dict[str, torch.Tensor] = {}
-            for at, model in enumerate(models):
-                prefix = f"{at}." if len(models) > 1 else ""
-                # safetensors rejects shared memory
-                named |= {prefix + name: each.clone() for name, each in model.items() if torch.is_tensor(each)}
-            save_file(named, part, {"format": "pt"})
-        else:
-            found = {"model": models, "optimizer": optimizers}
-            torch.save({name: each[0] if len(each) == 1 else each for name, each in found.items()}, part)
-        part.chmod(mode)  # safetensors makes its files readable by the owner only
-        part.replace(path)
-    except (OSError, RuntimeError, SafetensorError) as error:
-        raise StorageError(f"cannot write {path}: {error}") from error
-    finally:
-        part.unlink(missing_ok=True)
+
+def _placeholders(models: States, sizes: Sequence[tuple[str, int, int]]) -> list[torch.Tensor]:
+    """The empty weight of each table. Tables of different models may have the same name."""
+    found: dict[int, torch.Tensor] = {}
+    for name, _, dim in sizes:
+        key = f"{plain_name(name)}.weight".removeprefix(".")
+        named = (model[key] for model in models if key in model)
+        weight = next(each for each in named if each.shape == (0, dim) and id(each) not in found)
+        found[id(weight)] = weight
+    return list(found.values())
+
+
+def _prefixes(entries: Iterable[tuple[str, Any]], weight: torch.Tensor) -> list[str]:
+    return [name.removesuffix("weight") for name, each in entries if each is weight]
 
 
 def _shape(values: Array, like: torch.Tensor) -> torch.Tensor:

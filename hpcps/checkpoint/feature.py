@@ -16,12 +16,15 @@ from hpcps.checkpoint.messages import (
     GatherReplicas,
     LoadCheckpoint,
     LoadResult,
+    StartRequest,
     StopRequest,
     WorkerPaused,
 )
 from hpcps.checkpoint.replicas import ReplicaStore, find_holders
 from hpcps.checkpoint.signals import interrupts
+from hpcps.checkpoint.start_source import answer_start
 from hpcps.checkpoint.writer import CheckpointWriter
+from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.feature import Feature, ServerContext
 from hpcps.server.parts import ServerParts
@@ -57,6 +60,7 @@ class CheckpointFeature(Feature):
             context.coordinator.state.checkpoint_hook = self._coordinator
         handlers.on_control(GatherReplicas, lambda message: self._send_load_result(self._replicas.gather(message)))
         handlers.on_control(CommitReplica, self._replicas.commit)
+        handlers.on_control(StartRequest, self._on_start)
         handlers.on_bulk(BulkKind.FILE, self._replicas.receive)
 
     def open(self, parts: ServerParts) -> None:
@@ -125,6 +129,10 @@ class CheckpointFeature(Feature):
         elif message.path:
             reader = self._coordinator.reader if self._coordinator is not None else None
             self._send_load_result(writer.read(Path(message.path), reader))
+
+    def _on_start(self, request: StartRequest) -> None:
+        for response in answer_start(request, server=self._context.index, hooks=self._hooks):
+            self._context.channel.send(request.rank, encode_control(response))
 
     def _send_load_result(self, problem: str) -> None:
         self._context.send_to_coordinator(LoadResult(server=self._context.index, problem=problem))

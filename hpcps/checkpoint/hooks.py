@@ -1,16 +1,17 @@
-"""The interface by which another server feature adds its state to checkpoints."""
+"""The interfaces by which another feature adds its state to checkpoints, on a server and on a worker."""
 
 from __future__ import annotations
 
 import abc
 from collections.abc import Mapping
-from typing import Any
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
 
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.saved_table import SavedTable
 from hpcps.comm.channel import Array
 
-__all__ = ["SnapshotHook"]
+__all__ = ["SnapshotHook", "SnapshotHooks"]
 
 
 class SnapshotHook(abc.ABC):
@@ -60,3 +61,25 @@ class SnapshotHook(abc.ABC):
     def start_from(self, table: int, saved: SavedTable) -> str:
         """Give one of the job's tables the rows of another job, if the feature holds it; say what it got."""
         return ""
+
+
+class SnapshotHooks(Protocol):
+    """The worker's side of a feature whose state is on the servers, which save it."""
+
+    def settle(self) -> None:
+        """Wait until the servers have applied all that the feature pushed."""
+
+    def invalidate(self) -> None:
+        """Drop cached server state: the servers have read a checkpoint."""
+
+    def excluded(self) -> AbstractContextManager[None]:
+        """Return a context in which the ``state_dict`` of a module omits the feature's state."""
+
+    def placeholders(self) -> list[Any]:
+        """Return the parameter that stands for each of the feature's tables."""
+
+    def before_load(self) -> None:
+        """Stop using the state on the servers, which are about to replace it. Collective over the workers."""
+
+    def note_loaded(self, table: int) -> None:
+        """Record that the servers have read a table's rows from a file."""

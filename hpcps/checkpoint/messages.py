@@ -20,6 +20,9 @@ __all__ = [
     "ResumeRequest",
     "ResumeResponse",
     "SaveResult",
+    "StartEntry",
+    "StartRequest",
+    "StartResult",
 ]
 
 
@@ -249,3 +252,57 @@ class FileWritten(ControlMessage):
     name: str = ""
     num_bytes: int = 0
     checksum: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartRequest(ControlMessage):
+    """First worker to servers: read what another job's checkpoint or export has for this model.
+
+    Args:
+        rank: world rank of the worker.
+        path: a checkpoint, a directory of them, or an export.
+        names: the model's entries besides tables, named as in a ``.safetensors`` export.
+        shapes: the shape of each as text; empty: any value fits.
+        tables: for each table of the job, the prefixes of its entries; a shared table has several.
+        dims: the width of each table.
+    """
+
+    rank: int
+    path: str
+    names: list[str]
+    shapes: list[str]
+    tables: list[list[str]]
+    dims: list[int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartEntry(ControlMessage):
+    """First server to first worker: the serialized name, value, optimizer kind and optimizer state of one entry."""
+
+    sender = Sender.SERVER
+
+    server: int
+    body: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartResult(ControlMessage):
+    """Server to first worker: the last response to a `StartRequest`.
+
+    Args:
+        server: index of the server.
+        problem: why it failed; empty: success.
+        path: the checkpoint or export that it has read.
+        tables: what each table got; empty: nothing.
+        left_out: what the job has no use for.
+        is_unfinished: the checkpoint was saved before the end of its job.
+    """
+
+    sender = Sender.SERVER
+
+    server: int
+    problem: str = ""
+    path: str = ""
+    tables: list[str] = field(default_factory=list)
+    left_out: list[str] = field(default_factory=list)
+    is_unfinished: bool = False

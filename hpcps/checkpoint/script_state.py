@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from typing import Any, Protocol
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
 
 import torch
 
 from hpcps.checkpoint.client import CheckpointClient
 from hpcps.checkpoint.export import describe_modules
+from hpcps.checkpoint.hooks import SnapshotHooks
 from hpcps.checkpoint.hyperparameters import NOT_RESTORED, describe_changes, list_hyperparameters
 from hpcps.checkpoint.model_state import ModelState
 from hpcps.checkpoint.replay import RANDOM, Values
 from hpcps.checkpoint.rng_state import RngState
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.checkpoint.update_state import restore_update, save_update, staged_shards
+from hpcps.checkpoint.warm_start import WarmStart
 from hpcps.core.layout import Shard
 from hpcps.core.names import plain_name
 from hpcps.errors import ConfigError
@@ -51,19 +53,6 @@ logger = logging.getLogger(__name__)
 
 _TOO_LARGE = b""
 """In `Values`, a value that exists but is not rewound."""
-
-
-class SnapshotHooks(Protocol):
-    """A feature whose state is on the servers, which save it."""
-
-    def settle(self) -> None:
-        """Wait until the servers have applied all that the feature pushed."""
-
-    def invalidate(self) -> None:
-        """Drop cached server state: the servers have read a checkpoint."""
-
-    def excluded(self) -> AbstractContextManager[None]:
-        """Return a context in which the ``state_dict`` of a module omits the feature's state."""
 
 
 class ScriptState(StepHooks):
@@ -158,6 +147,11 @@ class ScriptState(StepHooks):
         with self._without_features():
             self._restore_script(saved)
         return dict(saved.get("loop", {}))
+
+    def start_from(self, path: str) -> None:
+        """Load what fits from another job's checkpoint or export. Collective over the workers."""
+        with self._without_features():
+            WarmStart(self._steps, self._snapshot_hooks).run(path)
 
     # --- called by Replay ------------------------------------------------------------------------------
 

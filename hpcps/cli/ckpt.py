@@ -8,7 +8,9 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 from hpcps.core.paths import user_path
@@ -50,8 +52,25 @@ def make_parser() -> argparse.ArgumentParser:
         action="store_true",
         help="export only the trained rows of embedding tables, as TABLE.ids and TABLE.rows instead of TABLE.weight",
     )
-    export.add_argument("--force", action="store_true", help="overwrite an existing file")
+    _add_increments(export, commands.add_parser("apply", help="merge increments into their base export"))
     return parser
+
+
+def _add_increments(export: argparse.ArgumentParser, apply: argparse.ArgumentParser) -> None:
+    chain = "a full export, and all of its increments in order"
+    export.add_argument(
+        "--since",
+        metavar="FILE",
+        nargs="+",
+        action="extend",
+        type=user_path,
+        help=f"write an increment: of embedding tables, only the rows changed or evicted since {chain}",
+    )
+    apply.set_defaults(run=_apply)
+    apply.add_argument("files", metavar="FILE", nargs="+", type=user_path, help=chain)
+    apply.add_argument("--out", metavar="OUT", required=True, type=user_path, help="NAME.safetensors: the full export")
+    for each in (export, apply):
+        each.add_argument("--force", action="store_true", help="overwrite an existing file")
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -101,41 +120,61 @@ def _verify(options: argparse.Namespace) -> int:
 
 def _export(options: argparse.Namespace) -> int:
     out = options.out
-    if out.suffix not in _SUFFIXES:
-        raise StorageError(f"cannot export to {out}: it ends in {out.suffix!r}, need one of {', '.join(_SUFFIXES)}")
-    if out.exists() and not options.force:
+    _check_out(out, _SUFFIXES[:1] if options.since else _SUFFIXES, overwrites=options.force)
+    if any(out.resolve() == each.resolve() for each in options.since or ()):
+        raise StorageError(f"cannot export to {out}: the increment is useless without that file; give another name")
+    from hpcps.checkpoint.directory import newest_checkpoint
+    from hpcps.checkpoint.export import insert_tables, read_states, write_states
+    from hpcps.checkpoint.increments import write_increment
+    from hpcps.checkpoint.restore import open_checkpoint
+
+    path = newest_checkpoint(options.path)
+    saved = open_checkpoint(path)
+    whole = not options.trained_rows
+    with _writing(out):
+        if options.since:
+            lines = write_increment(out, saved, since=options.since, whole=whole)
+            print(f"{out}: the changes from {options.since[-1]} to {path}", *lines, sep="\n    ")
+            return 0
+        models, optimizers = read_states(saved)
+        insert_tables(models, saved.metadata.get("tables", []), saved.tables(), whole=whole, folder=out.parent)
+        write_states(out, models, optimizers)
+    print(f"{out}: {'the model' if out.suffix == '.safetensors' else 'model and optimizer'} of {path}")
+    return 0
+
+
+def _apply(options: argparse.Namespace) -> int:
+    out = options.out
+    _check_out(out, _SUFFIXES[:1], overwrites=options.force)
+    from hpcps.checkpoint.export_file import write_tensors
+    from hpcps.checkpoint.increments import apply_increments
+
+    with _writing(out):
+        merged = apply_increments(options.files, out.parent)
+    write_tensors(out, merged.state, model_id=merged.id)
+    print(f"{out}: the model of {merged.path}")
+    return 0
+
+
+def _check_out(out: Path, suffixes: Sequence[str], *, overwrites: bool) -> None:
+    if out.suffix not in suffixes:
+        need = f"one of {', '.join(suffixes)}" if len(suffixes) > 1 else suffixes[0]
+        raise StorageError(f"cannot export to {out}: it ends in {out.suffix!r}, need {need}")
+    if out.exists() and not overwrites:
         raise StorageError(f"cannot export to {out}: it already exists; give another name, or --force")
     if not out.parent.is_dir():
         raise StorageError(f"cannot export to {out}: directory {out.parent} does not exist; create it")
-    from hpcps.checkpoint.directory import find_checkpoints
-    from hpcps.checkpoint.export import insert_tables, join_states, write_states
-    from hpcps.checkpoint.restore import open_checkpoint
-    from hpcps.core.host_memory import free_memory
-    from hpcps.protocol.table_spec import ANY_ID
 
-    found = find_checkpoints(options.path)
-    path = next((each for each in found if each.suffix not in (".partial", ".damaged")), found[0])
-    saved = open_checkpoint(path)
-    tensors, states = zip(*saved.per_tensor(), strict=True)
-    models, optimizers = join_states(
-        saved.arrays(0)["workers/0"].tobytes(),
-        tensors=tensors,
-        values=[state.values for state in states],
-        states_by_key={tensor.key: state.optimizer_state for tensor, state in zip(tensors, states, strict=True)},
-    )
-    sizes = saved.metadata.get("tables", [])
-    whole = not options.trained_rows
-    num_bytes = sum(4 * num_rows * dim for _, num_rows, dim in sizes if num_rows < ANY_ID)
-    free_bytes = free_memory()
-    if whole and 0 < free_bytes < num_bytes:
-        raise StorageError(
-            f"cannot export {path}: its embedding tables take {format_bytes(num_bytes)}, this host has"
-            f" {format_bytes(free_bytes)}; use --trained-rows, or a larger host"
-        )
-    insert_tables(models, sizes, saved.tables(), whole=whole)
-    write_states(out, models, optimizers)
-    print(f"{out}: {'the model' if out.suffix == '.safetensors' else 'model and optimizer'} of {path}")
-    return 0
+
+@contextmanager
+def _writing(out: Path) -> Iterator[None]:
+    """Report the failure of a temporary file beside ``out``."""
+    try:
+        yield
+    except HpcpsError:
+        raise
+    except OSError as error:
+        raise StorageError(f"cannot write {out}: {error.strerror or error}; choose another directory") from error
 
 
 def _describe(about: dict[str, Any]) -> str:

@@ -77,6 +77,7 @@ _SETTING_FLAGS = (
     ("--fault-tolerant", "fault_tolerant", "[on|off]"),
     ("--checkpoint-dir", "checkpoint.dir", "DIR"),
     ("--checkpoint-every", "checkpoint.every", "10min|500"),
+    ("--start-from", "checkpoint.start_from", "PATH"),
     ("--replicas", "checkpoint.replicas", "N"),
     ("--time-limit", "checkpoint.time_limit", "2h"),
 )

@@ -29,9 +29,10 @@ def with_absolute_paths(resolved: Resolved, start_dir: str) -> RunConfig:
     board = config.log.tensorboard
     default_dir = "" if config.ddp else path("checkpoint.default_dir", config.checkpoint.default_dir)
     checkpoint_dir = path("checkpoint.dir", config.checkpoint.dir) or default_dir
+    start_from = path("checkpoint.start_from", config.checkpoint.start_from)
     return replace(
         config,
-        checkpoint=replace(config.checkpoint, dir=checkpoint_dir, default_dir=default_dir),
+        checkpoint=replace(config.checkpoint, dir=checkpoint_dir, default_dir=default_dir, start_from=start_from),
         log=replace(
             config.log,
             dir=path("log.dir", config.log.dir),

@@ -26,6 +26,9 @@ class CheckpointConfig:
     time_limit: str = setting(
         "", "run time by which the job saves and exits, such as 2h, 1:30:00 or 90 (minutes); empty: Slurm's time limit"
     )
+    start_from: str = setting(
+        "", "checkpoint or export of another job, loaded by name unless this job resumes from its own; empty: none"
+    )
 
     def __post_init__(self) -> None:
         known = not self.time_limit or self.time_limit_s > 0

@@ -273,5 +273,6 @@ class RunConfig:
             ("optimizer_on", self.optimizer_on, "workers" if self.optimizer_on != "auto" else "auto"),
             ("fault_tolerant", self.fault_tolerant, False),
             ("checkpoint.dir", self.checkpoint.dir, ""),
+            ("checkpoint.start_from", self.checkpoint.start_from, ""),
         ):
             require(value == fixed, name, value, f"{fixed or 'the default'} {need}", remedy)
