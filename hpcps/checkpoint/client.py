@@ -28,6 +28,7 @@ from hpcps.checkpoint.messages import (
     StopRequest,
     WorkerPaused,
 )
+from hpcps.checkpoint.new_data import NewDataCheck
 from hpcps.checkpoint.replay import Replay, Script
 from hpcps.checkpoint.signals import interrupts
 from hpcps.checkpoint.staging import ShardStage
@@ -36,7 +37,7 @@ from hpcps.core.layout import Shard
 from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError
 from hpcps.protocol.arrays import write_arrays
-from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment, LoaderOpen
 from hpcps.worker.client import Array
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.interfaces import Fingerprints, LoopHooks, WorkerInit
@@ -69,6 +70,7 @@ class CheckpointClient(LoopHooks):
         config: the settings in force; nothing is saved without a directory.
         objects: the script's objects that are saved too, by name.
         state: saves and restores the script; None until the script creates an optimizer.
+        new_data: refuses data that a finished job would skip.
     """
 
     def __init__(self, loop: TrainingLoop, *, close_job: Callable[[], None]) -> None:
@@ -96,6 +98,9 @@ class CheckpointClient(LoopHooks):
         """The index of the first loader that the script creates in the epoch in which it resumes."""
         self._replay = Replay(loop, lambda: cast(WorkerState, self.state))
         self._data = DataRecord(warns=self._is_first)
+        self.new_data = NewDataCheck(
+            lambda: cast(WorkerState, self.state).num_steps, self._data.differs, warns=self._is_first
+        )
         self._stage = ShardStage(loop.client)
         self._num_queries = 0
         self._held: dict[str, set[int]] = {}
@@ -179,6 +184,7 @@ class CheckpointClient(LoopHooks):
         if not found.path:
             self.state.check_savable()
             self._data.start({}, ())
+            self.new_data.start({}, finished_in="")
             return False
         self._first_epochs = found.epochs
         self._skips = found.num_repeated
@@ -186,6 +192,8 @@ class CheckpointClient(LoopHooks):
         self._cursors = found.cursors
         saved = self.state.restore(found.script_state)
         self._data.start(saved.get("data", {}), found.cursors)
+        is_finished = not any(found.cursors) and saved.get("replay", {}).get("place", "end") == "end"
+        self.new_data.start(saved.get("new_data", {}), finished_in=config.dir if is_finished else "")
         self._replay.resume(saved.get("replay"), is_mid_epoch=any(found.cursors))
         self._saved_steps = self._loop.metrics.num_steps
         return True
@@ -227,6 +235,8 @@ class CheckpointClient(LoopHooks):
         if loader.trains:
             sizes = loader.num_samples, loader.global_batch
             self._data.add(loader.loader, fingerprints, sizes=sizes, is_redrawn=self._replay.in_epoch)
+            if not self._replay.in_epoch:
+                self.new_data.add(loader.loader, is_stream=loader.num_samples == STREAM_SAMPLES)
 
     def restores(self, source: object) -> bool:
         return any(source is each for each in self.objects.values())
@@ -271,6 +281,7 @@ class CheckpointClient(LoopHooks):
             return
         resumes = epoch.first_index > 0 and not (self._replay.is_waiting or self._replay.expects_peek)
         self._data.begin_pass(epoch.loader, resumes=resumes)
+        self.new_data.begin_pass(epoch.loader)
         self._replay.begin_pass()
         if resumes and self._is_first:
             logger.warning(
@@ -344,7 +355,11 @@ class CheckpointClient(LoopHooks):
         if path and self.state is not None:
             if self._loop.stepper is not None:
                 self._loop.stepper.flush()
-            loop = {"replay": self._replay.describe(place), "data": self._data.describe()}
+            loop = {
+                "replay": self._replay.describe(place),
+                "data": self._data.describe(),
+                "new_data": self.new_data.describe(),
+            }
             is_early = self._replay.is_replaying or (place == "batch" and not self.state.num_steps)
             self._stage.begin(path)
             data = None if is_early else self.state.save(self._stage, between_epochs=place != "batch", loop=loop)
@@ -406,6 +421,7 @@ class CheckpointClient(LoopHooks):
         elif self._is_first:
             sys.stderr.write(f"hpcps: ends without a new checkpoint: {saved.problem}\n")
         interrupts.ignore()
+        self.new_data.cancel()
         self._saved_steps = self._loop.metrics.num_steps
         self._close_job()
         raise SystemExit(REQUEUE if saved.path else 1)

@@ -27,6 +27,7 @@ class DataRecord:
         self._sources: weakref.WeakValueDictionary[int, Fingerprints] = weakref.WeakValueDictionary()
         self._loaders: dict[int, dict[str, Any]] = {}
         self._saved: Mapping[int, Mapping[str, Any]] | None = None
+        self._used: set[int] = set()
         self._cursors: Sequence[int] = ()
 
     def start(self, saved: Mapping[int, Mapping[str, Any]], cursors: Sequence[int]) -> None:
@@ -41,8 +42,16 @@ class DataRecord:
             self._compare(index, is_redrawn=False)
 
     def describe(self) -> dict[int, Mapping[str, Any]]:
-        """Return the record for a checkpoint."""
-        return {**(self._saved or {}), **self._loaders}
+        """Return the record for a checkpoint. A loader that this attempt has not used keeps its saved one."""
+        return {**self._loaders, **(self._saved or {}), **{index: self._loaders[index] for index in self._used}}
+
+    def differs(self, index: int) -> bool | None:
+        """Whether a loader has other data than in the checkpoint; None if its length and digest do not tell."""
+        new = self._loaders[index]
+        old = (self._saved or {}).get(index, {})
+        if old.get("global_batch") == new["global_batch"] and old["num_samples"] != new["num_samples"]:
+            return True
+        return bool(old["samples"] != new["samples"]) if old.get("samples") and new["samples"] else None
 
     def add(self, index: int, source: Fingerprints | None, *, sizes: tuple[int, int], is_redrawn: bool) -> None:
         """Record a new loader.
@@ -61,6 +70,7 @@ class DataRecord:
 
     def begin_pass(self, index: int, *, resumes: bool) -> None:
         """Record the order of a pass. If it ``resumes`` in the middle, compare that with the saved one."""
+        self._used |= self._loaders.keys() & {index}
         if (source := self._sources.get(index)) is None:
             return
         new = self._loaders[index]

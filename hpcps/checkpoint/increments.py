@@ -5,6 +5,7 @@ It is found by comparing rows, so training records nothing, and it needs no earl
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -95,7 +96,7 @@ def _check_links(chain: Sequence[Export]) -> str:
     if chain[0].parent:
         raise StorageError(f"cannot begin with {chain[0].path}: it is an increment; {remedy}")
     current = chain[0].id or export_id(chain[0].state)
-    for before, export in zip(chain, chain[1:], strict=False):
+    for before, export in itertools.pairwise(chain):
         if export.parent != current:
             got = f"it follows model {export.parent}, not {current}" if export.parent else "it is a full export"
             raise StorageError(f"cannot apply {export.path} after {before.path}: {got}; {remedy}")

@@ -134,6 +134,9 @@ class Job:
 
         Args:
             count: the number of epochs, 0 or more.
+
+        Raises:
+            DataError: the checkpoint directory has completed these epochs, but on other data.
         """
         if count < 0:
             raise DataError(f"cannot run {count} epochs; need 0 or more; change the argument of job.epochs")
@@ -142,6 +145,8 @@ class Job:
         self.loop.uses_epochs |= count > 0
         first = self.loop.num_epochs
         self.loop.num_epochs = self.loop.num_epochs + count
+        if count and metrics.epoch >= self.loop.num_epochs:
+            self.checkpoints.new_data.skip_epochs(are_last=metrics.epoch == self.loop.num_epochs)
         if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
             text = f"all {count} epochs are already complete; increase the count, or use another checkpoint directory"
             sys.stderr.write(f"hpcps: {text}\n")
@@ -155,32 +160,37 @@ class Job:
             raise
         self.finish()
 
-    def checkpoint(self, folder: str = "", *, every: str | int = "", keep: int = 0, **kept: Any) -> bool:
+    def checkpoint(
+        self, folder: str = "", *, every: str | int = "", keep: int = 0, start_from: str = "", **kept: Any
+    ) -> bool:
         """Save checkpoints periodically, and resume from the latest one if the directory has any.
 
         Collective. Call it once, after creating model and optimizer and before the first epoch. Command-line flags
-        override ``folder``, ``every`` and ``keep``.
+        override ``folder``, ``every``, ``keep`` and ``start_from``.
 
         Args:
             folder: the checkpoint directory, shared by all servers. Without one, nothing is saved.
             every: the interval: a time such as ``10min``, or a number of global batches.
             keep: how many of the latest checkpoints are kept.
+            start_from: a checkpoint, checkpoint directory or export of another job. Unless this job resumes, it loads
+                the tables and tensors whose names and shapes match, from a checkpoint with their optimizer state, and
+                starts at epoch 0 of its own data.
             kept: further state to save, by name: objects with ``state_dict`` and ``load_state_dict``, such as a
                 scheduler, a scaler or a model average; random number generators; tensors, lists and dicts.
 
         Returns:
-            Whether the job resumed from a checkpoint.
+            Whether the job resumed from a checkpoint of its own.
 
         Raises:
-            ConfigError: the latest checkpoint belongs to another model, there is no optimizer yet, or the directory is
-                not accessible.
+            ConfigError: the latest checkpoint belongs to another model, there is no optimizer yet, or the directory or
+                ``start_from`` is not usable.
             DataError: it was saved in the middle of an epoch, and the training data has changed.
         """
         if self.loop.stepper is None:
             raise ConfigError(
                 "cannot save the job: there is no DistributedOptimizer yet; write job.checkpoint(...) after it is made"
             )
-        self.checkpoints.configure(folder, every=str(every), keep=keep, objects=kept)
+        self.checkpoints.configure(folder, every=str(every), keep=keep, objects=kept, start_from=start_from)
         return self.checkpoints.resume()
 
     def autocast(self) -> AbstractContextManager[object]:
@@ -286,13 +296,18 @@ class Job:
         self.checkpoints.save_final()
 
     def close(self) -> None:
-        """Leave the job. Collective over all ranks; a second call does nothing."""
+        """Leave the job. Collective over all ranks; a second call does nothing.
+
+        Raises:
+            DataError: the job has resumed from the end of training, and has skipped new data.
+        """
         if not self._closed:
             self._closed = True
             self._sync_metrics()
             self.checkpoints.warn_if_unsaved()
             self.loop.close()
             self._close()
+            self.checkpoints.new_data.close()  # may read a whole stream, for which no rank should wait
 
     def __enter__(self) -> Job:
         self._sync_metrics()  # the block may run in another thread

@@ -48,7 +48,7 @@ MAY_IMPORT = {
     "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
     "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.trace"
-    " torch.gradient torch.step checkpoint.hooks checkpoint.reader",
+    " torch.gradient torch.step checkpoint.hooks checkpoint.reader checkpoint.saved_table checkpoint.keyed_rows",
     "forecast": "policy telemetry compression.rules coordinator.cluster_facts coordinator.stalls",
     "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
     " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
@@ -82,7 +82,7 @@ LIBRARIES = {
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator.progress_meter",
     "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli ddp.packing",
-    "safetensors": "checkpoint.export",
+    "safetensors": "checkpoint.export_file",
     "threadpoolctl": "torch.device.devices",
     "accelerate": "integrations.accelerate",
     "transformers": "integrations.transformers",
