@@ -13,12 +13,26 @@ import numpy as np
 import pytest
 import torch
 from ranks import as_read, run_ranks
-from release_jobs import LEARNING_RATE, NUM_STEPS, make_group_model, step_in_group, train, train_groups, train_plain
+from release_jobs import (
+    LEARNING_RATE,
+    NUM_ROWS,
+    NUM_STEPS,
+    WIDTH,
+    Net,
+    make_group_model,
+    make_optimizer,
+    step_in_group,
+    train,
+    train_groups,
+    train_plain,
+)
 
+import hpcps.torch as ht
 from hpcps.cli.main import main
 from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
 from hpcps.core.settings import Layer, resolve
 from hpcps.errors import DataError
+from hpcps.runtime.job import Job
 from hpcps.telemetry.profile import read_profile
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.summary import summarize
@@ -108,6 +122,25 @@ def test_saved_residuals_reach_the_weights(release: Path, num_workers: int, tmp_
     compression = CompressionConfig(rules=("*=int8",))
     weights = resume(release, "residuals", tmp_path, num_workers=num_workers, compression=compression)
     torch.testing.assert_close(weights, plain(release, "residuals", NUM_STEPS)[0].state_dict(), rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("case", ["adam", "table"])
+def test_a_job_starts_from_a_checkpoint_with_its_optimizer_state(release: Path, case: str) -> None:
+    def step_once(model: Net, optimizer: torch.optim.Optimizer) -> dict[str, torch.Tensor]:
+        optimizer.param_groups[0]["lr"] = LEARNING_RATE
+        optimizer.zero_grad()
+        model(torch.arange(30)).backward()
+        optimizer.step()
+        return model.state_dict()
+
+    def worker(job: Job) -> dict[str, torch.Tensor]:
+        model = Net(case, ht.ServerEmbedding(NUM_ROWS, WIDTH) if case == "table" else None)
+        optimizer = ht.DistributedOptimizer(make_optimizer(case, model), model, job)
+        assert not job.checkpoint(start_from=str(release / case))
+        return step_once(model, optimizer)
+
+    (weights,) = run_ranks(worker, num_workers=1, num_servers=3).results
+    torch.testing.assert_close(weights, step_once(*plain(release, case, SAVED_STEPS)))
 
 
 def plain_group(group: int, num_steps: int) -> tuple[torch.Tensor, dict]:
