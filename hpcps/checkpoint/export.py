@@ -30,6 +30,7 @@ __all__ = [
     "join_states",
     "insert_tables",
     "read_states",
+    "seeded_tables",
     "table_matrix",
     "table_prefixes",
     "write_states",
@@ -101,6 +102,11 @@ def read_states(saved: CheckpointReader) -> tuple[States, States]:
     )
 
 
+def seeded_tables(saved: CheckpointReader) -> list[bool]:
+    """`SavedTable.is_seeded` of each table; empty for a checkpoint that does not say."""
+    return list(unpack_tree(saved.arrays(0)["workers/0"].tobytes()).get("seeded", ()))
+
+
 def table_prefixes(models: States, sizes: Sequence[tuple[str, int, int]]) -> list[list[str]]:
     """For each table, the prefixes of its entries after `flatten`. A table that modules share has several."""
     entries = flatten(models).items()
@@ -113,6 +119,7 @@ def insert_tables(
     parts: Sequence[dict[str, Array]],
     *,
     whole: bool | Sequence[bool],
+    seeded: Sequence[bool] = (),
     folder: Path | None = None,
 ) -> None:
     """Insert embedding tables into the state dicts of their models.
@@ -123,15 +130,17 @@ def insert_tables(
         parts: the rows that each server saved.
         whole: for all tables or for each, export a dense ``torch.nn.Embedding`` weight, with initial values in
             untrained rows. Otherwise, and always for tables with unbounded ids, export `KeyedRows`.
+        seeded: the result of `seeded_tables`.
         folder: holds the temporary files that back large tensors.
     """
     forms = [whole] * len(sizes) if isinstance(whole, bool) else whole
-    for table, weight, is_whole in zip(saved_tables(sizes, parts), _placeholders(models, sizes), forms, strict=True):
+    tables = saved_tables(sizes, parts, seeded=seeded)
+    for table, weight, is_whole in zip(tables, _placeholders(models, sizes), forms, strict=True):
         if is_whole and table.num_rows != ANY_ID:
             entries = {"weight": table_matrix(table, folder)}
         else:
             rows = merge_keyed(sorted_runs(table, folder), table.dim, folder)
-            initial = None if table.num_rows == ANY_ID else table.initial  # evaluation gives unknown hashed ids zeros
+            initial = table.initial if table.is_seeded else None
             entries = KeyedRows(torch.from_numpy(rows.ids), torch.from_numpy(rows.rows), initial).entries("")
         for state in models:
             for prefix in _prefixes(state.items(), weight):

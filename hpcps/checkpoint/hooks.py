@@ -81,5 +81,8 @@ class SnapshotHooks(Protocol):
     def before_load(self) -> None:
         """Stop using the state on the servers, which are about to replace it. Collective over the workers."""
 
-    def note_loaded(self, table: int) -> None:
+    def seeded(self) -> list[bool]:
+        """Return for each table whether evaluation gives seeded values to ids without a row, and not zeros."""
+
+    def note_loaded(self, table: int, *, is_seeded: bool) -> None:
         """Record that the servers have read a table's rows from a file."""

@@ -29,7 +29,7 @@ class KeyedRows:
     Args:
         ids: int64, ascending.
         rows: one for each id.
-        initial: the seed and standard deviation of the other rows of a sized table.
+        initial: the seed and standard deviation of all other rows; None: a hashed table has zeros there.
     """
 
     ids: torch.Tensor

@@ -294,6 +294,7 @@ class StartResult(ControlMessage):
         problem: why it failed; empty: success.
         path: the checkpoint or export that it has read.
         tables: what each table got; empty: nothing.
+        seeded: for each, whether the other job gave seeded values to ids without a row.
         left_out: what the job has no use for.
         is_unfinished: the checkpoint was saved before the end of its job.
     """
@@ -304,5 +305,6 @@ class StartResult(ControlMessage):
     problem: str = ""
     path: str = ""
     tables: list[str] = field(default_factory=list)
+    seeded: list[bool] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
     is_unfinished: bool = False

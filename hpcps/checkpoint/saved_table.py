@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from hpcps.comm.channel import Array
 from hpcps.core.units import MiB
+from hpcps.protocol.table_spec import ANY_ID
 
 __all__ = ["Chunk", "SavedTable", "chunk_rows", "saved_tables"]
 
@@ -30,6 +31,7 @@ class SavedTable:
         num_stored: the number of saved rows.
         chunks: yields them, in any order.
         initial: the seed and standard deviation of all other rows; None: unknown.
+        is_seeded: evaluation gives the other ids those rows; otherwise, zeros.
         rule: the row optimizer that the state belongs to; empty: there is no state.
         num_steps: steps that the table has made.
         accesses: its access table, if it used admission or expiry.
@@ -40,6 +42,7 @@ class SavedTable:
     num_stored: int
     chunks: Callable[[], Iterator[Chunk]]
     initial: tuple[int, float] | None = None
+    is_seeded: bool = False
     rule: str = ""
     num_steps: int = 0
     accesses: SavedTable | None = None
@@ -51,7 +54,11 @@ def chunk_rows(dim: int) -> int:
 
 
 def saved_tables(
-    sizes: Sequence[tuple[str, int, int]], parts: Sequence[Mapping[str, Array]], rules: Sequence[str] = ()
+    sizes: Sequence[tuple[str, int, int]],
+    parts: Sequence[Mapping[str, Array]],
+    *,
+    rules: Sequence[str] = (),
+    seeded: Sequence[bool] = (),
 ) -> list[SavedTable]:
     """The tables of a checkpoint.
 
@@ -59,6 +66,7 @@ def saved_tables(
         sizes: name, number of rows and width of each table.
         parts: the arrays that each server saved; see `RowSnapshot.arrays`.
         rules: the row optimizer of each table, if the index has them.
+        seeded: `SavedTable.is_seeded` of each, if the script state has that.
     """
     found = []
     for index, (_, num_rows, dim) in enumerate(sizes):
@@ -69,7 +77,8 @@ def saved_tables(
         other = index + len(sizes)
         is_tracked = any(len(part.get(f"{other}/ids", ())) for part in parts)
         accesses = _saved_table(parts, other, num_rows=num_rows, dim=2) if is_tracked else None
-        found.append(replace(table, rule=rule, accesses=accesses))
+        is_seeded = seeded[index] if seeded else num_rows != ANY_ID or not table.num_steps
+        found.append(replace(table, is_seeded=is_seeded, rule=rule, accesses=accesses))
     return found
 
 

@@ -142,6 +142,8 @@ class ScriptState(StepHooks):
         steps.find_parameters()
         for hook in self._snapshot_hooks:
             hook.invalidate()
+            for table in (table for table, is_seeded in enumerate(saved.get("seeded", ())) if not is_seeded):
+                hook.note_loaded(table, is_seeded=False)
         restore_update(steps, saved.get("on_workers", {}))
         steps.site.note_state(has_fitted=bool(saved.get("on_workers")))
         with self._without_features():
@@ -290,6 +292,7 @@ class ScriptState(StepHooks):
                 "num_workers": self._worker.num_workers,
                 "racks": client.links.describe(),
                 "on_workers": on_workers,
+                "seeded": [each for hook in self._snapshot_hooks for each in hook.seeded()],
                 "lacks_memory": steps.site.lacks_memory,
             }
         return pack_tree(state)

@@ -67,9 +67,11 @@ def answer_start(
     try:
         source = _open(Path(request.path))
         notes = []
+        seeded = []
         for number, (prefixes, dim) in enumerate(zip(request.tables, request.dims, strict=True)):
             found = [table for prefix in prefixes if (table := _take_table(source, prefix, dim)) is not None]
             notes.append("".join(hook.start_from(number, found[0]) for hook in hooks) if found else "")
+            seeded.append(any(table.is_seeded for table in found))
         for name, shape in zip(request.names, request.shapes, strict=True) if server == 0 else ():
             if _has_value(source, name, shape):
                 kind, state = source.states.get(name, ("", {}))
@@ -81,6 +83,7 @@ def answer_start(
         server=server,
         path=str(source.path),
         tables=notes,
+        seeded=seeded,
         left_out=_describe_rest(source),
         is_unfinished=source.is_unfinished,
     )
@@ -110,7 +113,7 @@ def _open_checkpoint(path: Path) -> _Source:
         is_unfinished=script.get("loop", {}).get("replay", {}).get("place", "end") != "end",
     )
     sizes = about.get("tables", [])
-    tables = saved_tables(sizes, reader.tables(), about.get("table_rules", ()))
+    tables = saved_tables(sizes, reader.tables(), rules=about.get("table_rules", ()), seeded=script.get("seeded", ()))
     for table, prefixes in zip(tables, table_prefixes(models, sizes), strict=True):
         for prefix in prefixes:
             del source.values[f"{prefix}weight"]
@@ -154,7 +157,14 @@ def _take_table(source: _Source, prefix: str, dim: int) -> SavedTable | None:
 
     if keyed is None:
         return SavedTable(num_rows=len(rows), dim=dim, num_stored=len(rows), chunks=chunks)
-    return SavedTable(num_rows=ANY_ID, dim=dim, num_stored=len(rows), chunks=chunks, initial=keyed.initial)
+    return SavedTable(
+        num_rows=ANY_ID,
+        dim=dim,
+        num_stored=len(rows),
+        chunks=chunks,
+        initial=keyed.initial,
+        is_seeded=bool(keyed.initial),
+    )
 
 
 def _has_value(source: _Source, name: str, shape: str) -> bool:

@@ -85,7 +85,7 @@ class WarmStart:
             self._report(result, num_states)
         for number, note in enumerate(result.tables):
             for hook in self._hooks if note else ():
-                hook.note_loaded(number)
+                hook.note_loaded(number, is_seeded=result.seeded[number])
 
     def _ask(self, path: str, entries: list[StartEntry]) -> StartResult:
         """Have the servers read, and collect their entries."""

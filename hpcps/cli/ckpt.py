@@ -124,7 +124,7 @@ def _export(options: argparse.Namespace) -> int:
     if any(out.resolve() == each.resolve() for each in options.since or ()):
         raise StorageError(f"cannot export to {out}: the increment is useless without that file; give another name")
     from hpcps.checkpoint.directory import newest_checkpoint
-    from hpcps.checkpoint.export import insert_tables, read_states, write_states
+    from hpcps.checkpoint.export import insert_tables, read_states, seeded_tables, write_states
     from hpcps.checkpoint.increments import write_increment
     from hpcps.checkpoint.restore import open_checkpoint
 
@@ -137,7 +137,8 @@ def _export(options: argparse.Namespace) -> int:
             print(f"{out}: the changes from {options.since[-1]} to {path}", *lines, sep="\n    ")
             return 0
         models, optimizers = read_states(saved)
-        insert_tables(models, saved.metadata.get("tables", []), saved.tables(), whole=whole, folder=out.parent)
+        sizes = saved.metadata.get("tables", [])
+        insert_tables(models, sizes, saved.tables(), whole=whole, seeded=seeded_tables(saved), folder=out.parent)
         write_states(out, models, optimizers)
     print(f"{out}: {'the model' if out.suffix == '.safetensors' else 'model and optimizer'} of {path}")
     return 0

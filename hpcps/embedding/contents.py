@@ -86,9 +86,14 @@ class TableContents(StepHooks, ABC):
             self._rows.barrier()
             self._rows.invalidate()
 
-    def note_loaded(self, table: int) -> None:
+    def seeded(self) -> list[bool]:
+        """Return for each table whether evaluation gives seeded values to ids without a row, and not zeros."""
+        return [table.spec.num_rows != ANY_ID or not table.module._has_moved for table in self._tables]
+
+    def note_loaded(self, table: int, *, is_seeded: bool) -> None:
         """Record that the servers have read a table's rows from a file."""
-        self._tables[table].module._has_moved = True
+        own = self._tables[table]
+        own.module._has_moved = own.is_trained or own.spec.num_rows != ANY_ID or not is_seeded
 
     def read_all(self, table: int) -> torch.Tensor | None:
         """Return all rows for a module's ``state_dict``; or None, with a warning, if that is not possible."""
@@ -118,6 +123,7 @@ class TableContents(StepHooks, ABC):
         self._loop.client.end_of_data()
         self._metrics.pause()
         self.before_load()
+        self.note_loaded(table, is_seeded=isinstance(rows, KeyedRows) and rows.initial is not None)
         if self._loop.worker.worker_index == 0:
             self._write(table, rows)
             if not self._steps.num_gradients:  # a further optimizer would reset the servers

@@ -103,7 +103,7 @@ class TableState(torch.nn.Module):
         self._number = 0
         self._name = ""
         self._has_moved = False
-        """True if the table is trained in a job or has loaded rows, so that they may differ from the first ones."""
+        """True if the table is trained in a job or has loaded trained rows; see `ServerTable` for unseen ids."""
         self._guard()
         if _weight is not None:
             self._check_matrix(_weight)
@@ -265,7 +265,7 @@ class TableState(torch.nn.Module):
                 f"cannot look up id {outside[0]}: the table has {self.num_embeddings} rows; correct the data, or make"
                 " the table larger"
             )
-        if self.num_embeddings == ANY_ID:
+        if self.num_embeddings == ANY_ID and keyed.initial is None:
             rows = np.zeros((ids.size, self.embedding_dim), np.float32)
         else:
             own = self.seed, 1.0 if self.std is None else self.std
@@ -313,10 +313,9 @@ class TableState(torch.nn.Module):
             self._check_matrix(rows)
         if self._source is not None and not self._source.is_over:
             self._source.write_all(self._number, self, rows)
-            self._has_moved |= rows is not None
         elif rows is not None:
             self._source = None
-            self._has_moved = isinstance(rows, KeyedRows)
+            self._has_moved = isinstance(rows, KeyedRows) and rows.initial is None
             if self.weight.numel():  # a matrix that the script has assigned
                 self.weight.data = self.weight.new_empty(0, self.embedding_dim)
             self._guard()

@@ -81,7 +81,7 @@ class TableStore:
         """Give a table the rows of another job's table of the same width; returns what it got, for the log."""
         spec = self._specs[index]
         initial = saved.initial
-        if initial is not None and spec.num_rows == ANY_ID:  # std matters only for new ids, so the script decides
+        if initial is not None and not saved.is_seeded:  # std matters only for new ids, so the script decides
             initial = initial[0], spec.scale
         previous = self._reset(index, initial)
         for part in range(NUM_PARTS) if spec.num_rows > saved.num_rows else ():

@@ -21,11 +21,12 @@ from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES
 from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import Cost, SampleIndices, read_costs
-from hpcps.torch.data.epochs import Batch, EpochRunner, Rows
+from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
 from hpcps.torch.data.file_batches import FileBatches
 from hpcps.torch.data.micro_batches import MicroBatcher, MicroCollate, check_micro_batch, rows_of_parts
 from hpcps.torch.data.order_source import EpochSampler
 from hpcps.torch.data.orders import NUM_FILLERS
+from hpcps.torch.data.probes import BatchProbe, StreamProbe
 from hpcps.torch.data.sampler import BalancedBatchSampler
 from hpcps.torch.data.samples import digest_samples, reads_like, without_bypass
 from hpcps.torch.data.splitter import JobSplitter
@@ -178,6 +179,8 @@ class DistributedLoader(DataLoader[Any]):
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
             _check_stream(dataset, needs_indices=bool(num_workers or pin_memory or cost is not None or has_sampler))
             self._index = job.loop.open_loader(STREAM_SAMPLES, cast(int, global_batch), trains=train)
+            self._stream_probe = StreamProbe(cast(Iterable[Any], dataset))
+            job.checkpoints.new_data.add_probe(self._index, self._stream_probe)
             self._runner = EpochRunner(job.loop, self._index, global_batch=cast(int, global_batch), train=train)
             self._add_attributes(options, sampler=None, batch_sampler=None, generator=generator, _dataset_kind=1)
             return
@@ -201,6 +204,8 @@ class DistributedLoader(DataLoader[Any]):
             digest_samples=partial(digest_samples, dataset),
         )
         self._runner = self._splitter.runner
+        self._probe = BatchProbe(dataset, partial(_fetch, without_bypass(dataset), collate_fn=collate_fn))
+        job.checkpoints.new_data.add_probe(job.loop.num_loaders - 1, self._probe)
         self._balanced = BalancedBatchSampler(batch_sampler, self._splitter)
         sampler = getattr(batch_sampler, "sampler", SequentialSampler(cast(Any, dataset)))  # the default is torch's
         self._add_attributes(options, sampler=sampler, batch_sampler=self._balanced, generator=generator)
@@ -255,7 +260,7 @@ class DistributedLoader(DataLoader[Any]):
         else:
             lookahead = (self.prefetch_factor or _PREFETCH_FACTOR) * self.num_workers
             read = self._read_with_torch if self.num_workers or self.pin_memory else self._read_here
-            yield from self._splitter.iterate(read, lookahead=lookahead, rows=self._rows)
+            yield from self._splitter.iterate(partial(self._read_noting, read), lookahead=lookahead, rows=self._rows)
 
     def _collate(self) -> Callable[[Sequence[Any]], Any]:
         collate = _Collate(self.collate_fn)
@@ -275,9 +280,18 @@ class DistributedLoader(DataLoader[Any]):
     def _read_stream(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))
         seed = int(seeds.generate_state(1)[0]) if self._loop.worker.num_workers > 1 else None
-        stream = Stream(cast(Iterable[Any], self.dataset), spare=NUM_FILLERS, seed=seed)
+        stream = Stream(self._stream_probe.watch(cast(Iterable[Any], self.dataset)), spare=NUM_FILLERS, seed=seed)
         min_size = cast(int, self.batch_size) if self.drop_last else 1
         return stream.read(self._loop, epoch, collate=self._collate(), min_size=min_size)
+
+    def _read_noting(self, read: Reader, epoch: WorkerEpoch) -> Iterator[Batch]:
+        """Yield the batches of ``read``, and show the probe the first one, or its first micro-batch."""
+        for batch, fetch_s in read(epoch):
+            if self._probe.notes == {}:
+                indices = cast(SampleIndices, cast(JobSplitter, self._splitter).first_indices)
+                size, part = (len(indices), batch) if self._micro is None else batch[0]
+                self._probe.note(indices[:size], part)
+            yield batch, fetch_s
 
     def _read_here(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         dataset = without_bypass(self.dataset)

@@ -44,8 +44,8 @@ class BatchProbe:
         self._fetch = fetch
 
     def note(self, indices: SampleIndices, batch: Any) -> None:
-        """Note a batch if it is the first."""
-        if self.notes == {}:
+        """Note the first batch."""
+        if self.notes is not None:
             self.notes.update(length=self._length(), indices=indices.tolist(), digest=_digest(batch))
 
     def differs(self, notes: Mapping[str, Any]) -> bool | None:
@@ -61,15 +61,20 @@ class BatchProbe:
 
 
 class StreamProbe:
-    """The `DataProbe` of a stream: its first samples, and its length and last sample. Iterate over it in its place."""
+    """The `DataProbe` of a stream: its first samples, and its length and last sample."""
 
     def __init__(self, stream: Iterable[Any]) -> None:
         self.notes: dict[str, Any] | None = None
         self._stream = stream
 
+    def watch(self, stream: Iterable[Any]) -> Iterable[Any]:
+        """Return what to iterate over for a pass, which is noted until one has ended."""
+        self._stream = stream
+        return stream if self.notes is None or self.notes.get("length") else self
+
     def __iter__(self) -> Iterator[Any]:
-        samples = iter(self._stream)
-        return samples if self.notes is None or self.notes.get("length") else _noting(samples, self.notes)
+        assert self.notes is not None
+        return _noting(iter(self._stream), self.notes)
 
     def differs(self, notes: Mapping[str, Any]) -> bool | None:
         if "head" not in notes:

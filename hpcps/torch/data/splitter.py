@@ -68,6 +68,7 @@ class JobSplitter:
     Attributes:
         source: draws the order of each epoch.
         runner: runs the epochs.
+        first_indices: this worker's samples in the first batch of the latest epoch.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class JobSplitter:
         self._unclaimed: _Reading | None = None
         self._digest_samples = digest_samples
         self._order_digest = ""
+        self.first_indices: SampleIndices | None = None
         self.source = OrderSource(
             batches,
             global_batch,
@@ -154,6 +156,8 @@ class JobSplitter:
         for assignment in self._assignments(reading):
             indices = self._local_indices(reading, assignment)
             if indices.size:
+                if not reading.num_sampled:
+                    self.first_indices = indices
                 reading.num_sampled += 1
                 yield indices
                 self._check_reader(reading)

@@ -16,7 +16,7 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
-from hpcps.embedding import tables
+from hpcps.embedding import contents
 from hpcps.embedding import weight as table_weight
 from hpcps.errors import ConfigError, HpcpsError
 from hpcps.runtime.job import Job
@@ -29,7 +29,7 @@ BATCHES = torch.randint(NUM_ROWS, (6, 12), generator=torch.Generator().manual_se
 @pytest.fixture
 def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     reported: list[str] = []
-    for module in (tables, table_weight):
+    for module in (contents, table_weight):
         monkeypatch.setattr(module.logger, "warning", lambda text, *values: reported.append(text % values))
     return reported
 
@@ -60,7 +60,7 @@ GIVES: dict[str, Callable[[Any], object]] = {
 @pytest.mark.full(ci=1)
 @pytest.mark.parametrize("way", GIVES)
 def test_a_script_sets_saves_and_restores_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str) -> None:
-    for module in (tables, table_weight):
+    for module in (contents, table_weight):
         monkeypatch.setattr(module, "CHUNK_ROWS", 16)
 
     def script(job: Job | None) -> list[dict[str, torch.Tensor]]:

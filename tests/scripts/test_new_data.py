@@ -1,0 +1,149 @@
+"""In the directory of a finished job, new data is trained on or refused, and the same data is accepted."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from ranks import run_ranks
+from torch.utils import data
+
+import hpcps.torch as ht
+from hpcps.errors import DataError
+
+REFUSAL = "its job has finished and .* --start-from "
+
+
+class Stream(data.IterableDataset):
+    def __init__(self, make: Callable[[], Iterable[Any]]) -> None:
+        self.make = make
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.make())
+
+
+class Noisy(list):
+    def __getitem__(self, index: Any) -> float:
+        return super().__getitem__(index) + random.random()
+
+
+DAYS: dict[str, Callable[[int], Any]] = {
+    "longer": lambda day: data.TensorDataset(torch.arange(80 + day)),
+    "tensors": lambda day: data.TensorDataset(torch.arange(80) + day),
+    "dicts": lambda day: [{"text": "a", "x": torch.tensor(index + day / 2)} for index in range(80)],
+    "subset": lambda day: data.Subset(range(day, 100), range(80)),
+    "noisy": lambda day: Noisy(range(80 + day)),
+    "stream": lambda day: Stream(lambda: range(day, 80 + day)),
+    "appended stream": lambda day: Stream(lambda: [1] * (80 + day)),
+    "stream with another end": lambda day: Stream(lambda: [*range(80), day]),
+    "shuffled stream": lambda day: Stream(lambda: random.sample(range(80 + day), 80 + day)),
+}
+
+
+def run(folder: Path, script: Callable[..., None], *datasets: Any, num_workers: int = 1, **options: Any) -> int:
+    """Return the number of steps in this attempt."""
+
+    def worker(job: Any) -> int:
+        model = torch.nn.Linear(1, 1)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters()), model, job)
+        job.checkpoint(folder)
+        before = job.num_steps
+
+        def train(loader: Any) -> None:
+            for batch in loader:
+                optimizer.zero_grad()
+                for _ in batch if "micro_batch" in options else [batch]:
+                    model(torch.ones(1)).mean().backward()
+                optimizer.step()
+
+        script(job, train, (ht.DistributedLoader(each, 40, job, **options) for each in datasets))
+        return job.num_steps - before
+
+    return run_ranks(worker, num_workers=num_workers).results[0]
+
+
+def one_loop(job: Any, train: Any, loaders: Any, count: int = 1) -> None:
+    loaders = list(loaders)
+    for _ in job.epochs(count):
+        for loader in loaders:
+            train(loader)
+
+
+def loop_each(job: Any, train: Any, loaders: Any) -> None:
+    for loader in loaders:
+        one_loop(job, train, [loader])
+
+
+def by_steps(job: Any, train: Any, loaders: Any) -> None:
+    loader = next(loaders)
+    while job.num_steps < 2:
+        train(loader)
+    job.finish()
+
+
+def inside(job: Any, train: Any, loaders: Any) -> None:
+    for _ in job.epochs(1):
+        train(next(loaders))
+
+
+@pytest.mark.parametrize("kind", DAYS)
+def test_only_new_data_is_refused(tmp_path: Path, kind: str) -> None:
+    assert run(tmp_path, one_loop, DAYS[kind](0))
+    with pytest.raises(DataError, match=REFUSAL):
+        run(tmp_path, one_loop, DAYS[kind](1))
+    assert not run(tmp_path, one_loop, DAYS[kind](0))
+    assert run(tmp_path, partial(one_loop, count=2), DAYS[kind](1))
+    assert not run(tmp_path, partial(one_loop, count=2), DAYS[kind](1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", [one_loop, by_steps])
+@pytest.mark.parametrize(("kind", "options"), [("dicts", {}), ("dicts", {"micro_batch": 7}), ("stream", {})])
+def test_the_workers_may_change(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, script: Any, kind: str, options: dict[str, Any]
+) -> None:
+    assert run(tmp_path, script, DAYS[kind](0), num_workers=2, **options)
+    assert not run(tmp_path, script, DAYS[kind](0), num_workers=3)
+    assert "cannot be compared" not in caplog.text
+    with pytest.raises(DataError, match=REFUSAL):
+        run(tmp_path, script, DAYS[kind](1), num_workers=2, **options)
+
+
+@pytest.mark.parametrize("kind", ["tensors", "stream"])
+def test_a_further_day_needs_a_further_loop(tmp_path: Path, kind: str) -> None:
+    days = [DAYS[kind](day) for day in range(4)]
+    assert run(tmp_path, one_loop, days[0]) == 2
+    with pytest.raises(DataError, match="loader 1 has other data"):
+        run(tmp_path, one_loop, *days[:2])
+    assert run(tmp_path, loop_each, *days[:2]) == 2
+    for _ in range(2):  # a restart must not turn the refusal into a success
+        with pytest.raises(DataError, match="loader 0 has other data"):
+            run(tmp_path, loop_each, days[3], *days[1:3])
+
+
+def test_files_are_recognized_by_their_content(tmp_path: Path) -> None:
+    def files(name: str, day: int) -> Any:
+        (tmp_path / name).write_text("x,y\n" + "".join(f"{index},{day}\n" for index in range(80)))
+        return ht.FileDataset(tmp_path / name)
+
+    assert run(tmp_path, one_loop, files("a.csv", 0))
+    assert not run(tmp_path, one_loop, files("b.csv", 0), num_workers=2)
+    with pytest.raises(DataError, match=REFUSAL):
+        run(tmp_path, one_loop, files("a.csv", 1))
+
+
+def test_unseen_data_is_refused_if_the_arguments_differ(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert run(tmp_path, inside, DAYS["tensors"](0))
+    assert not run(tmp_path, inside, DAYS["tensors"](0))
+    assert "cannot be compared" in caplog.text
+    monkeypatch.setattr(sys, "argv", ["train.py", "tuesday"])
+    with pytest.raises(DataError, match=REFUSAL):
+        run(tmp_path, inside, DAYS["tensors"](1))
