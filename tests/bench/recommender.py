@@ -1,0 +1,153 @@
+"""A DLRM with 26 tables (recommender_rank.py): hpcps beside TorchRec and DDP. The lab's parts need root.
+
+    part       cluster                                            figures
+    width-16   one host, two workers, real computation;           step and whole run over TorchRec's; the same, and the
+    width-64   20 M rows of width 16, or 5 M of width 64          memory, with every row stored; ten times the rows
+    fast-net   race_courses.py's clusters of these names, with    throughput of a whole run over TorchRec's
+    mixed      emulated speeds 3:2:1:1 on top of the real work
+
+A whole run is 75 steps from the first batch, without the start of the processes. "Step" is the mean of the last 50.
+hpcps has one server besides its workers, on the same cores. Contestants take turns, and a figure is the median of the
+ratios within a turn. --store writes the finished parts to results/recommender.json, from which ``make docs`` draws.
+
+    python tests/bench/recommender.py [--parts width-16,mixed] [--contestants hpcps,torchrec] [--runs N] [--store]
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import signal
+import statistics
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from net import HERE, open_lab, run_hpcps, run_ranks, shape_links
+from race_courses import COURSES
+from runs import DDP_LAUNCHERS, ROOT, Figure, run_program
+
+LIMIT_S = 600.0
+WARMUP_STEPS = 25
+STORE = HERE / "results" / "recommender.json"
+SIZES = {"width-16": (20_000_000, 16), "width-64": (5_000_000, 64)}
+PARTS = {
+    "width-16": ("torchrec", "hpcps", "hpcps-stored", "hpcps-10x", "hpcps-no-prefetch"),
+    "width-64": ("torchrec", "hpcps", "hpcps-stored"),
+    "fast-net": ("torchrec", "hpcps", "ddp"),
+    "mixed": ("torchrec", "hpcps", "ddp"),
+}
+HOST_FIGURES = {
+    "step": ("step_s", "hpcps", "torchrec", 1.0),
+    "run": ("run_s", "hpcps", "torchrec", 1.0),
+    "no_prefetch_step": ("step_s", "hpcps-no-prefetch", "torchrec", 1.0),
+    "stored_step": ("step_s", "hpcps-stored", "torchrec", 1.15),
+    "stored_memory": ("job_bytes", "hpcps-stored", "torchrec", 1.0),
+    "10x_rows_step": ("step_s", "hpcps-10x", "hpcps", 1.2),
+    "10x_rows_worker_memory": ("worker_bytes", "hpcps-10x", "hpcps", 1.05),
+}
+"""By name: what is measured, of whom over whom, and the bar."""
+LAB_FIGURES = {"throughput": ("run_s", "torchrec", "hpcps", 1.5), "throughput_ddp": ("run_s", "ddp", "hpcps", 1.65)}
+
+Runs = dict[str, list[dict[str, float]]]
+
+
+def run_on_this_host(part: str, contestant: str, out: Path) -> None:
+    side, _, variant = contestant.partition("-")
+    num_rows, dim = SIZES[part]
+    arguments = [
+        f"--table-rows={num_rows * (10 if variant == '10x' else 1)}",
+        f"--dim={dim}",
+        f"--parent={os.getpid()}",
+    ]
+    arguments += [f"--{variant}"] if variant in ("stored", "no-prefetch") else []
+    ours = ["hpcps", "launch", "--server-num=1", "--worker-num=2", f"--log-dir={out / 'run'}"]
+    launcher = ours if side == "hpcps" else DDP_LAUNCHERS["torchrun"].split()
+    command = [sys.executable, "-m", *launcher, str(HERE / "recommender_rank.py"), side, str(out), *arguments]
+    run_program(command, name=contestant, limit_s=LIMIT_S, log=out / "run.log")
+
+
+def run_in_lab(part: str, contestant: str, out: Path) -> None:
+    course = COURSES[part]
+    script = [str(HERE / "recommender_rank.py"), contestant, str(out), "--lab"]
+    with open_lab():
+        if contestant == "hpcps":
+            shape_links(course.server_mbit + course.worker_mbit)
+            layout = {"num_workers": len(course.speeds), "per_node": 1, "num_servers": len(course.server_mbit)}
+            run_hpcps(["--heterogeneous", "on"], script, out / "run.log", limit_s=LIMIT_S, **layout)
+        else:
+            shape_links(course.worker_mbit)
+            hosts = [(f"hpcps-{node + 1}", 1) for node in range(len(course.speeds))]
+            run_ranks(hosts, ["python", *script], out / "run.log", limit_s=LIMIT_S)
+
+
+def measure(part: str, contestant: str, out: Path) -> dict[str, float]:
+    shutil.rmtree(out, ignore_errors=True)
+    out.mkdir(parents=True)
+    (run_on_this_host if part in SIZES else run_in_lab)(part, contestant, out)
+    workers = [json.loads(path.read_text()) for path in sorted(out.glob("worker-*.json"))]
+    ends_s = [max(each) for each in zip(*(worker["ends_s"] for worker in workers), strict=True)]
+    losses, sizes = ([each for worker in workers for each in worker[key][-20:]] for key in ("losses", "sizes"))
+    return {
+        "step_s": round((ends_s[-1] - ends_s[WARMUP_STEPS - 1]) / (len(ends_s) - WARMUP_STEPS), 5),
+        "run_s": round(ends_s[-1] - min(worker["began_s"] for worker in workers), 3),
+        "job_bytes": workers[0]["job_bytes"],
+        "worker_bytes": max(worker["worker_bytes"] for worker in workers),
+        "loss": round(sum(loss * size for loss, size in zip(losses, sizes, strict=True)) / sum(sizes), 4),
+    }
+
+
+def figures_of(part: str, runs: Runs) -> Iterator[Figure]:
+    for name, (key, first, second, bar) in (HOST_FIGURES if part in SIZES else LAB_FIGURES).items():
+        pairs = zip(runs.get(first, ()), runs.get(second, ()), strict=False)
+        if ratios := [one[key] / other[key] for one, other in pairs]:
+            print(f"{part} {name}: {min(ratios):.2f} to {max(ratios):.2f} in {len(ratios)} pairs")
+            value = statistics.median(ratios)
+            yield Figure(name=f"recommender_{name}_{part}", value=value, bar=bar, at_most=part in SIZES)
+
+
+def run_part(part: str, contestants: list[str], args: argparse.Namespace) -> Runs:
+    runs: Runs = {name: [] for name in contestants}
+    for turn in range(args.runs):
+        for name in contestants[:: -1 if turn % 2 else 1]:
+            if name == "ddp" and turn:  # it is far behind, and its runs are the longest
+                continue
+            found = measure(part, name, args.out.resolve() / part / name)
+            runs[name].append(found)
+            print(
+                f"{part:9} {name:18} step {1e3 * found['step_s']:6.1f} ms, run {found['run_s']:5.1f} s,"
+                f" worker {found['worker_bytes'] / 1e9:.2f} GB, loss {found['loss']:.3f}"
+                + (f", job {found['job_bytes'] / 1e9:.2f} GB" if found["job_bytes"] else ""),
+                flush=True,
+            )
+    return runs
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Train a DLRM with hpcps, TorchRec and DDP.")
+    parser.add_argument("--parts", default=",".join(PARTS), help="default: %(default)s")
+    parser.add_argument("--contestants", help="default: those of each part's figures")
+    parser.add_argument("--runs", type=int, default=5, help="of each contestant")
+    parser.add_argument("--store", action="store_true", help=f"write the runs to {STORE.name}")
+    parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-recommender", help="folder of the logs")
+    args = parser.parse_args()
+    if unknown := set(args.parts.split(",")) - PARTS.keys():
+        parser.error(f"unknown parts {sorted(unknown)}; choose from {', '.join(PARTS)}")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the lab is taken down
+    figures = []
+    for part in args.parts.split(","):
+        if part not in SIZES and os.geteuid():
+            print(f"left out: {part}: the network lab needs root")
+            continue
+        runs = run_part(part, args.contestants.split(",") if args.contestants else list(PARTS[part]), args)
+        figures += figures_of(part, runs)
+        if args.store:
+            stored = json.loads(STORE.read_text()) if STORE.exists() else {}
+            STORE.write_text(json.dumps(stored | {part: runs}, indent=1) + "\n")
+    print("\n".join(figure.line() for figure in figures))
+
+
+if __name__ == "__main__":
+    main()
