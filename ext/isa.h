@@ -23,4 +23,20 @@ enum class Isa { PORTABLE, AVX2 };
 // Throws std::runtime_error if the name is unknown or the CPU lacks the instructions.
 Isa chosen_isa();
 
+#if HPCPS_HAS_AVX2_TABLE
+template <typename Body>
+__attribute__((target("avx2,f16c"), flatten)) void run_with_avx2(const Body& body) {
+    body();
+}
+#endif
+
+// Runs plain loops, which the compiler inlines here and vectorizes for the chosen instruction set.
+template <typename Body>
+void run_vectorized(const Body& body) {
+#if HPCPS_HAS_AVX2_TABLE
+    if (chosen_isa() == Isa::AVX2) return run_with_avx2(body);
+#endif
+    body();
+}
+
 }  // namespace hpcps

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "isa.h"
 #include "row_store.h"
 
 namespace hpcps {
@@ -13,13 +14,15 @@ constexpr int64_t ROWS_AHEAD = 8;  // prefetch distance
 template <typename Use>
 void for_bags(const Bags& bags, const Use& use) {
     const int64_t size = bags.num_bags > 0 ? bags.num_places / bags.num_bags : 0;
-    for (int64_t bag = 0, begin = 0; bag < bags.num_bags; ++bag) {
-        const int64_t end = bags.offsets != nullptr ? bags.offsets[bag + 1] : begin + size;
-        const int64_t count =
-            bags.is_mean ? end - begin - std::count(bags.places + begin, bags.places + end, bags.padding) : 1;
-        use(bag, begin, end, static_cast<float>(std::max<int64_t>(count, 1)));
-        begin = end;
-    }
+    run_vectorized([&] {
+        for (int64_t bag = 0, begin = 0; bag < bags.num_bags; ++bag) {
+            const int64_t end = bags.offsets != nullptr ? bags.offsets[bag + 1] : begin + size;
+            const int64_t count =
+                bags.is_mean ? end - begin - std::count(bags.places + begin, bags.places + end, bags.padding) : 1;
+            use(bag, begin, end, static_cast<float>(std::max<int64_t>(count, 1)));
+            begin = end;
+        }
+    });
 }
 
 }  // namespace

@@ -13,6 +13,7 @@
 #include <utility>
 #include <vector>
 
+#include "isa.h"
 #include "pool.h"
 #include "row_memory.h"
 
@@ -68,7 +69,7 @@ public:
     // prefetched first and, AHEAD ids later, the first num_floats of its row.
     template <typename Use>
     void for_rows(int64_t num_threads, const int64_t* ids, int64_t num_ids, int64_t num_floats, const Use& use) const {
-        for_parts(num_threads, num_ids, [&](int64_t, int64_t begin, int64_t end) {
+        const auto visit = [&](int64_t begin, int64_t end) {
             float* rows[AHEAD];
             uint32_t numbers[AHEAD];
             uint64_t keys[AHEAD];
@@ -97,7 +98,9 @@ public:
                     __builtin_prefetch(parts_[key >> 32].slots.home(static_cast<uint32_t>(key)));
                 }
             }
-        });
+        };
+        for_parts(num_threads, num_ids,
+                  [&](int64_t, int64_t begin, int64_t end) { run_vectorized([&] { visit(begin, end); }); });
     }
 
     void reserve(const std::vector<int64_t>& num_new);  // additional rows per part; throws before any effect

@@ -77,9 +77,10 @@ class BatchRows:
         """True if `rows` will not wait."""
         return self._rows is not None
 
-    def prefetch(self) -> None:
-        """Request the rows now. Those that steps change before they are needed are fetched again."""
-        self._request = self._client.request(self._wanted, early=True, stored_only=self._stored_only)
+    def request(self, *, early: bool = False) -> None:
+        """Request the rows, unless that is done. ``early``: a step comes first, so fetch again what it changes."""
+        if self._request is None and self._given:
+            self._request = self._client.request(self._wanted, early=early, stored_only=self._stored_only)
 
     def find(self, table: int, unique: Ids, *, stored_only: bool) -> Ids | slice | None:
         """Where some sorted ids are among the rows of a table; None if any is missing."""
@@ -101,11 +102,11 @@ class BatchRows:
         return self._rows
 
     def expire(self) -> None:
-        """Forget the rows that were taken, because a step changes them. A pending prefetch stays valid."""
+        """Forget the rows that were taken, because a step changes them. A pending request stays valid."""
         self._rows = None
 
     def cancel(self) -> None:
-        """Complete a pending prefetch, so that the servers stop tracking it, and forget the rows."""
+        """Complete a pending request, so that the servers stop tracking it, and forget the rows."""
         if self._request is not None:
             self.rows()
         self.expire()

@@ -6,6 +6,7 @@ push    each server gets its ids and gradients, and applies them once all member
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
@@ -40,6 +41,7 @@ __all__ = ["Ids", "RowClient"]
 _Places: TypeAlias = list[Ids | None]
 """By bank: the ascending places of some ids among all given ones; None: all of them."""
 
+_REQUEST_NUMBERS = itertools.count(1)
 _MIGRATION_BYTES, _MIGRATION_FRAC = 64 * MiB, 0.01
 """Bytes of rows scanned per round of a migration; with bounded memory, a fraction of ``tables.memory_bytes``."""
 
@@ -89,14 +91,18 @@ class RowClient:
         """The partition to switch to at the workers' next rendezvous."""
         is_monitor = len(self._servers) > 1 and client.rank == client.roles.workers[0]
         self._monitor = RowLoadMonitor(client.config.routing, len(self._servers)) if is_monitor else None
-        self._num_requests = 0
         self._pending: dict[int, _Pending] = {}
         """By request number."""
         self._prefetched: dict[int, list[BankIds]] = {}
         """By prefetch request: its ids, whose rows may still change before they are needed."""
         self._refreshed: dict[int, tuple[int, int]] = {}
-        """By prefetch request: this worker's clock at its final refresh."""
+        """By request: this worker's clock when it was made or, for a prefetch, at its final refresh."""
         client.control.on_bulk = self._on_bulk
+
+    @property
+    def gains_by_prefetch(self) -> bool:
+        """True if rows come over a network or from a disk. Else it costs more to track their changes than to wait."""
+        return self._client.channel.slowest_link_bytes_per_s > 0 or self._client.config.tables.memory_bytes > 0
 
     def send_partition(self) -> None:
         """Send the initial partition to the servers. One worker calls this before any lookup."""
@@ -132,6 +138,8 @@ class RowClient:
         self._request(number, early=early)
         if early:
             self._prefetched[number] = wanted
+        else:
+            self._refreshed[number] = self._clock
         return number
 
     def _refresh(self, number: int, *, early: bool = False) -> None:
@@ -146,7 +154,7 @@ class RowClient:
         if self._prefetched.pop(number, None) is not None:
             self._refresh(number)
         self._generation()
-        if self._refreshed.pop(number, self._clock) != self._clock:  # a further step followed the final refresh
+        if self._refreshed.pop(number) != self._clock:  # a further step has changed the rows
             self._pending[number] = self._wait(number)
             self._pending[number].places = self._split_by_server(self._pending[number].ids)
             self._request(number)
@@ -174,9 +182,9 @@ class RowClient:
 
     def _register(self, pending: _Pending) -> int:
         """Register a request and return its number."""
-        self._num_requests += 1
-        self._pending[self._num_requests] = pending
-        return self._num_requests
+        number = next(_REQUEST_NUMBERS)
+        self._pending[number] = pending
+        return number
 
     def _migrate(self, partition: RowPartition) -> None:
         """Have the servers migrate rows to match a partition; returns when all are done."""
@@ -325,7 +333,10 @@ class RowClient:
     def _on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a server's response. A refresh always arrives after the first response to its request."""
         response: RowResponse = unpack_rows(bulk.head)
-        pending = self._pending[response.number]
+        pending = self._pending.get(response.number)
+        if pending is None:  # a further optimizer has replaced the client that made the request
+            bulk.release()
+            return
         server = self._servers.index(bulk.source)
         offset = 4 * sum(response.changed)
         changed = split_body(bulk.body[:offset], [4 * count for count in response.changed])

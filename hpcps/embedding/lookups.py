@@ -79,9 +79,10 @@ class Lookups:
             self._observer = self._columns[batch.loader]
             rows = self._batch_rows(self._observer.begin_batch(batch.samples))
         self._announced["loader"] = rows or self._batch_rows(self._by_number(batch.ids or {}))
-        if batch.next_ids is not None:
+        self._announced["loader"].request()
+        if batch.next_ids is not None and self._client.gains_by_prefetch:
             self._next = batch.next_ids, self._batch_rows(self._by_number(batch.next_ids))
-            self._next[1].prefetch()
+            self._next[1].request(early=True)
 
     def announce(self, ids: Mapping[int, Ids]) -> None:
         """Take the ids that the script is about to look up, by table."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -35,16 +34,16 @@ class RowGradient:
         self.ids = ids
         self._fetch = fetch
         self._scale = np.float32(scale)
+        self._values = None if isinstance(fetch, _HostCopy) else fetch()
+        if self._values is not None and scale != 1:
+            self._values *= self._scale  # now, while it is in the CPU's cache
 
-    @cached_property
+    @property
     def values(self) -> Array:
         """The scaled gradient, one row per id."""
-        found = self._fetch()
-        if isinstance(self._fetch, _HostCopy):  # a staging buffer is reused, so copy it
-            found = found * self._scale
-        elif self._scale != 1:
-            found *= self._scale
-        return found
+        if self._values is None:
+            self._values = self._fetch() * self._scale  # a copy, because the staging buffer is reused
+        return self._values
 
 
 class _HostCopy:

@@ -45,7 +45,7 @@ __all__ = ["SETTLE_STEPS", "STEP_FIELDS", "Evidence", "Finding", "Diagnosis", "W
 
 SETTLE_STEPS = CapacityConfig().settle_steps
 """Number of initial steps of a worker that are excluded: those of the speed measurement."""
-STEP_FIELDS = ("step", "num_samples", "compute_s", "wait_s", "step_s", "push_bytes", "pull_bytes")
+STEP_FIELDS = ("step", "num_samples", "compute_s", "wait_s", "step_s", "push_bytes", "pull_bytes", "rows_wait_s")
 """The fields of a step that the diagnosis uses."""
 _STEP, _COMPUTE, _WHOLE = map(STEP_FIELDS.index, ("step", "compute_s", "step_s"))
 BALANCED_FRAC = 0.10
@@ -77,6 +77,7 @@ class WorkerTimes:
     step_s: float
     push_bytes: float
     pull_bytes: float
+    rows_wait_s: float = 0.0
 
     @property
     def speed(self) -> float:
@@ -95,7 +96,7 @@ class Finding:
 
     Args:
         kind: balanced, even, shares, memory, slowest, varies, throttled, server, groups, interface, link, links,
-            model, exchange, pauses or, for a single process, optimizer.
+            lookups, model, exchange, pauses or, for a single process, optimizer.
         lost_frac: fraction of the ideal throughput that it costs.
         brief: short description for the progress line.
         text: full description with the evidence.
@@ -358,14 +359,15 @@ class Evidence:
     def _exchange(self, groups: Sequence[_Group], lost_frac: float) -> Finding:
         """Describe the throughput lost to communication: a busy server, a slow link, or too little compute."""
         worst = max(groups, key=lambda group: group.exchange_s)
-        if not self._network.hosts and worst.workers[0].rank == 0:
+        cause = self._lookups(worst)
+        if cause is None and not self._network.hosts and worst.workers[0].rank == 0:
             brief = f"the optimizer takes {lost_frac:.0%}"
             text = f"{brief} of a step; a single process has no communication"
             return Finding(kind="optimizer", lost_frac=lost_frac, brief=brief, text=text)
         if self._on_workers and len(groups) == 1:
-            cause = self._two_hops(worst)
+            cause = cause or self._two_hops(worst)
         else:
-            cause = self._server(worst, len(groups)) or self._link(worst, len(groups))
+            cause = cause or self._server(worst, len(groups)) or self._link(worst, len(groups))
         brief = f"{lost_frac:.0%} lost to"
         waits = f"{lost_frac:.0%} of the throughput is lost waiting for"
         if cause is not None:
@@ -400,6 +402,21 @@ class Evidence:
         if not self._config.wants_local_steps:
             return f", or {_LOCAL_STEPS}"
         return ", or raise --local-steps" if num_groups > 1 and self._on_workers else ""
+
+    def _lookups(self, group: _Group) -> _Cause | None:
+        """Name the lookups in embedding tables if they take at least half of the exchange."""
+        wait_s = statistics.median(worker.rows_wait_s for worker in group.workers)
+        if not wait_s or wait_s < group.exchange_s / 2:
+            return None
+        busy = max(self._busy_frac().values(), default=0.0)
+        evidence = f": {format_seconds(wait_s)} per step"
+        remedy = "name the ids of each batch with the loader's rows=, or raise the global batch"
+        if busy >= BUSY_FRAC:
+            evidence += f", and a server is busy {busy:.0%} of the time"
+            remedy = "add a server with --server-num"
+        elif len(set(self._network.hosts)) > 1:
+            remedy = "prefetch rows with the loader's rows=, compress them (--compression), or add a server host"
+        return _Cause(kind="lookups", what="embedding lookups", evidence=evidence, remedy=remedy)
 
     def _server(self, group: _Group, num_groups: int) -> _Cause | None:
         """Name a server that is busy for most of the exchange."""

@@ -240,3 +240,19 @@ def test_local_steps_are_named_where_a_link_is_the_limit_and_they_are_not_in_use
     runs = tuple(msgspec.structs.replace(each, config=config) for each in run.runs)
     finding = diagnose(dataclasses.replace(run, runs=runs)).findings[0]
     assert finding.kind == "link" and ("local steps (--sync-mode hybrid" in finding.remedy) == is_named
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "busy_frac", "kind", "text"),
+    [
+        (0.25, 0.34, "lookups", "waiting for embedding lookups: 250 ms per step; name the ids of each batch"),
+        (0.25, 0.8, "lookups", "250 ms per step, and a server is busy 80% of the time; add a server"),
+        (0.05, 0.34, "server", "waiting for server 0"),
+    ],
+)
+def test_lookups_are_named_where_they_are_the_limit(wait_s, busy_frac, kind, text):
+    run = made_run(SPEEDS, exchange_s=0.3, busy_frac=(busy_frac,))
+    run.steps.rows_wait_s[:] = wait_s
+    found = diagnose(run).findings[0]
+    assert found.kind == kind
+    assert text in str(found)
