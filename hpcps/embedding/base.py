@@ -7,7 +7,6 @@ from typing import Any, NoReturn, Protocol
 
 import numpy as np
 import torch
-from torch.nn import functional
 
 from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
@@ -87,10 +86,9 @@ class ServerTable(TableState):
 
     def _fetch_local(self, unique: torch.Tensor) -> torch.Tensor:
         """The loaded rows of a table that belongs to no job."""
-        matrix = self._matrix()
-        if matrix is None:
+        rows = self._local_rows(unique)
+        if rows is None:
             _refuse_without_job()
-        rows = functional.embedding(unique.to(matrix.device), matrix)
         if torch.is_grad_enabled() and self.weight.requires_grad:
             rows.requires_grad_().register_hook(_refuse_without_job)  # type: ignore[no-untyped-call]
         return rows

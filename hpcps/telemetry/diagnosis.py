@@ -174,7 +174,7 @@ class _Group:
         pause_frac = paused_s and paused_s / float(rows[:, _WHOLE].sum())
         workers = []
         for rank, own in means.items():
-            usual = dict(zip(STEP_FIELDS[1:], own[1:], strict=True), step_s=compute_s + exchange_s)
+            usual = dict(zip(STEP_FIELDS[1:], own[1:], strict=False), step_s=compute_s + exchange_s)
             if usual["num_samples"] > 0 and usual["compute_s"] > 0:
                 workers.append(WorkerTimes(rank=rank, num_steps=len(steps[rank]), **usual))
         return cls(workers=tuple(workers), compute_s=compute_s, exchange_s=exchange_s, pause_frac=pause_frac)
@@ -250,7 +250,7 @@ class Evidence:
         """Diagnose the run; None if no step has samples.
 
         Args:
-            steps: by rank, one row of ``STEP_FIELDS`` for each recent step, at least one.
+            steps: by rank, one row of ``STEP_FIELDS`` for each recent step, at least one. The last field is optional.
         """
         groups = self._groups(steps)
         workers = sorted((each for group in groups for each in group.workers), key=lambda each: each.rank)

@@ -4,7 +4,7 @@
     width-16   one host, two workers, real computation;           step and whole run over TorchRec's; the same, and the
     width-64   20 M rows of width 16, or 5 M of width 64          memory, with every row stored; ten times the rows
     fast-net   race_courses.py's clusters of these names, with    throughput of a whole run over TorchRec's
-    mixed      emulated speeds 3:2:1:1 on top of the real work
+    mixed      emulated speeds 3:2:1:1 of the dense layers
 
 A whole run is 75 steps from the first batch, without the start of the processes. "Step" is the mean of the last 50.
 hpcps has one server besides its workers, on the same cores. Contestants take turns, and a figure is the median of the
@@ -54,7 +54,7 @@ LAB_FIGURES = {"throughput": ("run_s", "torchrec", "hpcps", 1.5), "throughput_dd
 Runs = dict[str, list[dict[str, float]]]
 
 
-def run_on_this_host(part: str, contestant: str, out: Path) -> None:
+def run_on_this_host(part: str, contestant: str, out: Path, flags: list[str]) -> None:
     side, _, variant = contestant.partition("-")
     num_rows, dim = SIZES[part]
     arguments = [
@@ -63,30 +63,30 @@ def run_on_this_host(part: str, contestant: str, out: Path) -> None:
         f"--parent={os.getpid()}",
     ]
     arguments += [f"--{variant}"] if variant in ("stored", "no-prefetch") else []
-    ours = ["hpcps", "launch", "--server-num=1", "--worker-num=2", f"--log-dir={out / 'run'}"]
+    ours = ["hpcps", "launch", "--server-num=1", "--worker-num=2", f"--log-dir={out / 'run'}", *flags]
     launcher = ours if side == "hpcps" else DDP_LAUNCHERS["torchrun"].split()
     command = [sys.executable, "-m", *launcher, str(HERE / "recommender_rank.py"), side, str(out), *arguments]
     run_program(command, name=contestant, limit_s=LIMIT_S, log=out / "run.log")
 
 
-def run_in_lab(part: str, contestant: str, out: Path) -> None:
+def run_in_lab(part: str, contestant: str, out: Path, flags: list[str]) -> None:
     course = COURSES[part]
     script = [str(HERE / "recommender_rank.py"), contestant, str(out), "--lab"]
     with open_lab():
         if contestant == "hpcps":
             shape_links(course.server_mbit + course.worker_mbit)
             layout = {"num_workers": len(course.speeds), "per_node": 1, "num_servers": len(course.server_mbit)}
-            run_hpcps(["--heterogeneous", "on"], script, out / "run.log", limit_s=LIMIT_S, **layout)
+            run_hpcps(["--heterogeneous", "on", *flags], script, out / "run.log", limit_s=LIMIT_S, **layout)
         else:
             shape_links(course.worker_mbit)
             hosts = [(f"hpcps-{node + 1}", 1) for node in range(len(course.speeds))]
             run_ranks(hosts, ["python", *script], out / "run.log", limit_s=LIMIT_S)
 
 
-def measure(part: str, contestant: str, out: Path) -> dict[str, float]:
+def measure(part: str, contestant: str, out: Path, flags: list[str]) -> dict[str, float]:
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
-    (run_on_this_host if part in SIZES else run_in_lab)(part, contestant, out)
+    (run_on_this_host if part in SIZES else run_in_lab)(part, contestant, out, flags)
     workers = [json.loads(path.read_text()) for path in sorted(out.glob("worker-*.json"))]
     ends_s = [max(each) for each in zip(*(worker["ends_s"] for worker in workers), strict=True)]
     losses, sizes = ([each for worker in workers for each in worker[key][-20:]] for key in ("losses", "sizes"))
@@ -114,7 +114,7 @@ def run_part(part: str, contestants: list[str], args: argparse.Namespace) -> Run
         for name in contestants[:: -1 if turn % 2 else 1]:
             if name == "ddp" and turn:  # it is far behind, and its runs are the longest
                 continue
-            found = measure(part, name, args.out.resolve() / part / name)
+            found = measure(part, name, args.out.resolve() / part / name, args.flags.split())
             runs[name].append(found)
             print(
                 f"{part:9} {name:18} step {1e3 * found['step_s']:6.1f} ms, run {found['run_s']:5.1f} s,"
@@ -130,7 +130,9 @@ def main() -> None:
     parser.add_argument("--parts", default=",".join(PARTS), help="default: %(default)s")
     parser.add_argument("--contestants", help="default: those of each part's figures")
     parser.add_argument("--runs", type=int, default=5, help="of each contestant")
-    parser.add_argument("--store", action="store_true", help=f"write the runs to {STORE.name}")
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--flags", default="", help="further flags of hpcps, for experiments")
+    choice.add_argument("--store", action="store_true", help=f"write the runs to {STORE.name}")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-recommender", help="folder of the logs")
     args = parser.parse_args()
     if unknown := set(args.parts.split(",")) - PARTS.keys():

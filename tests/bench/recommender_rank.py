@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 import torch
 import torch.distributed as dist
-from contest import emulate_device, join_ddp
+from contest import join_ddp, pace_device
 from torch import nn
 
 NUM_TABLES = 26
@@ -60,13 +60,17 @@ class Dlrm(nn.Module):
         self.bottom = nn.Sequential(nn.Linear(NUM_COUNTS, 64), nn.ReLU(), nn.Linear(64, args.dim))
         self.top = nn.Sequential(nn.Linear(len(self.pairs) + args.dim, 64), nn.ReLU(), nn.Linear(64, 1))
         self.tables = make_tables()
+        self.interact = nn.Identity()
         if args.lab:
-            layers = [each for each in (*self.bottom, *self.top) if isinstance(each, nn.Linear)]
-            emulate_device(layers, EVEN_STEP_S * len(SPEEDS) / BATCH / SPEEDS[worker])
+            # The dense layers' real work counts towards the device's time, so that the speeds are the stated ones.
+            # Lookups lie between the two halves, and their work and waits are added.
+            half_s = EVEN_STEP_S * len(SPEEDS) / BATCH / SPEEDS[worker] / 2
+            pace_device([self.bottom[0], self.bottom[2]], half_s)
+            pace_device([self.interact, self.top[0], self.top[2]], half_s)
 
     def forward(self, counts: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
         dense = self.bottom(counts)
-        vectors = torch.cat([dense[:, None], self.tables(ids)], 1)
+        vectors = self.interact(torch.cat([dense[:, None], self.tables(ids)], 1))
         products = (vectors @ vectors.transpose(1, 2)).flatten(1).index_select(1, self.pairs)
         return self.top(torch.cat([dense, products], 1)).squeeze(1)
 

@@ -388,11 +388,7 @@ class GroupGradients:
         weight = self.state.last.step_weight
         if self._reduced_by == self._worker.client.group.workers or not self.reduced_frac:
             return weight
-        return weight * self._batch_frac() / self.reduced_frac
-
-    def _batch_frac(self) -> float:
-        assignment = self._worker.batch.assignment
-        return assignment.batch_frac if assignment is not None else 1.0
+        return weight * self._worker.batch_frac / self.reduced_frac
 
     def _enter_backward(self) -> None:
         """Begin a backward pass, unless one is already running."""
@@ -515,7 +511,7 @@ class GroupGradients:
             for index in self.sparse.restore(reducer.params):
                 self._exposed.tensors[index] = reducer.params[index].grad  # type: ignore[assignment]
         if any(summed.computed):
-            self.reduced_frac = self._batch_frac()
+            self.reduced_frac = self._worker.batch_frac
             self._reduced_by = members
         if self._may_split:
             self._exposed.watch()

@@ -192,12 +192,16 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
         for _ in job.epochs(2):
             for index, ids in enumerate(loader):
                 table(ids).sum(1).square().mean().backward()
-                if habit == "announces late" and is_silent:
-                    job.loop.stepper.hooks[0].prefetch({table: data})
+                client = job.loop.stepper.hooks[0]._rows
+                is_late = habit == "announces late" and is_silent
+                if is_late:
+                    request = client.request({0: data.unique().numpy()}, early=True)
                 if habit == "accumulates" and index == 2:
                     continue
                 if habit != "drops" or index != 2:
                     optimizer.step()
+                if is_late:
+                    assert torch.equal(torch.from_numpy(client.wait(request)[0]), table.rows(data.unique()))
                 optimizer.zero_grad()
         return table.rows(data), job.loop.client.channel.counters.bulk_messages
 
