@@ -1,7 +1,8 @@
 """The ``grad`` of a table's weight between backward and step, when the job holds the gradients of the rows.
 
 It is not None, so that every way to clear a gradient reaches it. It has no elements, like the weight, and absorbs all
-other arithmetic, so a loop over all gradients leaves the table out.
+other arithmetic, so a loop over all gradients leaves the table out. Scaling and clipping are refused for a table that
+was converted from a layer with dense gradients, because the script relies on them.
 """
 
 from __future__ import annotations
@@ -12,13 +13,15 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_map_only
 
+from hpcps.errors import ConfigError
 from hpcps.torch.trace.nested import tensors_in
 
-__all__ = ["GradientMark", "is_zero", "mark_like"]
+__all__ = ["GradientMark", "check_not_scaled", "is_zero", "mark_like"]
 
 _ZEROING = ("zero_", "_foreach_zero_")
 _ZEROING_BY_ZERO = ("fill_", "mul_", "__imul__", "mul", "__mul__", "__rmul__", "_foreach_mul_", "copy_", "constant_")
 _REFILLING = ("copy_", "add_", "sub_", "__iadd__", "__isub__", "__setitem__", "data", "_foreach_copy_", "_foreach_add_")
+_SCALING = ("mul", "imul", "rmul", "div", "truediv", "itruediv", "clamp", "clamp_min", "clamp_max", "clip")
 _IN_PLACE_OPERATORS = ("__iadd__", "__isub__", "__imul__", "__itruediv__", "__setitem__")
 
 
@@ -28,6 +31,9 @@ class GradientMark(torch.Tensor):
     was_zeroed = False
     source: weakref.ref[GradientMark] | None = None
     """The mark of which it is a view."""
+    dense_table: str | None = None
+    """The name of its table, if that had dense gradients before it was converted."""
+    was_scaled = False
 
     @classmethod
     def __torch_function__(
@@ -45,10 +51,28 @@ class GradientMark(torch.Tensor):
 
 def mark_like(tensor: torch.Tensor, *, was_zeroed: bool = False) -> GradientMark:
     """Return a new mark with the form of an empty tensor."""
-    with torch._C.DisableTorchFunctionSubclass(), torch.inference_mode(False):
-        mark = torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device).as_subclass(GradientMark)
+    if torch.is_inference_mode_enabled():  # the context is too slow for every table and step
+        with torch.inference_mode(False):
+            return mark_like(tensor, was_zeroed=was_zeroed)
+    with torch._C.DisableTorchFunctionSubclass():
+        mark = torch.Tensor._make_subclass(GradientMark, torch.empty_like(tensor))
     mark.was_zeroed = was_zeroed
     return mark
+
+
+def check_not_scaled(gradient: object) -> None:
+    """Refuse a new gradient that the script has scaled or clipped from the mark of a formerly dense table."""
+    if isinstance(gradient, GradientMark) and gradient.was_scaled:
+        _refuse_scaling(gradient)
+
+
+def _refuse_scaling(mark: GradientMark) -> None:
+    if mark.dense_table is not None:
+        raise ConfigError(
+            f"cannot clip or scale the gradient of table {mark.dense_table!r}: since convert_embeddings, only the"
+            " servers sum it; use the other parameters, [p for p in model.parameters() if p.numel()], scale the loss,"
+            " or keep the layer on the workers with exclude="
+        )
 
 
 def is_zero(gradient: torch.Tensor) -> bool:
@@ -65,6 +89,11 @@ def _call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     first = operands[0] if operands else None
     is_in_place = name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
     zeroes = _zeroes(name, operands)
+    scales = not zeroes and name.removeprefix("_foreach").strip("_") in _SCALING
+    for each in _marks_in(first) if scales and is_in_place else ():
+        _refuse_scaling(_root(each))
+    if name in ("data", "copy_") and len(operands) > 1 and isinstance(first, GradientMark):
+        check_not_scaled(operands[1])
     refills = name in _REFILLING and not all(map(is_zero, _marks_in(operands[1:])))
     if refills or (zeroes and (is_in_place or name == "data")):
         for each in _marks_in(first):
@@ -83,6 +112,9 @@ def _call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     mark = mark_like(result, was_zeroed=zeroes or name == "zeros_like")
     if isinstance(first, GradientMark) and (name in ("data", "detach") or result._base is not None):
         mark.source = weakref.ref(_root(first))
+    if scales and (scaled := _marks_in(operands)):
+        mark.dense_table = _root(scaled[0]).dense_table
+        mark.was_scaled = True
     return mark
 
 

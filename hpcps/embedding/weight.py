@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from torch.utils.hooks import unserializable_hook
 
-from hpcps.embedding.gradient_mark import GradientMark, is_zero, mark_like
+from hpcps.embedding.gradient_mark import GradientMark, check_not_scaled, is_zero, mark_like
 from hpcps.errors import ConfigError
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.client import Array
@@ -78,6 +78,7 @@ class TableFacts:
         has_std: the script has chosen the initial values through ``std=``.
         name: the table's name in the model, once the table has joined a job.
         is_live: the weight stands for rows on the servers. That of a copy of the table does not.
+        was_dense: the table was converted from a layer with dense gradients.
         is_pickling: the table is being pickled, which saves its rows.
         warned: the warnings so far.
         grad: the ``grad`` of a live weight; see `mark_gradient`.
@@ -87,6 +88,7 @@ class TableFacts:
     has_std: bool
     name: str = ""
     is_live: bool = False
+    was_dense: bool = False
     is_pickling: bool = False
     warned: set[str] = field(default_factory=set)
     grad: torch.Tensor | None = None
@@ -163,6 +165,7 @@ class TableWeight(_Guarded, torch.nn.Parameter):
     @grad.setter
     def grad(self, value: torch.Tensor | None) -> None:
         if self.facts is not None and self.facts.is_live:
+            check_not_scaled(value)
             self.facts.grad = value
             if type(value) is torch.Tensor and not value.numel():
                 _warn(self.facts, f"a new grad does not clear the gradient of {_title(self.facts)}; set it to None")
@@ -188,7 +191,9 @@ def guard(weight: torch.nn.Parameter, facts: TableFacts) -> None:
 def mark_gradient(weight: torch.Tensor) -> None:
     """Give a live weight a ``grad`` that stands for unapplied row gradients (``gradient_mark.py``)."""
     if isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_live:
-        weight.grad = mark_like(weight)
+        mark = mark_like(weight)
+        mark.dense_table = weight.facts.name if weight.facts.was_dense else None
+        weight.facts.grad = mark
 
 
 def is_gradient_cleared(weight: torch.Tensor) -> bool:

@@ -50,6 +50,10 @@ class _Converted(ServerTable):
             )
         super().take_weight(name)
 
+    def _guard(self, *, is_live: bool = False) -> None:
+        super()._guard(is_live=is_live)
+        vars(self.weight)["facts"].was_dense = not self.sparse
+
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         return _new_table, (self._original,), self.__getstate__()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import pickle
+from pathlib import Path
 
 import pytest
 import torch
@@ -12,6 +13,8 @@ from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
+from hpcps.cli.main import main
+from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.embedding.modules import ServerTable
 from hpcps.errors import ConfigError
 
@@ -82,6 +85,17 @@ def test_it_trains_like_the_original(optimizer_first):
 
     got = run_ranks(worker, num_workers=2, num_servers=2).results[0]
     torch.testing.assert_close(got, train(original, adagrad(original)))
+
+
+@pytest.mark.slow
+def test_an_export_loads_into_the_original(tmp_path: Path):
+    model = ht.convert_embeddings(Net(), 50)
+    config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path / "run"), every="4"))
+    expected = run_ranks(lambda job: train(model, adagrad(model), job), num_workers=1, config=config).results[0]
+    assert main(["ckpt", "export", str(tmp_path / "run"), str(tmp_path / "model.pt")]) == 0
+    original = Net()
+    original.load_state_dict(torch.load(tmp_path / "model.pt")["model"])
+    torch.testing.assert_close(original.state_dict(), expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -176,7 +190,33 @@ def test_a_later_initialization_is_refused(initialize):
         ht.DistributedOptimizer(adagrad(layer), layer, job)
 
 
+@pytest.mark.parametrize(
+    "clip",
+    [
+        lambda params: nn.utils.clip_grad_norm_(params, 1.0),
+        lambda params: nn.utils.clip_grad_value_(params, 1.0),
+        lambda params: [param.grad.data.div_(2) for param in params],
+        lambda params: [setattr(param, "grad", 0.5 * param.grad) for param in params],
+        lambda params: [setattr(param.grad, "data", param.grad.data.clamp(-1, 1)) for param in params],
+    ],
+)
+@pytest.mark.parametrize("num_workers", [1, 2])
+def test_clipping_that_reached_the_layer_before_is_refused(clip, num_workers):
+    def worker(job):
+        model = ht.convert_embeddings(nn.Sequential(nn.EmbeddingBag(50, 4), nn.Linear(4, 1)), 1)
+        optimizer = ht.DistributedOptimizer(adagrad(model), model, job)
+        for _ in range(2):
+            job.backward(model(IDS).mean())
+        with pytest.raises(ConfigError, match=r"^cannot clip or scale the gradient of table '0'"):
+            clip(list(model.parameters()))
+        clip([param for param in model.parameters() if param.numel()])
+        optimizer.step()
+
+    run_ranks(worker, num_workers=num_workers, config=RunConfig(precision=("fp16",)))
+
+
 def test_a_model_on_the_meta_device(warned):
+    torch.manual_seed(0)
     with torch.device("meta"):
         model = Net()
         model.items = nn.Embedding(10**12, 4, padding_idx=3)
@@ -188,10 +228,12 @@ def test_a_model_on_the_meta_device(warned):
         model.to_empty(device=job.device)
         model.apply(lambda module: getattr(module, "reset_parameters", int)())
         nn.init.normal_(model.history.weight, std=5)
-        train(model, adagrad(model), job)
+        optimizer = ht.DistributedOptimizer(adagrad(model), model, job)
         rows = model.items.rows(torch.arange(5000))
-    assert rows[50:].std().item() == pytest.approx(0.02, rel=0.05)
-    assert rows[:50].std() > 0.04 and not rows[3].any()
+        model(torch.tensor([[3, 4], [5, 6]])).mean().backward()
+        optimizer.step()
+        assert (model.items.rows(torch.arange(5000)) != rows).any(1).nonzero().tolist() == [[5]]
+    assert rows.std().item() == pytest.approx(0.02, rel=0.05) and not rows[3].any()
     (text,) = warned
     assert text.startswith("initializing the weight of table 'history' has no effect")
 
