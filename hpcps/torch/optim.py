@@ -47,7 +47,7 @@ class _RowOptimizer(torch.optim.Optimizer, ABC):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Update the parameters that have a gradient, and return the loss of ``closure``."""
-        with torch.enable_grad():  # type: ignore[no-untyped-call]
+        with torch.enable_grad():
             loss = closure() if closure is not None else None
         with torch.no_grad():
             for group in self.param_groups:

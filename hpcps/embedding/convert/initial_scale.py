@@ -37,8 +37,9 @@ def initial_std(initialize: Initializer, weight: torch.Tensor) -> float | None:
     None unless the values are zeros, or normal or uniform with a mean of 0: servers generate no others.
     """
     probe = torch.empty_like(weight)
+    last = _LastWrite(probe)
     try:
-        with _LastWrite(probe) as last:
+        with last:
             initialize(probe)
     except (RuntimeError, TypeError):  # it reads values, which the meta device lacks
         return None

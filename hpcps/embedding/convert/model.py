@@ -61,8 +61,8 @@ def convert_embeddings(
                 ht.convert_embeddings(model, std=0.01)
                 optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters()), model, job)
     """
-    names = {layer: name for name, layer in model.named_modules() if isinstance(layer, Layer)}
-    names = {layer: name for layer, name in names.items() if not isinstance(layer, ServerTable)}
+    local = {module: name for name, module in model.named_modules() if not isinstance(module, ServerTable)}
+    names = {layer: name for layer, name in local.items() if isinstance(layer, Layer)}
     excluded = {_find_layer(model, name) for name in ([exclude] if isinstance(exclude, str) else exclude)}
     large = {layer: name for layer, name in names.items() if layer.num_embeddings >= min_rows and layer not in excluded}
     initializers = _find_initializers(model, [layer for layer in names if layer.weight.is_meta], std)

@@ -79,8 +79,9 @@ def _mean_square(grads: Floats) -> Floats:
     for at in range(0, grads.shape[1], _NUM_LANES):
         block = grads[:, at : at + _NUM_LANES]
         lanes[:, : block.shape[1]] += block * block
-    mean: Floats = lanes.cumsum(axis=1)[:, -1] / np.float32(grads.shape[1])  # sum() would add pairwise
-    return mean
+    total: Floats = lanes.cumsum(axis=1)[:, -1]  # sum() would add pairwise
+    total /= np.float32(grads.shape[1])
+    return total
 
 
 def _ftrl_(values: Floats, grads: Floats, *, squares: Floats, penalty: Floats, numbers: Mapping[str, float]) -> None:
