@@ -51,6 +51,7 @@ DEPENDS = [
     "ext/codec_kernels.h",
     "ext/codec_module.h",
     "ext/codec_plain.inc",
+    "ext/columns.h",
     "ext/isa.h",
     "ext/lookups.h",
     "ext/lookups_module.h",

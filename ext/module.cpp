@@ -9,6 +9,7 @@
 #include "arrays.h"
 #include "checksum.h"
 #include "codec_module.h"
+#include "columns.h"
 #if HPCPS_WITH_CUDA
 #include "cuda_module.h"
 #endif
@@ -44,6 +45,7 @@ NB_MODULE(_native, module) {
     add_codecs(module);
     add_row_table(module);
     add_lookups(module);
+    add_columns(module);
 #if HPCPS_WITH_CUDA
     bind_cuda(module);
 #endif

@@ -31,7 +31,7 @@ MAY_IMPORT = {
     " coordinator.progress_meter",
     "torch.intercept": "kernels",
     "torch.hdf5": "",
-    "torch.files": "",
+    "torch.files": "kernels",
     "torch.device": "kernels compression exchange worker",
     "torch.state": "protocol worker torch.device",
     "torch.metrics": "worker torch.intercept torch.state",

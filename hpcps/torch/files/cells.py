@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import binascii
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -12,8 +13,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from hpcps.errors import DataError
+from hpcps.kernels.columns import hash_texts, interleave
 from hpcps.torch.files.columns import Column, Fields, Kind
-from hpcps.torch.files.hashing import hash_texts
 from hpcps.torch.files.table import Array, Lists, Table
 
 __all__ = ["MISSING", "convert", "is_list", "kind_of"]
@@ -31,9 +32,9 @@ _NEEDS: dict[str | None, str] = {
     "hex": 'text of up to 16 hexadecimal digits; correct the file, or pass the kind "hash" or "int"',
     "hash": "UTF-8 text or a number; correct the file, or pass its encoding=",
 }
+_TEXT_TYPES = {each().id for each in (pa.string, pa.binary, pa.large_string, pa.large_binary, pa.string_view)}
+_PLAIN_TYPES: dict[str | None, Any] = {"float": pa.float32(), "double": pa.float64(), "int": pa.int64()}
 _BAD_VALUE = (ValueError, pa.ArrowNotImplementedError, pa.ArrowTypeError)
-_TILE_ROWS = 1024
-"""Columns are interleaved in tiles that stay in the CPU's cache."""
 
 
 def is_list(stored: Any) -> bool:
@@ -58,7 +59,10 @@ def convert(cells: Mapping[str, Any], fields: Fields, *, place: Callable[[int], 
     """
     table: Table = {}
     for key, column in fields.items():
-        parts = []
+        if (matrix := _as_stored([cells[name] for name in column.stored], column)) is not None:
+            table[key] = matrix
+            continue
+        parts: list[Any] = []
         for name, modulo in zip(column.stored, column.moduli, strict=True):
             read = partial(_read, column=column, modulo=modulo, decimal=decimal)
             try:
@@ -67,16 +71,25 @@ def convert(cells: Mapping[str, Any], fields: Fields, *, place: Callable[[int], 
                 row = _first_bad(cells[name], read)
                 problem = _describe(cells[name][row].as_py(), column)
                 raise DataError(f"cannot read {place(row)}: column {name!r} {problem}") from error
-        table[key] = parts[0] if isinstance(column.names, str) else _interleave(parts)
+        table[key] = parts[0] if isinstance(column.names, str) else interleave(parts, _empty)
     return table
 
 
-def _interleave(columns: list[Any]) -> Array:
-    matrix = np.empty((len(columns[0]), len(columns)), columns[0].dtype)
-    for start in range(0, len(matrix), _TILE_ROWS):
-        tile = slice(start, start + _TILE_ROWS)
-        matrix[tile] = np.array([each[tile] for each in columns]).T
-    return matrix
+def _as_stored(parts: list[Any], column: Column) -> Array | None:
+    """Return the matrix of columns that need no conversion. Few calls matter: each may wait for the GIL."""
+    wanted = _PLAIN_TYPES.get(column.kind)
+    if wanted is None or isinstance(column.names, str) or column.modulo is not None:
+        return None
+    if any(each.null_count or each.offset or each.type.id != wanted.id for each in parts):
+        return None
+    dtype = _FLOATS.get(column.kind, np.int64)
+    matrix = interleave([np.frombuffer(each.buffers()[1], dtype, len(each)) for each in parts], _empty)
+    return matrix if column.kind == "int" or not np.isnan(matrix.max()) else None
+
+
+def _empty(shape: tuple[int, ...], dtype: Any) -> Array:
+    """Allocate from Arrow's pool, which reuses the pages that malloc would return to the system."""
+    return np.ndarray(shape, dtype, pa.allocate_buffer(math.prod(shape) * np.dtype(dtype).itemsize))
 
 
 def _first_bad(cells: Any, read: Callable[[Any], object]) -> int:
@@ -168,9 +181,11 @@ def _ids(cells: Any, column: Column) -> Array:
         raise ValueError("not text")
     text = _text(cells)
     data, bounds = _bytes_of(text)
+    if column.kind == "hash" and column.fill == 0:
+        return hash_texts(data, bounds, _empty)
     lengths = bounds[1:] - bounds[:-1]
     if column.kind == "hash":
-        ids = hash_texts(data, bounds)
+        ids = hash_texts(data, bounds, _empty)
     elif ((lengths == 8) | (lengths == 0)).all() and data.max(initial=0) <= ord("f") and ord("X") not in data:
         ids = np.zeros(len(text), np.int64)
         ids[lengths > 0] = np.frombuffer(binascii.unhexlify(data.data), ">u4")
@@ -184,7 +199,7 @@ def _ids(cells: Any, column: Column) -> Array:
 
 
 def _is_text(stored: Any) -> bool:
-    return stored in (pa.string(), pa.binary(), pa.large_string(), pa.large_binary(), pa.string_view())
+    return stored.id in _TEXT_TYPES
 
 
 def _text(cells: Any) -> Any:
@@ -205,7 +220,7 @@ def _bytes_of(text: Any) -> tuple[Array, Array]:
         return np.zeros(0, np.uint8), np.zeros(1, np.int32)
     _, offsets, data = text.buffers()
     bounds = np.frombuffer(offsets, np.int32, len(text) + 1, 4 * text.offset)
-    return np.frombuffer(data or b"", np.uint8)[bounds[0] : bounds[-1]], bounds - bounds[0]
+    return np.frombuffer(data or b"", np.uint8)[bounds[0] : bounds[-1]], bounds - bounds[0] if bounds[0] else bounds
 
 
 def _without_nan(cells: Any) -> Any:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Literal, NamedTuple, TypeAlias, get_args
 
+import numpy as np
 import torch
 
 from hpcps.errors import DataError
@@ -65,7 +66,7 @@ class Column:
     @property
     def moduli(self) -> list[int]:
         """The modulo of each name; 0: none."""
-        given = torch.as_tensor(0 if self.modulo is None else self.modulo, device="cpu").long()
+        given = np.asarray(0 if self.modulo is None else self.modulo, np.int64)
         return given.tolist() if given.ndim else [int(given)] * len(self.stored)
 
 

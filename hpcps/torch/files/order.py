@@ -83,9 +83,11 @@ class FileOrder:
             position += stop - start
         return runs
 
-    def permutation(self, lane: int, window: int, size: int) -> Array | None:
-        """Return the order within a window; None: that of the files."""
-        return None if self._seed is None else np.random.default_rng((self._seed, lane, window, 1)).permutation(size)
+    def permutation(self, lane: int, window: int, size: int) -> Array:
+        """Return the order within a window."""
+        if self._seed is None:
+            return np.arange(size)
+        return np.random.default_rng((self._seed, lane, window, 1)).permutation(size)
 
     def _used(self, position: int) -> Iterator[int]:
         """Yield each lane's samples before a position. They sum to it, and none falls when it grows."""

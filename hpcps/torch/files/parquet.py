@@ -24,6 +24,8 @@ from hpcps.torch.files.source import Block, Count, Piece, Source
 __all__ = ["ParquetSource"]
 
 _DAMAGE = (OSError, EOFError, zlib.error, pa.ArrowInvalid, pa.ArrowNotImplementedError)
+_WHOLE_PIECES = 4
+"""A row group of up to this many pieces is read at once: its pages and dictionaries would take as much memory."""
 _BUFFER_BYTES = 1 << 16
 
 
@@ -61,6 +63,8 @@ class ParquetSource(Source):
         groups = range(bisect_right(self._starts, start) - 1, block.span.stop)
         row = self._starts[groups.start]
         stop = self._starts[groups.stop]
+        if stop - row <= _WHOLE_PIECES * max_rows and len(groups) == 1:
+            max_rows = stop - row
         with self._open() as file:
             try:
                 for batch in file.iter_batches(max_rows, groups, sorted(set(names.values())), use_threads=False):

@@ -12,7 +12,7 @@ import numpy as np
 from hpcps.torch.files.columns import Fields
 from hpcps.torch.files.order import FileOrder, Run
 from hpcps.torch.files.source import Piece
-from hpcps.torch.files.table import Array, Table, concat, num_rows, select
+from hpcps.torch.files.table import Array, Table, concat, gather, num_rows, select
 
 __all__ = ["LaneReader"]
 
@@ -40,13 +40,17 @@ class LaneReader:
         """Return a copy of some samples, at least one."""
         for run in runs:
             self._lanes[run.lane].prepare(run.start)
-        return concat([part for run in runs for part in self._lanes[run.lane].read(run.start, run.stop)])
+        parts = [part for run in runs for part in self._lanes[run.lane].read(run.start, run.stop)]
+        return gather(*zip(*parts, strict=True))
 
 
 class _Window(NamedTuple):
     number: int
     table: Table
-    permutation: Array | None
+    permutation: Array
+
+
+_NO_WINDOW = _Window(-1, {}, np.arange(0))
 
 
 class _Windows:
@@ -59,7 +63,7 @@ class _Windows:
         self._pool = pool
         self._size = order.window_rows
         self._length = order.lanes[index].starts[-1]
-        self._current = _Window(-1, {}, None)
+        self._current = _NO_WINDOW
         self._next: Future[_Window] | None = None
 
     def prepare(self, position: int) -> None:
@@ -68,19 +72,18 @@ class _Windows:
         if self._pool and self._next is None and number > self._current.number and position < self._length:
             self._next = self._pool.submit(self._load, number)
 
-    def read(self, start: int, stop: int) -> Iterator[Table]:
+    def read(self, start: int, stop: int) -> Iterator[tuple[Table, Array]]:
         while start < stop:
             number, first = divmod(start, self._size)
             if number != self._current.number:
                 self._advance(number)
             rows = slice(first, min(self._size, first + stop - start))
-            _, table, permutation = self._current
-            yield select(table, rows if permutation is None else permutation[rows])
+            yield self._current.table, self._current.permutation[rows]
             start += rows.stop - first
 
     def _advance(self, number: int) -> None:
         assert number > self._current.number
-        self._current = self._next.result() if self._next is not None else _Window(-1, {}, None)
+        self._current = self._next.result() if self._next is not None else _NO_WINDOW
         self._next = None
         if self._current.number != number:
             self._current = self._load(number)

@@ -10,9 +10,10 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from hpcps.kernels.columns import gather_runs
 from hpcps.torch.files.columns import Jagged
 
-__all__ = ["Array", "Lists", "Table", "concat", "num_rows", "select", "to_tensors"]
+__all__ = ["Array", "Lists", "Table", "concat", "gather", "num_rows", "select", "to_tensors"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
@@ -42,15 +43,6 @@ class Lists:
         """The items of each sequence."""
         return self.bounds[1:] - self.bounds[:-1]
 
-    def take(self, rows: Array, axis: int) -> Lists:
-        """Copy some sequences, like ``ndarray.take`` along axis 0."""
-        starts = self.bounds[rows]
-        lengths = self.bounds[rows + 1] - starts
-        bounds = _bounds_of(lengths)
-        indices = np.repeat(starts - bounds[:-1], lengths)
-        indices += np.arange(len(indices))
-        return Lists(self.values.take(indices), bounds)
-
 
 Table: TypeAlias = dict[str, Array | Lists]
 
@@ -64,7 +56,14 @@ def select(table: Table, rows: slice | Array) -> Table:
     """Return a view of a range of samples, or a copy of those with some indices."""
     if isinstance(rows, slice):
         return {key: each[rows] for key, each in table.items()}
-    return {key: each.take(rows, 0) for key, each in table.items()}
+    return gather([table], [rows])
+
+
+def gather(tables: Sequence[Table], rows: Sequence[Array]) -> Table:
+    """Copy the samples with some indices from each of several tables."""
+    counts = np.array([len(each) for each in rows])
+    indices = np.concatenate(rows)
+    return {key: _gather([table[key] for table in tables], counts, indices) for key in tables[0]}
 
 
 def concat(tables: Sequence[Table]) -> Table:
@@ -80,6 +79,15 @@ def to_tensors(table: Table) -> dict[str, Any]:
         else torch.from_numpy(each)
         for key, each in table.items()
     }
+
+
+def _gather(parts: Sequence[Any], counts: Array, rows: Array) -> Array | Lists:
+    if not isinstance(parts[0], Lists):
+        return gather_runs(parts, counts, rows)
+    bounds = gather_runs([each.bounds for each in parts], counts, rows, np.full(len(rows), 2))
+    starts = bounds[::2].copy()
+    lengths = bounds[1::2] - starts
+    return Lists.of_lengths(gather_runs([each.values for each in parts], counts, starts, lengths), lengths)
 
 
 def _join(parts: Sequence[Any]) -> Array | Lists:

@@ -122,6 +122,13 @@ def test_parquet_types_give_the_kinds(tmp_path: Path) -> None:
     assert found == WANTED | {"price": [0.5, 0, 2], "ad": list(map(reference_hash, STORED["ad"]))}
 
 
+@pytest.mark.parametrize("gap", [0.0, None, float("nan")])
+def test_columns_form_a_matrix(tmp_path: Path, gap: float | None) -> None:
+    stored = {"a": [1.5, gap], "b": [2.5, 3.5], "c": [BIG, 2], "d": [3, 4]}
+    found = read(tmp_path, parquet(stored), {"x": ht.Column(["b", "a"], "double"), "ids": ht.Column(["c", "d"])})
+    assert found == {"x": [[2.5, 1.5], [3.5, 0]], "ids": [[BIG, 3], [2, 4]]}
+
+
 def test_an_id_does_not_depend_on_the_stored_type(tmp_path: Path) -> None:
     stored = {"a": [10**15, None], "b": [1e15, float("nan")], "c": [str(10**15), ""], "d": [None, None]}
     found = read(tmp_path, parquet(stored), {"ids": ht.Column(list(stored), "hash", modulo=[7, 1000, 1000, 5])})
