@@ -9,6 +9,9 @@ from typing import Any
 
 import pytest
 
+import hpcps.torch as ht
+from hpcps.errors import DataError
+
 EXAMPLE = runpy.run_path(str(Path(__file__).parents[3] / "examples" / "ctr.py"))
 
 
@@ -20,12 +23,14 @@ def read(folder: Path, content: str | bytes) -> list[Any]:
     """The ids and clicks for training, then those for the test."""
     path = folder / "clicks.txt"
     path.write_bytes(content.encode() if isinstance(content, str) else content)
-    splits = [list(EXAMPLE["Clicks"](path, test=test)) for test in (False, True)]
-    return [each.tolist() for lines in splits for each in EXAMPLE["read"](lines)]
+    splits = EXAMPLE["open_clicks"](path).split(10)
+    return [each.tolist() for part in splits for batch in part.batches(99) for each in EXAMPLE["to_ids"](batch)]
 
 
 PLAIN = line(click="0") + line("100", last="") + line("-1") * 10
 SPELLINGS = {
+    "commas": PLAIN.replace("\t", ","),
+    "NaN for a gap": PLAIN.replace("\t\t", "\tnan\t"),
     "CRLF": PLAIN.replace("\n", "\r\n"),
     "blank lines": "\n" + PLAIN.replace("\n", "\n\r\n"),
     "no last newline": PLAIN[:-1],
@@ -44,6 +49,14 @@ def test_spellings_give_the_same_ids(tmp_path: Path, spelling: str) -> None:
     assert read(tmp_path, SPELLINGS[spelling]) == wanted
 
 
+def test_the_preset_reads_hexadecimal_ids(tmp_path: Path) -> None:
+    (tmp_path / "day_0").write_text(PLAIN)
+    batch = next(ht.FileDataset.criteo(tmp_path, modulo=2**16).batches(2))
+    assert batch["label"].tolist() == [0, 1]
+    assert batch["dense"].tolist() == [[count, 0, *[7] * 11] for count in (5, 100)]
+    assert batch["sparse"].tolist() == [[*[10] * 25, last] for last in (0x1E64, 0)]
+
+
 def test_counts_of_another_sign_or_size_have_other_ids(tmp_path: Path) -> None:
     counts = ["", "0", "1", "-1", "2", "-2", "4"]
     ids = read(tmp_path, line() + "".join(map(line, counts)))[0]
@@ -53,15 +66,15 @@ def test_counts_of_another_sign_or_size_have_other_ids(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (line() + line()[:20], "line 2 of .*clicks.txt: it has 11 tab-separated fields, need a click, 13 counts"),
-        (line().replace("\t", ","), "line 1 of .*: it has 1 tab-separated fields"),
-        (line() + "\n" + line("nan"), "line 3 of .*: count 1 is 'nan', need a number or nothing"),
-        (line() + line(click="label"), "line 2 of .*: the click is 'label', need 0 or 1"),
-        (line(click="-1"), "line 1 of .*: the click is '-1'"),
+        (line() + line()[:20], "line 2 of .*clicks.txt: it has 11 fields separated by .*, need 40"),
+        (line().replace("\t", ":"), "line 1 of .*: it has 1 fields, need 40"),
+        (line() + "\n" + line("many"), "line 3 of .*: column 'I1' is 'many', need a number"),
+        (line() + line(click="label"), "line 2 of .*: column 'label' is 'label', need 0 or 1"),
+        (line(click="-1"), "line 1 of .*: column 'label' is '-1'"),
         (gzip.compress(PLAIN.encode())[:-20], r"line \d+ of .*: Compressed file ended .*; copy the file again"),
     ],
-    ids=["cut", "commas", "count", "second header", "click", "cut gzip"],
+    ids=["cut", "colons", "count", "second header", "click", "cut gzip"],
 )
 def test_a_malformed_line_is_named(tmp_path: Path, content: str | bytes, said: str) -> None:
-    with pytest.raises(ValueError, match=said):
+    with pytest.raises(DataError, match=said):
         read(tmp_path, content)
