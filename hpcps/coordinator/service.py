@@ -17,6 +17,7 @@ from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_gr
 from hpcps.coordinator.pauses import Pauses
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.router import Router
+from hpcps.coordinator.sample_checks import SampleChecks
 from hpcps.coordinator.state_machine import Coordinator, Response
 from hpcps.core.config import RunConfig
 from hpcps.core.events import (
@@ -57,7 +58,7 @@ from hpcps.protocol.control import (
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import encode_control
-from hpcps.protocol.order_messages import OrderDigest, OrderLength
+from hpcps.protocol.order_messages import OrderDigest, OrderLength, SampleSketch, StreamRefusal
 from hpcps.telemetry.event_log import EventLog
 
 __all__ = ["CoordinatorService"]
@@ -115,6 +116,7 @@ class CoordinatorService:
         self._own_messages: list[ControlMessage] = []
         self._indices: dict[tuple[int, int], int] = {}
         self._requests: deque[AssignmentRequest] = deque()
+        self._samples = SampleChecks(roles.workers, warn=logger.warning)
         self._logged_sizes: set[bool] = set()
         """The console shows the first sizes of the warm-up (True), and the first after it (False)."""
 
@@ -196,6 +198,11 @@ class CoordinatorService:
         elif isinstance(message, Pause):
             for rank, response in self._pauses.on_pause(message):
                 self.send_to_worker(rank, response)
+        elif isinstance(message, SampleSketch):
+            for refusal in self._samples.on_sketch(message, self.state.pass_of(message.loader, message.epoch)):
+                self.send_to_worker(refusal.rank, refusal)
+        elif isinstance(message, StreamRefusal):
+            self._samples.on_raised(message)
         elif isinstance(message, ServerFacts):
             self._facts[message.server] = message
         elif isinstance(message, ServerLoad | DrainTo) and self.state.checkpoint_hook.saving:
@@ -254,6 +261,7 @@ class CoordinatorService:
 
     def _on_batch_message(self, message: ControlMessage) -> None:
         if isinstance(message, AssignmentRequest):
+            self._samples.on_request(message)
             responses = self.state.on_request(message)
             self._progress.count(message)
             level = self._divergence.on_request(

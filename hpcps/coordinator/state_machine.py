@@ -130,6 +130,10 @@ class Coordinator:
         """True if the script trains on this loader's batches."""
         return self._loaders[loader].trains
 
+    def pass_of(self, loader: int, epoch: int) -> Pass:
+        """The state of an epoch of a loader."""
+        return self._loaders[loader].pass_of(epoch)
+
     def on_loader(self, message: LoaderOpen) -> None:
         """A worker opened a loader.
 

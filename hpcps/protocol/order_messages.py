@@ -1,12 +1,12 @@
-"""Control messages about the order of samples in an epoch, if a script's sampler draws it on every worker."""
+"""Control messages about the samples of an epoch and their order, which must be the same on every worker."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcps.protocol.control_base import ControlMessage
+from hpcps.protocol.control_base import ControlMessage, Sender
 
-__all__ = ["SAME_ORDER", "OrderDigest", "OrderLength"]
+__all__ = ["SAME_ORDER", "OrderDigest", "OrderLength", "SampleSketch", "StreamRefusal"]
 
 SAME_ORDER = (
     "give every worker the same sampler, seed its generator identically or leave it unset, and call set_epoch on all"
@@ -51,3 +51,43 @@ class OrderDigest(ControlMessage):
     epoch: int
     first: int
     digest: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SampleSketch(ControlMessage):
+    """Worker to coordinator: a summary of some samples, which must be the same ones on all workers.
+
+    Args:
+        rank: world rank of the worker.
+        loader: index of the loader.
+        epoch: the epoch, from 0.
+        start: position of the global batch of a stream that they are from.
+        count: samples that the stream has in that batch.
+        fields: by field of a sample, a little-endian float64 for each summarized sample.
+        is_early: only the count is valid; the fields follow unless the script only peeks at the batch.
+        is_last: no samples follow.
+        is_stream: False for a map-style dataset, which has one sketch.
+    """
+
+    rank: int
+    loader: int
+    epoch: int = 0
+    start: int = 0
+    count: int = 0
+    fields: dict[str, bytes]
+    is_early: bool = False
+    is_last: bool
+    is_stream: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StreamRefusal(ControlMessage):
+    """Coordinator to a worker: raise ``text`` in place of batch ``index``. The worker returns it when it does."""
+
+    sender = Sender.RANK_OR_SERVER
+
+    rank: int
+    loader: int
+    epoch: int
+    index: int
+    text: str

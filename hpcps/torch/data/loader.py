@@ -28,9 +28,11 @@ from hpcps.torch.data.order_source import EpochSampler
 from hpcps.torch.data.orders import NUM_FILLERS
 from hpcps.torch.data.probes import BatchProbe, StreamProbe
 from hpcps.torch.data.sampler import BalancedBatchSampler
-from hpcps.torch.data.samples import digest_samples, reads_like, without_bypass
+from hpcps.torch.data.samples import digest_samples, is_built_in, reads_like, without_bypass
+from hpcps.torch.data.sketches import report_dataset
 from hpcps.torch.data.splitter import JobSplitter
 from hpcps.torch.data.stream import Stream
+from hpcps.torch.data.stream_check import StreamCheck
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.table import Table, num_rows, select, to_tensors
@@ -90,11 +92,13 @@ class DistributedLoader(DataLoader[Any]):
         micro_batch: the most samples in one forward pass; it may differ between workers. The loader then yields
             ``MicroBatches`` in place of a batch, and a faster worker gets more of them. ``"auto"`` measures how many
             samples fit in the GPU's memory.
+        check_samples: compare some samples between the workers. Set it to False if a stream or a dataset class of
+            yours is refused although it differs only by random augmentation.
         options: ``prefetch_factor``, ``timeout`` and ``multiprocessing_context``, as for ``DataLoader``.
 
     Raises:
         DataError: the dataset does not fit the other arguments, the batch is smaller than 1, or a cost is missing or
-            out of range. During an epoch: the workers' samplers yield different indices.
+            out of range. During an epoch: the workers' samplers or streams differ.
         ValueError: options exclude each other, as in ``DataLoader``.
         TypeError: an option of ``DataLoader`` does not apply here.
 
@@ -132,6 +136,7 @@ class DistributedLoader(DataLoader[Any]):
         cost: Cost | None = None,
         rows: Rows | None = None,
         micro_batch: int | Literal["auto"] | None = None,
+        check_samples: bool = True,
         **options: Any,
     ) -> None:
         _check_options(options)
@@ -157,6 +162,7 @@ class DistributedLoader(DataLoader[Any]):
         self._micro = None if micro_batch is None else MicroBatcher(job, micro_batch, train=train)
         self._loop = job.loop
         self._train = train
+        self._check_samples = check_samples
         self._splitter: JobSplitter | None = None
         self._files: FileBatches | None = None
         has_sampler = sampler is not None or batch_sampler is not None
@@ -204,6 +210,8 @@ class DistributedLoader(DataLoader[Any]):
             digest_samples=partial(digest_samples, dataset),
         )
         self._runner = self._splitter.runner
+        if check_samples and job.num_workers > 1 and not is_built_in(dataset):
+            report_dataset(dataset, job.loop.client, loader=job.loop.num_loaders - 1)
         self._probe = BatchProbe(dataset, partial(_fetch, without_bypass(dataset), collate_fn=collate_fn))
         job.checkpoints.new_data.add_probe(job.loop.num_loaders - 1, self._probe)
         self._balanced = BalancedBatchSampler(batch_sampler, self._splitter)
@@ -279,9 +287,14 @@ class DistributedLoader(DataLoader[Any]):
 
     def _read_stream(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))
-        seed = int(seeds.generate_state(1)[0]) if self._loop.worker.num_workers > 1 else None
-        stream = Stream(self._stream_probe.watch(cast(Iterable[Any], self.dataset)), spare=NUM_FILLERS, seed=seed)
-        min_size = cast(int, self.batch_size) if self.drop_last else 1
+        size = cast(int, self.batch_size)
+        seed = check = None
+        if self._loop.worker.num_workers > 1:
+            seed = int(seeds.generate_state(1)[0])
+            check = StreamCheck(self._loop, epoch, global_batch=size, compares_values=self._check_samples)
+        samples = self._stream_probe.watch(cast(Iterable[Any], self.dataset))
+        stream = Stream(samples, spare=NUM_FILLERS, seed=seed, check=check)
+        min_size = size if self.drop_last else 1
         return stream.read(self._loop, epoch, collate=self._collate(), min_size=min_size)
 
     def _read_noting(self, read: Reader, epoch: WorkerEpoch) -> Iterator[Batch]:

@@ -15,7 +15,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from hpcps.torch.hdf5.dataset import HDF5Dataset
 from hpcps.torch.hdf5.values import to_bytes
 
-__all__ = ["digest_samples", "reads_like", "without_bypass"]
+__all__ = ["digest_samples", "is_built_in", "reads_like", "without_bypass"]
 
 _Base = TypeVar("_Base")
 _READERS = ("__getitem__", "__getitems__", "__len__")
@@ -71,6 +71,15 @@ class _SampleBySample:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _SampleBySample, (self._wrapped,)
+
+
+def is_built_in(dataset: Any) -> bool:
+    """Whether `digest_samples` covers the values of a dataset."""
+    if reads_like(dataset, Subset):
+        return is_built_in(dataset.dataset)
+    if reads_like(dataset, ConcatDataset):
+        return all(map(is_built_in, dataset.datasets))
+    return reads_like(dataset, TensorDataset) or reads_like(dataset, HDF5Dataset)
 
 
 def digest_samples(dataset: Any) -> str:

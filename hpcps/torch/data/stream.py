@@ -13,6 +13,7 @@ from typing import Any
 
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.data.epochs import Batch
+from hpcps.torch.data.stream_check import StreamCheck
 from hpcps.torch.device.rng import SharedRng
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.training_loop import TrainingLoop
@@ -27,9 +28,13 @@ class Stream:
         samples: the dataset.
         spare: how many recent samples to keep, for a worker that has none in a batch.
         seed: the seed for the stream's random numbers, the same on all workers; None with a single worker.
+        check: compares the stream with those of the other workers.
     """
 
-    def __init__(self, samples: Iterable[Any], *, spare: int, seed: int | None = None) -> None:
+    def __init__(
+        self, samples: Iterable[Any], *, spare: int, seed: int | None = None, check: StreamCheck | None = None
+    ) -> None:
+        self._check = check
         self._rng = SharedRng(seed)
         with self._rng:
             self._samples = iter(samples)
@@ -46,14 +51,26 @@ class Stream:
             nominal = loop.take_assignment(epoch)
             began_s = time.monotonic()
             min_length = nominal.batch_start + min_size
-            assignment, samples = self.take(nominal, through=min_length)
+            assignment, samples = self._take_checked(nominal, through=min_length)
             if self.ends_before(min_length - 1):
+                if self._check is not None:
+                    self._check.flush()
                 loop.request_assignment(epoch, leaves_after=epoch.num_yielded + 1)
                 return
             epoch.add(assignment, None)
             if samples or epoch.trains:
                 yield collate(samples or self.spare), time.monotonic() - began_s
             loop.request_ahead(epoch)
+
+    def _take_checked(self, assignment: BatchAssignment, *, through: int) -> tuple[BatchAssignment, list[Any]]:
+        if (check := self._check) is None:
+            return self.take(assignment, through=through)
+        check.begin_batch(assignment)
+        taken = self.take(assignment, through=check.batch.stop)
+        if self._position - 1 in check.batch and self._position - 1 not in check.watched:
+            check.add(self._spare[-1])
+        check.end_batch(self._position)
+        return taken
 
     def take(self, assignment: BatchAssignment, *, through: int = 0) -> tuple[BatchAssignment, list[Any]]:
         """Return the assignment, truncated to the stream's length, and this worker's samples of it.
@@ -73,6 +90,8 @@ class Stream:
                     break
                 if assignment.start <= self._position < assignment.start + assignment.count:
                     own.append(sample)
+                if self._check is not None and self._position in self._check.watched:
+                    self._check.add(sample)
                 self._spare.append(sample)
                 self._position += 1
         if self._ended:

@@ -19,6 +19,12 @@ def opened(*, trains: bool = True) -> Coordinator:
     return made
 
 
+def test_the_pass_of_an_epoch_tells_its_batches() -> None:
+    made = opened()
+    count(made, 1, 0)
+    assert [made.pass_of(0, epoch).num_made for epoch in (0, 1)] == [1, 0]
+
+
 def count(made: Coordinator, rank: int, index: int) -> int:
     empty = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0, "num_epochs": 0}
     ((_, assignment),) = made.on_request(AssignmentRequest(rank=rank, loader=0, epoch=0, index=index, **empty))
