@@ -92,6 +92,7 @@ def inside(job: Any, train: Any, loaders: Any) -> None:
         train(next(loaders))
 
 
+@pytest.mark.full(ci=5)
 @pytest.mark.parametrize("kind", DAYS)
 def test_only_new_data_is_refused(tmp_path: Path, kind: str) -> None:
     assert run(tmp_path, one_loop, DAYS[kind](0))
@@ -103,6 +104,7 @@ def test_only_new_data_is_refused(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("script", [one_loop, by_steps])
 @pytest.mark.parametrize(("kind", "options"), [("dicts", {}), ("dicts", {"micro_batch": 7}), ("stream", {})])
 def test_the_workers_may_change(
@@ -125,6 +127,19 @@ def test_a_further_day_needs_a_further_loop(tmp_path: Path, kind: str) -> None:
     for _ in range(2):  # a restart must not turn the refusal into a success
         with pytest.raises(DataError, match="loader 0 has other data"):
             run(tmp_path, loop_each, days[3], *days[1:3])
+
+
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1}])
+def test_collating_may_change_the_samples(tmp_path: Path, caplog: pytest.LogCaptureFixture, options: Any) -> None:
+    def script(job: Any, train: Any, _: Any) -> None:
+        samples = [{"x": index} for index in range(80)]
+        dataset = samples if options else Stream(lambda: map(dict, samples))
+        collate = lambda batch: [each.pop("x") for each in batch]  # noqa: E731
+        one_loop(job, train, [ht.DistributedLoader(dataset, 40, job, collate_fn=collate, **options)])
+
+    assert run(tmp_path, script)
+    assert not run(tmp_path, script)
+    assert "cannot be compared" not in caplog.text
 
 
 def test_files_are_recognized_by_their_content(tmp_path: Path) -> None:

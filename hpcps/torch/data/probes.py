@@ -61,7 +61,7 @@ class BatchProbe:
 
 
 class StreamProbe:
-    """The `DataProbe` of a stream: its first samples, and its length and last sample."""
+    """The `DataProbe` of a stream: its first samples, its length, and later samples at growing distances."""
 
     def __init__(self, stream: Iterable[Any]) -> None:
         self.notes: dict[str, Any] | None = None
@@ -82,18 +82,18 @@ class StreamProbe:
         head = _differs("".join(notes["head"]), partial(self._read_head, len(notes["head"])), _NUM_SEEDS)
         if head or not notes["length"]:
             return head
-        last = notes["last"] if head is False else None
-        tail = _differs((notes["length"], last), partial(self._read_tail, notes["length"], last is not None), 2)
+        later = notes["later"] if head is False else None
+        tail = _differs((notes["length"], later), partial(self._read_tail, notes["length"], later is not None), 2)
         return tail or head
 
     def _read_head(self, num_samples: int) -> str:
         return "".join(map(_digest, itertools.islice(self._stream, num_samples)))
 
-    def _read_tail(self, length: int, with_last: bool) -> tuple[int, str | None]:
+    def _read_tail(self, length: int, with_later: bool) -> tuple[int, str | None]:
         found: dict[str, Any] = {}
         for _ in _noting(itertools.islice(self._stream, 2 * length), found):  # it may be endless now
             pass
-        return found["length"], found["last"] if with_last else None
+        return found["length"], found["later"] if with_later else None
 
 
 def _noting(samples: Iterator[Any], notes: dict[str, Any]) -> Iterator[Any]:
@@ -101,12 +101,16 @@ def _noting(samples: Iterator[Any], notes: dict[str, Any]) -> Iterator[Any]:
     head: list[str] = []
     notes.setdefault("head", head)
     notes["length"] = length = 0
-    sample = None
-    for length, sample in enumerate(samples, 1):
+    later = ""
+    due = _HEAD_SAMPLES + 1
+    for length, sample in enumerate(samples, 1):  # it is hashed first, because collating may change it
         if length <= _HEAD_SAMPLES:
             head.append(_digest(sample))
+        elif length == due:
+            later = _digest([later, sample])
+            due += due // _HEAD_SAMPLES
         yield sample
-    notes.update(length=length, last=_digest(sample) if head[: len(notes["head"])] == notes["head"] else None)
+    notes.update(length=length, later=later if head[: len(notes["head"])] == notes["head"] else None)
 
 
 def _differs(noted: object, read: Callable[[], object], num_seeds: int) -> bool | None:
@@ -128,7 +132,10 @@ def _differs(noted: object, read: Callable[[], object], num_seeds: int) -> bool 
 
 def _digest(value: Any) -> str:
     """Hash the numbers and texts in a sample or batch; empty if it shows none."""
-    parts = list(_leaves(value, _MAX_DEPTH))
+    try:
+        parts = list(_leaves(value, _MAX_DEPTH))
+    except (RuntimeError, TypeError, ValueError):  # a kind of tensor that numpy cannot show
+        return ""
     return hashlib.sha256(b"|".join(parts)).hexdigest()[:16] if parts else ""
 
 
