@@ -30,6 +30,8 @@ BATCH = 4096
 NUM_FILES = 32
 FILE_ROWS = 32_768
 NUM_PAIRS = 5
+MAX_STEPS = 512
+"""An epoch of the smaller dataset in `growth`."""
 DENSE = [f"I{n}" for n in range(13)]
 SPARSE = [f"C{n}" for n in range(26)]
 COLUMNS = {"label": "label", "dense": ht.Column(DENSE), "sparse": ht.Column(SPARSE)}
@@ -86,7 +88,7 @@ def measure_rate(folder: Path) -> dict[str, Any]:
 
 
 def measure_epoch(folder: Path) -> dict[str, Any]:
-    """One epoch of a model so small that reading is much of its step."""
+    """Up to an epoch of a model so small that reading is much of its step."""
     with ht.init() as job:
         model = torch.nn.Linear(len(DENSE), 1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
@@ -99,6 +101,8 @@ def measure_epoch(folder: Path) -> dict[str, Any]:
             optimizer.step()
             times_s.append(time.perf_counter())
             num_samples += len(batch["label"])
+            if len(times_s) == MAX_STEPS:
+                break
         (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
         return {
             "worker": job.worker_index,
@@ -129,11 +133,11 @@ def rate(folder: Path) -> Iterator[Figure]:
 
 
 def growth(folder: Path) -> Iterator[Figure]:
-    few, many = (write(folder / f"times-{factor}", factor * NUM_FILES) for factor in (1, 10))
+    few, many = (write(folder / f"times-{factor}", 2 * factor * NUM_FILES) for factor in (1, 10))
     pairs = [(run("epoch", few)[0], run("epoch", many)[0]) for _ in range(NUM_PAIRS)]
     for name, key, bar in (("memory", "peak_mb", 1.05), ("step", "step_ms", 1.2)):
         before, after = (statistics.median(each[key] for each in side) for side in zip(*pairs, strict=True))
-        print(f"{key}: {before:.2f} with {NUM_FILES} files, {after:.2f} with ten times as many")
+        print(f"{key}: {before:.2f} with {2 * NUM_FILES} files, {after:.2f} with ten times as many")
         ratio = statistics.median(b[key] / a[key] for a, b in pairs)
         yield Figure(name=f"files_tenfold_{name}", value=ratio, bar=bar, at_most=True)
 

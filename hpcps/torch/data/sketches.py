@@ -93,7 +93,10 @@ def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, float]]:
     elif isinstance(value, str | bytes | bytearray):
         yield name, zlib.crc32(value.encode(errors="replace") if isinstance(value, str) else value)
     elif hasattr(type(value), "__array__") or hasattr(type(value), "__array_interface__"):
-        array = np.asarray(value)
+        try:
+            array = np.asarray(value)
+        except (TypeError, ValueError, RuntimeError):  # CuPy, for one, refuses
+            return
         if array.dtype.hasobject and depth:
             yield from _fields(array.tolist(), name, depth - 1)
         elif not array.dtype.hasobject:
