@@ -196,7 +196,9 @@ class Balancer:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
         self._check_postponed()
         if self._has_gathered and not self.quiet.num_left:
-            self._receive(*self._send([_State.ENDED]))
+            rows = self._receive(*self._send([_State.ENDED, *[0] * (Column.LOSS - 1), self._weighting.last_column]))
+            if (rows[:, Column.STATE] == _State.ENDED).all():
+                self._weighting.last_verdict(rows[:, Column.LOSS])
 
     @property
     def _is_split(self) -> bool:

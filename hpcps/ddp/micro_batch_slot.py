@@ -44,3 +44,6 @@ class MicroBatchSlot(Protocol):
 
     def end_backward(self, work: Span, *, synced: bool) -> None:
         """Run at its end, with the work since the end of the previous one."""
+
+    def after_backward(self) -> None:
+        """Run when it has returned to the script, if a patch reports that."""

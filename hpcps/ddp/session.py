@@ -169,6 +169,11 @@ class Session(LoopHooks):
         """Whether the workers have agreed not to cut the loader of the latest batch."""
         return self._batch.source is not None and self._batch.source.loader.status is Status.EVEN
 
+    @property
+    def loader_length(self) -> int:
+        """The batches per epoch of the loader of the latest batch; 0 if unknown."""
+        return 0 if self._batch.source is None else self._batch.source.loader.num_batches
+
     def may_move_batches(self, model: DistributedDataParallel) -> bool:
         """Return whether a step of whole micro-batches may begin for a model (``micro/``)."""
         is_wanted = self._balances and self._worker.config.partition.micro_batches and not self._is_closed
@@ -191,6 +196,8 @@ class Session(LoopHooks):
         if not torch.is_grad_enabled():
             self.loaders.skips.note_forward()
             self._local.on_read()
+            if not self._phase.has_open_batch:
+                self._weighting.pause_watches()
             return
         if isinstance(model, ShardedModel):
             syncs = model.syncs
@@ -199,6 +206,7 @@ class Session(LoopHooks):
             self._uses_join = model._join_config.enable
             syncs = model.require_backward_grad_sync
             reason = needs_torch(model, is_first=not state.is_started)
+        self._weighting.pause_watches()  # a merge has numbers that differ between groups
         self._local.before_training(may_be_last=syncs or self._place is not None)
         if self._uses_join:
             reason = "the script uses Join"
@@ -275,6 +283,11 @@ class Session(LoopHooks):
             self._batch = self._batch._replace(is_new=False)
         else:
             self.loaders.take_active()
+
+    def after_backward(self) -> None:
+        """Run when a backward pass has returned to the script."""
+        if self._place is not None:
+            self._place.after_backward()
 
     def on_backward(self, model: ShardedModel) -> None:
         """Run inside a backward pass that reaches a sharded model, any number of times."""

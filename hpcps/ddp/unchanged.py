@@ -25,6 +25,7 @@ def install(session: Session) -> None:
     patches.watch_streams(lambda dataset: session.streams.begin_pass(dataset).draw)
     patches.watch_ddp(made=session.add_model, before_forward=session.begin_forward, after_forward=session.end_forward)
     patches.watch_backward(session.weigh, all_threads=True)
+    patches.watch_backward_return(session.after_backward)
     patches.watch_gathers(partial(_gather, session))
     sharded.install(session)
     watch_frameworks(session)

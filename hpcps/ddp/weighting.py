@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.events import BY_COUNT
 from hpcps.ddp import weights
 from hpcps.ddp.gathers import refusal
+from hpcps.ddp.late_changes import LateChanges
 from hpcps.ddp.loaders import Match, Status
 from hpcps.ddp.matching import PartMatching
 from hpcps.ddp.notices import Notices
@@ -42,7 +43,7 @@ __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
 
 _NUM_INLINE = 4
 """Parts whose facts fit into the agreement; more need a second collective."""
-_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_PINNED, _HAS_READ, _NUMBERS, _NUM_PARTS, _FACTS = range(9)
+_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_PINNED, _HAS_READ, _NUMBERS, _CHANGED, _NUM_PARTS, _FACTS = range(10)
 NUM_COLUMNS = _FACTS + _NUM_INLINE * NUM_FACTS
 _OBJECTIONS = (None, *Objection)
 
@@ -82,10 +83,14 @@ class LossWeighting:
         self._notices = notices
         self._setting = worker.config.loss
         self._trial = LossTrial(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
+        self._late = LateChanges(self._trial)
         self._prediction = Prediction()
         self._matching = PartMatching()
         self._tried_loader: Callable[[], object] = lambda: None
         self._observed: ObservedBatch | None = None
+        self._tried_weights = weights.describe([])
+        """How the trial's last loss was weighted. After a long trial the next one is predicted, and has no parts."""
+        self._has_objected = False
         self._gather_name = ""
         self._backward_site = ""
         self._own_multipliers: set[int] = set()
@@ -111,25 +116,34 @@ class LossWeighting:
         """Run before a training forward pass; ``batch`` is None if its loss will not be read."""
         if batch is None:
             self._trial.stop()
+            self._late.begin_forward(inputs, None)
             return
         loader = batch.source.loader if batch.source is not None else None
         if loader is not None and loader is not self._tried_loader():
             self._tried_loader = weakref.ref(loader)
             if not batch.is_uneven and loader.status is Status.UNDECIDED:  # the next phase may have another loss
                 self._trial.restart()
+                self._late.clear()
                 self.note_new_model()
         self._observed = None
         if loader is not None and loader.status is Status.UNDECIDED:
             self._observed = loader.observe(inputs, batch)
         self._trial.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
+        self._late.begin_forward(inputs, batch)
+
+    def pause_watches(self) -> None:
+        """Look for no late change until the next training forward pass."""
+        self._late.pause()
 
     def expect(self, size: int, share: float) -> None:
         """Run when an uneven batch is drawn."""
         self._trial.expect(size, share)
+        self._late.expect()
 
     def end_forward(self, outputs: object) -> None:
         """Run after any forward pass."""
         self._trial.end_forward(outputs)
+        self._late.end_forward()
 
     def before_gather(self) -> None:
         """Run before the script's gather."""
@@ -139,12 +153,14 @@ class LossWeighting:
         """Run after a gather of tensors whose lengths differ; see `LossTrial.after_uneven_gather`."""
         self._gather_name = name
         self._trial.after_uneven_gather(parts, has_new_batch=has_new_batch)
+        self._late.after_uneven_gather(parts)
 
     def read(
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> LossReading:
         """Run before a backward pass from these losses, which starts with these gradients."""
         self._trial.end_gathers(losses, batch)
+        self._late.pause()
         if self._observed is not None:
             with untraced():
                 self._observed.watch(losses)
@@ -153,10 +169,14 @@ class LossWeighting:
         # After skipped batches, a worker whose size the partition keeps may take a cut batch for an earlier, even one.
         may_be_cut = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
         if reading.is_predicted and not (may_be_cut or self._trial.is_running):
+            self._late.read(losses, (), batch)
             return reading  # the gradient is torchrun's as it stands
         self._backward_site = script_site()
         with untraced():
             reading.parts = self._read_parts(losses, gradients, batch)
+            self._late.read(losses, reading.parts, batch)
+            if not self._trial.has_passed and self._setting == "auto":
+                self._tried_weights = weights.describe(reading.parts)
             # Only with a single sample can a clamped count pass for one that follows the batch size.
             if not reading.is_predicted or batch.size == 1:
                 reading.facts = weights.facts_of(reading.parts, num_samples=batch.size, has_graph=True)
@@ -176,6 +196,7 @@ class LossWeighting:
             trial.has_pinned,
             trial.has_read_statistic,
             trial.numbers_digest,
+            self._late.numbers_digest,
             len(loss.parts),
         ]
         return [*head, *loss.facts[: _NUM_INLINE * NUM_FACTS]]
@@ -184,6 +205,9 @@ class LossWeighting:
         """Judge all workers' `columns`. Collective over the workers."""
         objection = _OBJECTIONS[int(columns[:, _OBJECTION].max())]
         digests = columns[:, _NUMBERS]
+        if objection is None and self._late.compare_numbers(columns[:, _CHANGED], self._rows):
+            objection = Objection.LATE_NUMBER
+        self._has_objected = objection is not None
         if objection is not None:
             return Verdict(False, objection.describe(self._site(objection)))
         may_be_local = columns[:, _HAS_READ].any() and digests.all()
@@ -191,8 +215,9 @@ class LossWeighting:
             site = self._trial.used_numbers.sites.get(place, self._backward_site)
             return Verdict(False, Objection.NUMBER.describe(site))
         # A number that is computed from a statistic differs between workers only if that statistic does.
-        if may_be_local and any(each[0] and not np.ptp(each) for each in self._rows(self._trial.statistics_digests).T):
-            self._trial.compare_further()
+        statistics = self._rows(self._trial.statistics_digests).T if may_be_local else ()
+        if any(each[0] and not np.ptp(each) for each in statistics) and not self._trial.compare_further():
+            self._late.watch_numbers()
         return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
 
     def apply(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> list[RemovableHandle]:
@@ -231,11 +256,27 @@ class LossWeighting:
     def describe(self, loss: LossReading) -> str:
         """Say how a loss is weighted."""
         given = {"mean": "by samples (--loss mean)", "sum": "none (--loss sum)"}
-        return given.get(self._setting) or weights.describe(loss.parts)
+        return given.get(self._setting) or (weights.describe(loss.parts) if loss.parts else self._tried_weights)
 
     def close(self) -> None:
         """End a running trial."""
         self._trial.stop()
+        self._late.pause()
+
+    @property
+    def last_column(self) -> float:
+        """This worker's number for `last_verdict`."""
+        return self._late.numbers_digest
+
+    def last_verdict(self, column: Floats) -> None:
+        """Report a change after the latest `verdict`, which several groups ask for only now and then.
+
+        Collective over the workers, whose scripts have all ended.
+        """
+        self._late.compare_numbers(column, self._rows)
+        objection = self._trial.objection
+        if objection in (Objection.LATE_GATHER, Objection.LATE_NUMBER) and not self._has_objected:
+            self._notices.warn(objection.describe(self._site(objection)), is_local=True)
 
     def _read_parts(
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match

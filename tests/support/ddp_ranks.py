@@ -86,6 +86,8 @@ class Rank:
         if self.session is not None:
             self.session.weigh([loss], [options.get("gradient")])
         loss.backward(**options)
+        if self.session is not None:
+            self.session.after_backward()
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor:
         parts = None if self.session is None else self.session.gather(tensor, name="all_gather")

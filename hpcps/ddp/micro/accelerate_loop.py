@@ -71,7 +71,12 @@ def new_steps(session: Session, loader: Any, accelerator: Any, *, may_cut: bool 
         batch_size = 1
     prefers_cutting = may_cut and not accumulates_enough(accelerator.gradient_accumulation_steps, batch_size)
     return WholeSteps(
-        session, num_steps=num_steps, may_cut=may_cut, allows_totals=not may_cut, prefers_cutting=prefers_cutting
+        session,
+        num_steps=num_steps,
+        may_cut=may_cut,
+        allows_totals=not may_cut,
+        prefers_cutting=prefers_cutting,
+        is_open_ended=True,
     )
 
 

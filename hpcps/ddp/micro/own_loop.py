@@ -36,7 +36,7 @@ def run_step(
         return
     known = _steps.setdefault(model, {})
     if site not in known:
-        known[site] = WholeSteps(session, allows_totals=True)
+        known[site] = WholeSteps(session, allows_totals=True, is_open_ended=True)
     with known[site].running(placed, model, count=len(drawn)) as dealt:
         yield from _syncing(dealt, model)
 

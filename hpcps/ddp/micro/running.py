@@ -24,10 +24,12 @@ from hpcps.ddp.assignment_client import LoaderSize
 from hpcps.ddp.micro.collectives import Collective, intercept, num_collectives
 from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.leftovers import Leftovers
+from hpcps.ddp.micro.loop_watch import LoopWatch
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.trial import Trial, late_objection
 from hpcps.errors import DataError
 from hpcps.torch.intercept.sites import script_site
+from hpcps.torch.trace.compiled_calls import keeping_stopped_traces
 from hpcps.worker.stopwatch import Span
 
 __all__ = ["MicroBatch", "Step"]
@@ -43,9 +45,10 @@ class Step:
         num_samples: samples of the micro-batches that it runs.
         shape: the loader size of the step of all workers, or None in the first trial.
         trial: collects evidence, if the step is part of one.
-        flow: records the operators of the first micro-batches, in a trial and now and then between two.
-        num_traced: how many those are.
+        flow: records the operators of some micro-batches, in a trial and now and then between two.
+        traced: their places in the step.
         leftovers: observes what they leave behind.
+        watch: lists the operators of the first micro-batch, if none is traced.
         sites: None if the workers run in lockstep; else where collectives are known to allow a local result.
         all_call: returns whether all workers call a further collective in a micro-batch that they run together,
             given whether this one does. None where they need not ask.
@@ -61,8 +64,9 @@ class Step:
     shape: LoaderSize | None = None
     trial: Trial | None = None
     flow: BatchFlow | None = None
-    num_traced: int = 0
+    traced: range = range(0)
     leftovers: Leftovers | None = None
+    watch: LoopWatch | None = None
     sites: set[str] | None = None
     all_call: Callable[[bool], bool] | None = None
     batches: list[MicroBatch] = field(default_factory=list)
@@ -73,7 +77,7 @@ class Step:
     @property
     def traces_next(self) -> bool:
         """Whether the operators of the next micro-batch are recorded."""
-        return len(self.batches) < self.num_traced
+        return len(self.batches) in self.traced
 
 
 class MicroBatch:
@@ -100,6 +104,7 @@ class MicroBatch:
         self._step = step
         self._index = len(step.batches)
         self._flow = step.flow if self.is_traced else None
+        self._loop_watch = None if self._index else step.watch
         self._late_flow: BatchFlow | None = None
         """Follows a collective at a new site to the loss."""
         self._inputs: object = None
@@ -121,10 +126,14 @@ class MicroBatch:
         step.batches.append(self)
         if step.trial is not None or step.sites is not None or step.all_call is not None:
             intercept(self._on_collective)
+        if self._loop_watch is not None:
+            self._loop_watch.enter_body()
 
     def end(self) -> None:
         """Run when the script is done with it, also after an exception."""
         intercept(None)
+        if self._loop_watch is not None:
+            self._loop_watch.stop()
         began_s = time.monotonic()
         trial = self._step.trial
         if trial is not None and not self.is_last:
@@ -137,7 +146,7 @@ class MicroBatch:
             self._late_flow.read()
         if self._step.leftovers is not None:
             ops = self._flow.take_ops() if self._flow is not None else ()
-            self._step.leftovers.end_batch(ops, index=self._index, is_last=self.is_last)
+            self._step.leftovers.end_batch(ops, index=self._index - self._step.traced.start, is_last=self.is_last)
             self._step.overhead_s += time.monotonic() - began_s
         if self._flow is not None:
             self._step.overhead_s += self._flow.take_overhead_s()
@@ -151,6 +160,8 @@ class MicroBatch:
 
     def begin_forward(self, inputs: object, *, syncs: bool) -> None:
         self._has_forward = True
+        if self._loop_watch is not None:
+            self._loop_watch.stop()
         self._inputs = inputs if self._flow is not None else None
         if self._step.leftovers is not None and self._flow is not None and self._index:
             self._step.leftovers.begin_forward()
@@ -163,10 +174,15 @@ class MicroBatch:
             if self._step.leftovers is not None and self._index:
                 self._step.leftovers.end_forward(script_site())
         self._inputs = None
+        if self._loop_watch is not None:
+            self._loop_watch.enter_body(is_after_backward=bool(self.work))
 
     def begin_backward(self, losses: Sequence[torch.Tensor]) -> float:
         step = self._step
         flow = self._flow
+        if self._loop_watch is not None:
+            with keeping_stopped_traces():
+                self._loop_watch.stop()
         if step.leftovers is not None and not step.has_synced:
             self._backward_site = script_site()
             step.leftovers.begin_backward(self._backward_site)
@@ -190,6 +206,10 @@ class MicroBatch:
         self._step.has_synced |= synced and self.is_last
         if self._step.leftovers is not None:
             self._step.leftovers.end_backward()
+
+    def after_backward(self) -> None:
+        if self._loop_watch is not None:
+            self._loop_watch.enter_body(is_after_backward=True)
 
     @property
     def _is_together(self) -> bool:

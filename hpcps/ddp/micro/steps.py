@@ -25,6 +25,7 @@ from hpcps.ddp.micro import constants
 from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
 from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.leftovers import Leftovers
+from hpcps.ddp.micro.loop_watch import LoopWatch
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.running import MicroBatch, Step
@@ -43,8 +44,10 @@ _FINE_STEPS = 4
 """Accumulation steps from which whole batches balance about as well as batch sizes do."""
 _TRIAL_INTERVAL = 512
 """Steps after which the trial is repeated."""
+_AFTER_CHANGE = range(1, 3)
+"""The micro-batches that are probed when the first has run new operators. Only two show a tensor that is rebound."""
 _LATE = "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
-_OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _SAMPLED = range(4)
+_OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _NUM_STEPS, _SAMPLED = range(5)
 _OBJECTIONS = (None, *Objection)
 
 
@@ -72,6 +75,7 @@ class WholeSteps:
         may_cut: False if the script has asked for batches that keep their size.
         allows_totals: the script has asked for moving, so it may add up its losses.
         prefers_cutting: the steps have so few micro-batches that these move only if they cannot be cut.
+        is_open_ended: any step may be the last, so each is watched for a side effect that begins in it.
 
     Attributes:
         is_active: False once the loop is left to the session.
@@ -87,6 +91,7 @@ class WholeSteps:
         may_cut: bool = True,
         allows_totals: bool = False,
         prefers_cutting: bool = False,
+        is_open_ended: bool = False,
     ) -> None:
         self.is_active = True
         self.is_uneven = False
@@ -102,6 +107,7 @@ class WholeSteps:
         self._replicas = DriftGuard()
         self._trial: Trial | None = Trial(self._worker.num_workers, is_first=True)
         self._probes = Probes()
+        self._watch = LoopWatch() if is_open_ended else None
         self._wants_trial = False
         self._total_site = ""
         self._has_begun = False
@@ -110,6 +116,7 @@ class WholeSteps:
         self._sites: set[str] = set()
         self._cache_sites: set[str] = set()
         self._num_dealt = 0
+        self._num_draws = 0
         self._may_move = True
 
     def wrapper_of(self, modules: Sequence[torch.nn.Module]) -> DistributedDataParallel | None:
@@ -172,6 +179,7 @@ class WholeSteps:
             yield from drawn
         elif not self._has_begun:
             self._has_begun = True
+            self._num_draws = self._session.loaders.num_draws
             if not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
                 self._replicas.watch([each for each in model.parameters() if each.requires_grad])
             step = Step(group=model.process_group, num_drawn=count, num_samples=0, trial=self._trial)
@@ -188,6 +196,7 @@ class WholeSteps:
             self.object(Objection.UNEVEN)
         offers = self._dealer.offer(batches, self._extras(), device=model.device)
         self._check_replicas(offers)
+        self._num_steps = self._num_steps or int(offers.extras[:, _NUM_STEPS].min())
         state = self._session.shared_state
         if self._may_move and self.has_moved and state is not None and state.drifted:
             self._stop(Finding(Objection.DRIFTS, state.drifted), offers)
@@ -222,7 +231,13 @@ class WholeSteps:
         trial = self._trial
         head = [0, 0] if trial is None else [_OBJECTIONS.index(trial.objection), trial.is_complete]
         sampled = self._replicas.sample(is_uneven=self.has_moved)
-        return [*head, self._wants_trial, *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
+        return [*head, self._wants_trial, self._steps_per_epoch(), *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
+
+    def _steps_per_epoch(self) -> int:
+        """Estimate them, for the progress line, from the batches drawn since the previous step; 0 if unknown."""
+        num_drawn = self._session.loaders.num_draws - self._num_draws
+        self._num_draws += num_drawn
+        return -(-self._session.loader_length // num_drawn) if num_drawn else 0
 
     def _check_replicas(self, offers: Offers) -> None:
         try:
@@ -307,18 +322,21 @@ class WholeSteps:
             )
 
     def _observe(self, step: Step) -> None:
-        may_probe = self.is_uneven and self._hand is not None and len(self._hand.sizes) > 1
+        num_batches = len(self._hand.sizes) if self.is_uneven and self._hand is not None else 0
         if step.trial is not None:
-            step.flow = step.trial.flow
-            step.num_traced = step.trial.num_traced
-        elif may_probe and self._probes.take(self._num_dealt):
-            step.flow = BatchFlow(notes_values=False)
-            step.num_traced = 1
-        if step.flow is not None:
-            models = self._session.ddp_models
-            step.leftovers = Leftovers(
-                models, is_alive=step.flow.is_alive, allows_totals=self._allows_totals, cache_sites=self._cache_sites
-            )
+            self._trace(step, step.trial.flow, range(step.trial.num_traced))
+        elif num_batches > 1 and self._probes.take(self._num_dealt):
+            self._trace(step, BatchFlow(notes_values=False), range(1))
+        elif num_batches >= _AFTER_CHANGE.stop:
+            step.watch = self._watch
+
+    def _trace(self, step: Step, flow: BatchFlow, traced: range) -> None:
+        step.flow = flow
+        step.traced = traced
+        models = self._session.ddp_models
+        step.leftovers = Leftovers(
+            models, is_alive=flow.is_alive, allows_totals=self._allows_totals, cache_sites=self._cache_sites
+        )
 
     def _run(
         self, step: Step, placed: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel
@@ -341,6 +359,8 @@ class WholeSteps:
                     place.end()
                     self._session.set_place(None)
                 place.leave()
+                if step.watch is not None and len(step.batches) == 1 and step.watch.take_change():
+                    self._trace(step, BatchFlow(notes_values=False), _AFTER_CHANGE)
         finally:
             self._end(step, features, model)
 

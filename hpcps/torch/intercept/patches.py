@@ -21,6 +21,7 @@ __all__ = [
     "DIFFERENTIABLE_GATHER",
     "is_fetching",
     "watch_backward",
+    "watch_backward_return",
     "watch_batch_samplers",
     "watch_clipping",
     "watch_ddp",
@@ -45,6 +46,7 @@ class _Watchers(threading.local):
     """A thread's own watcher; the class attribute holds that of all other threads."""
 
     current: BackwardWatcher | None = None
+    on_return: Callable[[], None] | None = None
     clipping: ClipWatcher | None = None
     is_fetching = False
     on_exhausted: Callable[[], None] | None = None
@@ -73,8 +75,15 @@ def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False
             pairs = [pair for pair in zip(losses, gradients, strict=False) if torch.is_tensor(pair[0])]
             current([loss for loss, _ in pairs], [gradient for _, gradient in pairs])
         original(tensors, *args, **kwargs)
+        if _watchers.on_return is not None and torch._C._current_graph_task_id() == -1:
+            _watchers.on_return()
 
     patch(torch.autograd, "backward", lambda _: uncompiled(backward) if all_threads else backward)
+
+
+def watch_backward_return(watcher: Callable[[], None]) -> None:
+    """Let the patch of `watch_backward` call a function after each outermost backward pass of any thread."""
+    _Watchers.on_return = staticmethod(watcher)
 
 
 def watch_clipping(watcher: ClipWatcher | None) -> None:

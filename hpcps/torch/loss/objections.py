@@ -59,6 +59,16 @@ class Objection(enum.Enum):
         " torchrun's",
         _OFF,
     )
+    LATE_GATHER = (
+        "the loss has begun to use rows that were gathered from uneven batches, so the latest gradients may differ from"
+        " torchrun's",
+        f"if it needs only sums and counts, use all_reduce; otherwise {_OFF}",
+    )
+    LATE_NUMBER = (
+        "a Python number in the loss has begun to differ between workers, as one from a count of the local batch does,"
+        " so the latest gradients may differ from torchrun's",
+        f"{_POOL}; otherwise {_OFF}",
+    )
     CARRIED = (
         "the script carries a state with one row per sample, such as a hidden state, from one batch to the next",
         "only a script that resets it for each batch can be balanced",

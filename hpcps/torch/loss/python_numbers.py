@@ -25,10 +25,14 @@ class UsedNumbers:
 
     Attributes:
         sites: the script's line of each place.
+        by_site: the values at each line.
+        has_early: one was used before its batch's forward pass.
     """
 
     def __init__(self) -> None:
         self.sites: dict[int, str] = {}
+        self.by_site: dict[str, set[float]] = {}
+        self.has_early = False
         self._batches: tuple[set[_Use], set[_Use]] = set(), set()
 
     @property
@@ -41,6 +45,8 @@ class UsedNumbers:
     def add(self, numbers: Set[Number], *, sites: Mapping[Number, str], is_first: bool) -> None:
         """Record the numbers of a loss."""
         self.sites |= {each.place: sites[each] for each in numbers}
+        for each in numbers:
+            self.by_site.setdefault(sites[each], set()).add(each.value)
         self._batches[not is_first].update((each.place, each.value) for each in numbers)
 
     def row(self) -> list[float]:

@@ -20,6 +20,7 @@ import torch
 
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.loss.graph import LossTerm
+from hpcps.torch.loss.number_watch import NumberWatch
 from hpcps.torch.loss.objections import BY_CAUSE, Objection
 from hpcps.torch.loss.proof import Count, Rule, assumed_rule, mixes_samples, prove, term_key
 from hpcps.torch.loss.python_numbers import UsedNumbers
@@ -148,13 +149,20 @@ class LossTrial:
         """A positive digest of the values of each sum or mean that the script has read in the running trial."""
         return [1 + zlib.crc32(repr(values).encode()) for values in self._flow.totals.values()]
 
-    def compare_further(self) -> None:
-        """Let the first trial record the numbers of two more batches, up to a limit."""
-        if self._num_compared < _MAX_COMPARED_BATCHES:
-            self._num_compared += NUM_BATCHES
-            self._num_wanted = max(self._num_wanted, self._num_compared)
-            self.numbers_digest = 0
-            self.used_numbers = UsedNumbers()
+    def compare_further(self) -> bool:
+        """Let the first trial record the numbers of two more batches. Returns False at its limit."""
+        if self._num_compared >= _MAX_COMPARED_BATCHES:
+            return False
+        self._num_compared += NUM_BATCHES
+        self._num_wanted = max(self._num_wanted, self._num_compared)
+        self.numbers_digest = 0
+        self.used_numbers = UsedNumbers()
+        return True
+
+    def number_watch(self) -> NumberWatch | None:
+        """Return a watch that continues that comparison; None if the loss has no numbers."""
+        used = self.used_numbers
+        return NumberWatch(used, size=self._size, reads_in_model=self._flow.reads_in_model) if used.by_site else None
 
     def add_objection(self, objection: Objection, site: str = "", *, is_late: bool = False) -> None:
         """Record an objection, unless there is one; it ``is_late`` if it concerns an uneven batch."""
@@ -358,6 +366,7 @@ class LossTrial:
             return
         if not self.has_passed and self._num_batches <= self._num_compared:
             self.used_numbers.add(numbers, sites=flow.numbers.sites, is_first=self._num_batches < self._num_compared)
+            self.used_numbers.has_early |= bool(numbers & flow.early)
         # Each rank draws its own factor for mixup.
         if not self.has_passed and self._num_batches == self._num_compared and not flow.reorders_inputs:
             self.has_read_statistic = flow.has_read_statistic

@@ -18,7 +18,7 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 from hpcps.torch.trace.op_trace import set_modes, take_modes
 
-__all__ = ["keeping_stopped_traces", "release_stopped_traces"]
+__all__ = ["is_in_compiled_call", "keeping_stopped_traces", "release_stopped_traces"]
 
 
 class _Thread(threading.local):
@@ -33,20 +33,21 @@ def keeping_stopped_traces() -> Iterator[None]:
     """Run code that may stop a trace. Call `release_stopped_traces` later."""
     before = _get_current_dispatch_mode_stack()
     yield
-    if before and not torch._C._len_torch_dispatch_stack() and _is_in_compiled_call():
+    if before and not torch._C._len_torch_dispatch_stack() and is_in_compiled_call():
         _thread.kept = tuple(before)
         set_modes(before)
 
 
 def release_stopped_traces() -> None:
     """Remove the traces that were kept, unless this is inside a compiled call too."""
-    if not _thread.kept or _is_in_compiled_call():
+    if not _thread.kept or is_in_compiled_call():
         return
     set_modes([mode for mode in take_modes() if mode not in _thread.kept])
     _thread.kept = ()
 
 
-def _is_in_compiled_call() -> bool:
+def is_in_compiled_call() -> bool:
+    """Return whether this runs inside such a call."""
     frame: FrameType | None = sys._getframe()
     while frame is not None and frame.f_code.co_name != "compile_wrapper":
         frame = frame.f_back

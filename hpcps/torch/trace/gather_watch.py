@@ -1,7 +1,7 @@
 """Follows the results of uneven gathers to the next loss, in the steps that no trial traces.
 
-A gather that has served a log may later feed the loss, which then assumes equal batch sizes. Only the operators from
-the gather on are watched, and not those of a model that is called after it, so a step costs little more.
+A gather that has served a log may later feed the loss, which then assumes equal batch sizes. `GatherWatch` follows it
+to the loss of its own batch, and `KeptGathers` to that of the next. Only the operators from a gather on are watched.
 """
 
 from __future__ import annotations
@@ -10,13 +10,15 @@ from typing import Any
 
 import torch
 
+from hpcps.torch.intercept.patches import is_fetching
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import OpTrace, views_in
 
-__all__ = ["GatherWatch"]
+__all__ = ["GatherWatch", "KeptGathers"]
 
 _MAX_OPS = 4096
 """A script may drop the batch, and run much else before its next loss."""
+_MANY_STORAGES = 256
 
 
 class GatherWatch(OpTrace):  # type: ignore[no-untyped-call]
@@ -42,6 +44,71 @@ class GatherWatch(OpTrace):  # type: ignore[no-untyped-call]
         self._num_ops += not self._is_stopped
         if not self._is_stopped and self._num_ops <= _MAX_OPS and (site := self.site_of([args, kwargs])) is not None:
             name = func.name()
-            if not ("_like" in name or "::new_" in name):  # these use only the shape
+            if _uses_values(name):
                 self.add(result, site)
         return result
+
+
+class KeptGathers(GatherWatch):  # type: ignore[no-untyped-call]
+    """Follows gathered rows to the losses of the next batch too, also through the model, if the script keeps any."""
+
+    def __init__(self) -> None:
+        self._has_gathered = False
+        self._follows_batch = False
+        self._input_site: str | None = None
+        self._num_alive = 0
+        self._concatenated = 0
+        """The storage of the latest concatenation with gathered rows."""
+        super().__init__()
+
+    def note_gather(self, parts: object, site: str) -> None:
+        """Record the result of a gather, and watch from here on."""
+        self._has_gathered = True
+        self.resume()
+        self.add(parts, site)
+
+    def begin_forward(self, inputs: object, *, is_new: bool) -> None:
+        """Run before a training forward pass, which may be the first on its batch."""
+        if is_new:
+            self._follows_batch = self._has_gathered
+            self._has_gathered = False
+        if self._follows_batch:
+            self._forget_freed()
+        if self._sites and (self._follows_batch or self._has_gathered):
+            self.resume()
+        else:
+            self.stop()
+        self._input_site = self._input_site or self.site_of(inputs)  # a compiled model hides their way on
+
+    def site_behind(self, losses: object) -> str | None:
+        """Return the site of a gather that has reached these losses or the model's inputs; None if there is none."""
+        return self._input_site or self.site_of(losses)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if self._is_stopped or is_fetching() or (site := self.site_of([args, kwargs])) is None:
+            return result
+        name = func.name()
+        if name == "c10d::broadcast_" and args[0][0].untyped_storage()._cdata == self._concatenated:
+            # DDP broadcasts its buffers in one piece, which does not compute the others from a logged one.
+            self._sites.pop(self._concatenated, None)
+        elif _uses_values(name):
+            self.add(result, site)
+            is_plain = name == "aten::cat" and type(result) is torch.Tensor and result.layout is torch.strided
+            self._concatenated = result.untyped_storage()._cdata if is_plain else 0
+        return result
+
+    def _forget_freed(self) -> None:
+        """A script may keep the rows of a whole epoch, so many storages are checked only when they have doubled."""
+        if self._num_alive > _MANY_STORAGES and len(self._storages) < 2 * self._num_alive:
+            return
+        for storage, reference in list(self._storages.items()):
+            if reference.expired():  # type: ignore[no-untyped-call]
+                del self._storages[storage]
+                self._sites.pop(storage, None)
+        self._num_alive = len(self._storages)
+
+
+def _uses_values(name: str) -> bool:
+    """Whether an operator uses more of its operands than their shape."""
+    return not ("_like" in name or "::new_" in name)

@@ -52,6 +52,7 @@ class SampleFlow:
         has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
         totals: the values of those that are sums or means, by the number of such reads since a batch began. Extremes
             are left out, because torch reads them itself on a CPU, as in ``one_hot``.
+        reads_in_model: one of the totals was read inside a model.
         has_batch_norm: batch statistics have normalized a layer.
         reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
         unweighted: finds gradients that reach a parameter without weights.
@@ -70,6 +71,7 @@ class SampleFlow:
         self.carried = CarriedRows()
         self.has_read_statistic = False
         self.totals: dict[int, list[object]] = {}
+        self.reads_in_model = False
         self.has_batch_norm = False
         self.reorders_inputs = False
         self.unweighted = UnweightedGradients()
@@ -254,6 +256,7 @@ class SampleFlow:
                 if label.kind is not Kind.MIXED:
                     self.totals.setdefault(self._num_totals, []).append(value)
                     self._num_totals += 1
+                    self.reads_in_model |= self._depth > 0
 
     def _result(self, op: Op, operands: list[Operand], output: View) -> Label | None:
         """Return the label of a result; None if its shape is to decide."""

@@ -183,6 +183,57 @@ def test_a_side_effect_that_no_trial_can_confirm_is_named_at_the_end(monkeypatch
     assert "earlier steps may differ" in run.warnings and names_a_line_of(average_in_place, run)
 
 
+@pytest.mark.slow(quick=1)
+@pytest.mark.parametrize(
+    ("effect", "is_before_forward"),
+    [
+        (average_in_place, False),
+        (average_rebound, False),
+        (keeps_weights, False),
+        (clips, False),
+        (teacher_by_data, True),
+    ],
+)
+def test_a_side_effect_that_begins_after_the_last_probe_is_named(effect, is_before_forward):
+    def late(rank, loss, state):
+        if state["step"] == 11:
+            effect(rank, loss, state)
+
+    def loss_of(rank, model, batch, state):
+        late(rank, None, state)
+        return plain(rank, model, batch, state)
+
+    options = {"loss_of": loss_of} if is_before_forward else {"after": late}
+    run = with_hpcps(training(before_step=start, num_steps=12, **options))
+    assert "earlier steps may differ" in run.warnings and names_a_line_of(effect, run)
+
+
+@pytest.mark.slow
+def test_logging_that_begins_late_lets_the_batches_move():
+    def logs(rank, loss, state):
+        if state["step"] == 11:
+            state["latest"] = loss * 4
+            state["log"].append(state["latest"].item())
+
+    run, _ = compare(training(after=logs, num_steps=12), num_steps=12)
+    assert len(run.results[0][2]) > len(run.results[1][2]) and not run.warnings
+
+
+@pytest.mark.slow
+def test_a_loop_with_many_operators_is_watched_only_after_backward():
+    def loss_of(rank, model, batch, state):
+        state["log"].append((state["step"], torch._C._len_torch_dispatch_stack()))
+        return sum([plain(rank, model, batch, state) / 100] * 100)
+
+    def late(rank, loss, state):
+        if state["step"] == 11:
+            average_in_place(rank, loss, state)
+
+    run = with_hpcps(training(loss_of, after=late, before_step=start, num_steps=12))
+    assert {num_modes for step, num_modes in run.results[0][2] if step == 10} == {0}
+    assert names_a_line_of(average_in_place, run)
+
+
 @pytest.mark.parametrize(("cost_s", "expected"), [(0.001, [8, 16, 32, 48, 64, 80, 96]), (10.0, [8, 16, 32, 64])])
 def test_probes_are_as_frequent_as_their_cost_allows(cost_s, expected):
     now_s = 0.0

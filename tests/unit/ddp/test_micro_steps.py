@@ -390,3 +390,19 @@ def test_a_loop_that_is_refused_is_still_cut():
     run = with_hpcps(script)
     assert run.is_uneven and "runs a collective between" in run.notes
     torch.testing.assert_close(run.results, with_torch(script), atol=1e-6, rtol=0)
+
+
+@pytest.mark.slow
+def test_a_loop_over_a_loader_counts_its_epochs():
+    def script(rank):
+        model = rank.wrap(make_model())
+        loader = rank.loader(batch=5)
+        for _ in range(3):
+            batches = iter(loader)
+            while drawn := list(itertools.islice(batches, 4)):
+                for x, y in run_step(drawn, model, session=rank.session, site=""):
+                    rank.backward(cross_entropy(model(x), y))
+
+    run = with_hpcps(script)
+    assert len(run.ranks[0].sizes) > len(run.ranks[1].sizes)
+    assert {event["epoch"] for event in run.outcome.of_event("step")} == {0, 1, 2}
