@@ -125,7 +125,7 @@ MODELS = {
 
 
 @pytest.mark.full(ci=6)
-@pytest.mark.parametrize("habit", ["prefetch", "accumulate", "skip", "sum", "hook"])
+@pytest.mark.parametrize("habit", ["prefetch", "accumulate", "skip", "sum", "hook", "replay"])
 @pytest.mark.parametrize("model", MODELS)
 def test_every_step_counts_once_by_its_part_of_the_batch(model, habit):
     even = {"capacity": {"prior": [1] * 4, "rebalance": False}} if habit == "replay" else {}
@@ -172,6 +172,29 @@ def test_rows_of_all_groups_move_about_as_far_as_in_one_process(rule):
         return np.linalg.norm(rows)
 
     assert distance(np.concatenate(gradients), 0.25) == pytest.approx(distance(gradients.mean(1), 1.0), rel=0.2)
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("group_size", [2, 4])
+@pytest.mark.parametrize("rule", ["table.*=fp16", "*=int8"])
+def test_compressed_rows_and_a_step_with_a_closure(rule, group_size):
+    def worker(job):
+        model = Counter((ht.ServerEmbedding if job else nn.Embedding).from_pretrained(ROWS.clone(), freeze=False))
+        optimizer = ht.FTRL(model.parameters(), lr=0.1)
+        ids = torch.arange(3 * BATCH)[:, None]
+        if job:
+            optimizer = ht.DistributedOptimizer(optimizer, model, job)
+        for batch in ht.DistributedLoader(ids, BATCH, job) if job else ids.split(BATCH):
+            optimizer.zero_grad()
+            optimizer.step(lambda batch=batch: model(batch).mean().backward())
+        if job:
+            job.finish()
+            optimizer.load_state_dict(optimizer.state_dict())
+        return model.state_dict()["table.weight"] - ROWS
+
+    config = settings(sync_group_size=group_size, compression={"rules": [rule]})
+    found = run_ranks(worker, num_workers=4, config=config).results
+    torch.testing.assert_close(found, 4 * [worker(None)], rtol=0.01, atol=0)
 
 
 def test_a_group_may_leave_its_loop_before_the_other():
