@@ -10,10 +10,10 @@
 #include <cstdint>
 #include <cstdlib>
 #include <memory>
+#include <type_traits>
 #include <utility>
 #include <vector>
 
-#include "isa.h"
 #include "pool.h"
 #include "row_memory.h"
 
@@ -33,6 +33,16 @@ inline uint32_t slot_key_of(int64_t id) { return static_cast<uint32_t>(key_of(id
 
 inline void prefetch(const void* memory, int64_t num_floats) {
     for (int64_t at = 0; at < num_floats; at += 16) __builtin_prefetch(static_cast<const float*>(memory) + at);
+}
+
+// Calls use(dim), with a compile-time constant for the usual widths. For so short a row, setting up a loop of unknown
+// length costs more than its arithmetic.
+template <typename Use>
+void with_width(int64_t dim, const Use& use) {
+    if (dim == 16) use(std::integral_constant<int64_t, 16>{});
+    else if (dim == 32) use(std::integral_constant<int64_t, 32>{});
+    else if (dim == 64) use(std::integral_constant<int64_t, 64>{});
+    else use(dim);
 }
 
 struct Free {
@@ -69,7 +79,7 @@ public:
     // prefetched first and, AHEAD ids later, the first num_floats of its row.
     template <typename Use>
     void for_rows(int64_t num_threads, const int64_t* ids, int64_t num_ids, int64_t num_floats, const Use& use) const {
-        const auto visit = [&](int64_t begin, int64_t end) {
+        for_parts(num_threads, num_ids, [&](int64_t, int64_t begin, int64_t end) {
             float* rows[AHEAD];
             uint32_t numbers[AHEAD];
             uint64_t keys[AHEAD];
@@ -98,9 +108,7 @@ public:
                     __builtin_prefetch(parts_[key >> 32].slots.home(static_cast<uint32_t>(key)));
                 }
             }
-        };
-        for_parts(num_threads, num_ids,
-                  [&](int64_t, int64_t begin, int64_t end) { run_vectorized([&] { visit(begin, end); }); });
+        });
     }
 
     void reserve(const std::vector<int64_t>& num_new);  // additional rows per part; throws before any effect

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <cstring>
+#include <functional>
 #include <mutex>
 #include <new>
 #include <numeric>
@@ -78,6 +79,17 @@ float mean_square(const float* values, int64_t dim) {
     return std::accumulate(lanes, lanes + NUM_LANES, 0.0f) / static_cast<float>(dim);
 }
 
+// A choice by bit masks. With ?: the compiler makes a store conditional, and does not vectorize the loop.
+float choose(bool condition, float one, float other) {
+    uint32_t bits, other_bits;
+    std::memcpy(&bits, &one, sizeof bits);
+    std::memcpy(&other_bits, &other, sizeof bits);
+    const uint32_t mask = -static_cast<uint32_t>(condition);
+    bits = (bits & mask) | (other_bits & ~mask);
+    std::memcpy(&one, &bits, sizeof bits);
+    return one;
+}
+
 // hpcps/torch/optim.py derives this form of FTRL-Proximal.
 void apply_ftrl(float* __restrict row, float* __restrict sum, float* __restrict penalty,
                 const float* __restrict gradient, int64_t dim, StepScalars scalars) {
@@ -88,12 +100,41 @@ void apply_ftrl(float* __restrict row, float* __restrict sum, float* __restrict 
         const float g = gradient[i], weight = row[i], before = penalty[i];
         const float root = std::sqrt(sum[i]) + scalars.beta;
         const float minus_z = root * weight / lr + (before - g);
-        const float clipped = minus_z < -l1 ? -l1 : minus_z > l1 ? l1 : minus_z;
+        const float clipped = choose(minus_z < -l1, -l1, choose(minus_z > l1, l1, minus_z));
         const float moved = weight - lr * ((g + (clipped + l2 * weight - before)) / (root + lr * l2));
-        const float next = clipped == minus_z ? 0.0f : moved;
-        row[i] = g * g != 0 ? next : weight;
-        penalty[i] = g * g != 0 ? clipped + l2 * next : before;
+        const float next = choose(clipped == minus_z, 0.0f, moved);
+        row[i] = choose(g * g != 0, next, weight);
+        penalty[i] = choose(g * g != 0, clipped + l2 * next, before);
     }
+}
+
+// unique_ids for ids below 2^num_bits, at most 2^32. It sorts all ids with their positions and has no unpredictable
+// branch, which is faster than hashing while they fit in the cache.
+int64_t unique_small_ids(const int64_t* ids, int64_t num_ids, int num_bits, int64_t* unique, int64_t* indices) {
+    constexpr int MAX_DIGIT_BITS = 11;
+    const int num_passes = (num_bits + MAX_DIGIT_BITS - 1) / MAX_DIGIT_BITS;
+    const int digit_bits = (num_bits + num_passes - 1) / num_passes;
+    const uint64_t mask = (uint64_t{1} << digit_bits) - 1;
+    const std::unique_ptr<uint64_t[]> buffer(new uint64_t[static_cast<size_t>(2 * num_ids)]);
+    uint64_t *pairs = buffer.get(), *other = pairs + num_ids;
+    for (int64_t i = 0; i < num_ids; ++i) pairs[i] = static_cast<uint64_t>(ids[i]) << 32 | static_cast<uint64_t>(i);
+    for (int shift = 32; shift < 32 + num_bits; shift += digit_bits) {
+        uint32_t next[(1 << MAX_DIGIT_BITS) + 1];
+        std::fill_n(next, mask + 2, 0);
+        for (int64_t i = 0; i < num_ids; ++i) ++next[(pairs[i] >> shift & mask) + 1];
+        std::partial_sum(next, next + mask + 1, next);
+        for (int64_t i = 0; i < num_ids; ++i) other[next[pairs[i] >> shift & mask]++] = pairs[i];
+        std::swap(pairs, other);
+    }
+    int64_t last = -1;
+    for (int64_t i = 0, previous = -1; i < num_ids; ++i) {
+        const int64_t id = static_cast<int64_t>(pairs[i] >> 32), position = static_cast<uint32_t>(pairs[i]);
+        last += id != previous;
+        previous = id;
+        unique[last] = id;
+        indices[position] = last;
+    }
+    return last + 1;
 }
 
 }  // namespace
@@ -290,6 +331,10 @@ int64_t RowTable::num_bytes() const {
 // Most ids of a batch are repeats, so ids are first deduplicated by hashing and only the unique ones are radix-sorted.
 int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t* indices) {
     constexpr uint64_t SIGN = uint64_t{1} << 63, DIGIT_BITS = 11, DIGITS = (1 << DIGIT_BITS) - 1;
+    if (num_ids <= 1 << 14) {
+        const uint64_t bits = std::accumulate(ids, ids + num_ids, uint64_t{1}, std::bit_or<uint64_t>());
+        if (bits >> 32 == 0) return unique_small_ids(ids, num_ids, 64 - __builtin_clzll(bits), unique, indices);
+    }
     std::vector<uint32_t> slots(static_cast<size_t>(2 * num_ids));  // numbers from 1
     const auto home = [&](int64_t id) { return (mix(static_cast<uint64_t>(id)) >> 32) * slots.size() >> 32; };
     uint32_t num = 0;

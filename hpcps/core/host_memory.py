@@ -1,4 +1,4 @@
-"""Host memory that this process can still use, within its cgroup limits.
+"""Host memory that this process can still use, within its cgroup limits, and how its heap is managed.
 
 Reads only /proc and /sys. Where those are missing, as on systems other than Linux, the result is 0 (unknown).
 """
@@ -6,16 +6,20 @@ Reads only /proc and /sys. Where those are missing, as on systems other than Lin
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import gc
+import os
 import resource
 from collections.abc import Iterator
 from pathlib import Path
 
-from hpcps.core.units import KiB
+from hpcps.core.units import KiB, MiB
 
-__all__ = ["free_memory", "frozen_heap", "peak_memory", "released_memory"]
+__all__ = ["free_memory", "frozen_heap", "keep_freed_memory", "peak_memory", "released_memory"]
 
 _OBJECTS_PER_WORKER = 32
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 
 
 def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
@@ -105,3 +109,17 @@ def frozen_heap(*, num_workers: int) -> Iterator[None]:
     finally:
         gc.set_threshold(*thresholds)
         gc.unfreeze()
+
+
+def keep_freed_memory() -> None:
+    """Let glibc keep up to 256 MiB of freed memory, unless the user has tuned its allocator.
+
+    A process that frees all of a step's buffers otherwise returns them to the kernel, and takes a page fault for every
+    4 KiB of them in the next step.
+    """
+    names = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_")
+    is_tuned = any(name in os.environ for name in names) or "glibc.malloc" in os.environ.get("GLIBC_TUNABLES", "")
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    # Setting either threshold stops glibc from adapting the other; 32 MiB is the most to which it would raise this one.
+    if mallopt is not None and not is_tuned and mallopt(_M_MMAP_THRESHOLD, 32 * MiB):
+        mallopt(_M_TRIM_THRESHOLD, 256 * MiB)

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, Protocol
 
 import numpy as np
 import torch
 
+from hpcps import kernels
 from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
+from hpcps.embedding.pooling import Bags, pool
 from hpcps.embedding.state import TableHost, TableState
 from hpcps.errors import ConfigError, DataError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.worker.client import Array
 
 __all__ = ["ANY_ID", "RowSource", "ServerTable", "host_ids", "request_rows"]
 
@@ -27,13 +30,17 @@ class RowSource(TableHost, Protocol):
     def deduplicate(self, table: int, ids: Ids) -> UniqueIds:
         """Deduplicate the ids of a lookup."""
 
-    def look_up(
-        self, table: int, ids: Ids, device: torch.device, *, exact: bool = False, stored_only: bool = False
-    ) -> torch.Tensor:
-        """Fetch the rows of unique ids to a device; in grad mode their gradients will be pushed.
+    def look_up(self, table: int, ids: Ids, *, exact: bool = False, stored_only: bool = False) -> Array:
+        """Fetch the rows of sorted, distinct ids.
 
         ``exact`` bypasses the table's codec. With ``stored_only``, an id without a stored row gives zeros.
         """
+
+    def gradient_sink(self, table: int, ids: Ids) -> Callable[[Array], None] | None:
+        """The function that takes the gradient of some rows during backward; None if they need none."""
+
+    def as_tensor(self, table: int, ids: Ids, found: Array, device: torch.device) -> torch.Tensor:
+        """Some rows on a device; in grad mode their gradients will be pushed."""
 
     def bring(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
         """Copy a tensor to a device."""
@@ -58,23 +65,38 @@ class ServerTable(TableState):
     def rows(self, ids: torch.Tensor) -> torch.Tensor:
         """Return the current values of the given rows, on the CPU. Not collective: any worker may call it alone."""
         with torch.no_grad():
-            values, found = self._fetch(ids, torch.device("cpu"), exact=True)
+            found = self._deduplicate(ids)
+            values = self._fetch(found.unique, torch.device("cpu"), exact=True)
             return values[self._indices(found, ids, values.device)]
 
-    def _fetch(self, ids: torch.Tensor, device: torch.device, *, exact: bool = False) -> tuple[torch.Tensor, UniqueIds]:
-        """The rows of the distinct ids of a batch, and those ids."""
+    def _deduplicate(self, ids: torch.Tensor) -> UniqueIds:
         given = host_ids(ids)
         if self._source is None:
-            found = UniqueIds(given)
-            rows = self._fetch_local(torch.from_numpy(found.unique)).to(device)
-        else:
-            self._refuse_late_weight()
-            found = self._source.deduplicate(self._number, given)
-            if found.within(self.num_embeddings) is not found.unique:
-                self._refuse_ids(given)
-            rows = self._source.look_up(self._number, found.unique, device, exact=exact, stored_only=self.zeroes_unseen)
-        dtype = self.weight.dtype
-        return rows if rows.dtype is dtype else rows.to(dtype), found
+            return UniqueIds(given)
+        found = self._source.deduplicate(self._number, given)
+        if found.within(self.num_embeddings) is not found.unique:
+            self._refuse_ids(given)
+        return found
+
+    def _can_pool(self, ids: torch.Tensor) -> bool:
+        """True if the native kernels can serve a lookup: in a job, on the CPU and in float32."""
+        weight = self.weight
+        with torch._C.DisableTorchFunctionSubclass():
+            is_plain = weight.is_cpu and weight.dtype is torch.float32 and not weight.nbytes
+        return is_plain and self._source is not None and ids.is_cpu and ids.numel() > 0 and kernels.available()
+
+    def _pool(self, unique: Ids, bags: Bags) -> torch.Tensor:
+        assert self._source is not None  # _can_pool
+        rows = self._source.look_up(self._number, unique, stored_only=self.zeroes_unseen)
+        return pool(rows, bags, self._source.gradient_sink(self._number, unique))
+
+    def _fetch(self, unique: Ids, device: torch.device, *, exact: bool = False) -> torch.Tensor:
+        """The rows of the distinct ids of a batch, for torch's operators."""
+        if self._source is None:
+            return self._fetch_local(torch.from_numpy(unique)).to(device, self.weight.dtype)
+        self._refuse_late_weight()
+        rows = self._source.look_up(self._number, unique, exact=exact, stored_only=self.zeroes_unseen)
+        return self._source.as_tensor(self._number, unique, rows, device).to(self.weight.dtype)
 
     def _refuse_ids(self, given: Ids) -> NoReturn:
         place = np.argwhere((given < 0) | (given > self.num_embeddings - 1))[0].tolist()

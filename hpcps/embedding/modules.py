@@ -13,7 +13,7 @@ import torch
 from torch.nn import functional
 
 from hpcps.embedding.base import ANY_ID, ServerTable, request_rows
-from hpcps.embedding.pooling import Bags, bag_offsets, can_pool, pool
+from hpcps.embedding.pooling import Bags, bag_offsets
 from hpcps.errors import ConfigError
 from hpcps.torch.intercept.autograd import uncompiled
 
@@ -23,7 +23,8 @@ __all__ = ["ANY_ID", "ServerEmbedding", "ServerEmbeddingBag", "ServerTable", "re
 class ServerEmbedding(ServerTable):
     """A replacement for ``torch.nn.Embedding(sparse=True)`` whose rows are stored and trained on the servers.
 
-    Train it through a ``DistributedOptimizer`` with SGD (without momentum or weight decay), Adagrad or SparseAdam.
+    Train it through a ``DistributedOptimizer`` with SGD (without momentum), Adagrad, SparseAdam, `RowWiseAdagrad` or
+    `FTRL`. Adam, AdamW and weight decay need ``"lazy_rows": True`` in the parameter group.
     Its ``weight`` is an empty placeholder: read rows with `rows` or ``state_dict``, and set them with
     `from_pretrained`, `initialize_from` or ``load_state_dict``.
 
@@ -66,11 +67,12 @@ class ServerEmbedding(ServerTable):
             input: torch's name for ``ids``.
         """
         ids = _given_ids(ids, input)
-        device = self._device(ids)
-        rows, found = self._fetch(ids, device)
+        found = self._deduplicate(ids)
         padding = self._padding_index(found)
-        if can_pool(rows):
-            return pool(rows, Bags(ids.shape, found.inverse, frozen=-1 if padding is None else padding))
+        if self._can_pool(ids):
+            return self._pool(found.unique, Bags(ids.shape, found.inverse, frozen=-1 if padding is None else padding))
+        device = self._device(ids)
+        rows = self._fetch(found.unique, device)
         return functional.embedding(self._indices(found, ids, device), rows, padding_idx=padding)
 
 
@@ -133,14 +135,17 @@ class ServerEmbeddingBag(ServerTable):
             input: torch's name for ``ids``.
         """
         ids = _given_ids(ids, input)
-        device = self._device(ids)
-        rows, found = self._fetch(ids, device)
+        found = self._deduplicate(ids)
         padding = self._padding_index(found)
-        is_plain = self.mode != "max" and per_sample_weights is None and can_pool(rows)
+        is_plain = self.mode != "max" and per_sample_weights is None and self._can_pool(ids)
         if is_plain and (bounds := bag_offsets(ids, offsets, has_last=self.include_last_offset)) is not None:
             num_bags = bounds.size - 1 if bounds.size else ids.shape[0]
             skipped = -1 if padding is None else padding
-            return pool(rows, Bags((num_bags,), found.inverse, bounds, mean=self.mode == "mean", padding=skipped))
+            return self._pool(
+                found.unique, Bags((num_bags,), found.inverse, bounds, mean=self.mode == "mean", padding=skipped)
+            )
+        device = self._device(ids)
+        rows = self._fetch(found.unique, device)
         pooled: torch.Tensor = functional.embedding_bag(
             self._indices(found, ids, device),
             rows,

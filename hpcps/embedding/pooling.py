@@ -5,6 +5,7 @@ For 106,496 indices into 32,000 rows of 16 values, torch's backward pass takes 1
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,8 +14,13 @@ import torch
 from hpcps import kernels
 from hpcps.embedding.banks import NO_IDS
 from hpcps.embedding.client import Ids
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.worker.client import Array
 
-__all__ = ["Bags", "bag_offsets", "can_pool", "pool"]
+__all__ = ["Bags", "bag_offsets", "pool"]
+
+with torch.inference_mode(False):
+    _LEAF = torch.empty(0, device="cpu", requires_grad=True)
 
 
 class Bags(NamedTuple):
@@ -32,18 +38,17 @@ class Bags(NamedTuple):
 
 
 class _Pool(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, rows: torch.Tensor, bags: Bags) -> torch.Tensor:
-        ctx.bags = bags
-        ctx.shape = rows.shape
-        pooled = rows.new_empty(*bags.shape, rows.shape[1])
-        out = pooled.numpy().reshape(-1, rows.shape[1])
-        kernels.pool_rows(rows.numpy(), bags.places, bags.offsets, out, mean=bags.mean, padding=bags.padding)
-        return pooled
+    """Its only tensor input is empty, and makes autograd call it in a backward pass that reaches all parameters."""
 
     @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
-        # The result goes straight to the servers, so no script can differentiate it again.
+    def forward(ctx: Any, _: torch.Tensor, call: tuple[Array, Bags, Callable[[Array], None]]) -> torch.Tensor:
+        rows, ctx.bags, ctx.on_gradient = call
+        ctx.shape = rows.shape
+        return pool(rows, ctx.bags, None)
+
+    @staticmethod
+    @uncompiled
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[None, None]:
         bags: Bags = ctx.bags
         given = gradient.numpy(force=True).reshape(-1, ctx.shape[1])
         if given.strides[1] != given.itemsize:
@@ -51,18 +56,19 @@ class _Pool(torch.autograd.Function):
         sums = np.empty(ctx.shape, np.float32)
         skipped = max(bags.padding, bags.frozen)
         kernels.unpool_rows(given, bags.places, bags.offsets, sums, mean=bags.mean, padding=skipped)
-        return torch.from_numpy(sums), None
+        ctx.on_gradient(sums)
+        return None, None
 
 
-def can_pool(rows: torch.Tensor) -> bool:
-    """True if `pool` takes these rows, and is faster than torch."""
-    return rows.is_cpu and rows.dtype is torch.float32 and rows.numel() > 0 and kernels.available()
-
-
-def pool(rows: torch.Tensor, bags: Bags) -> torch.Tensor:
-    """Sum or average the rows of each bag."""
-    pooled: torch.Tensor = _Pool.apply(rows, bags)  # type: ignore[no-untyped-call]
-    return pooled
+def pool(rows: Array, bags: Bags, on_gradient: Callable[[Array], None] | None) -> torch.Tensor:
+    """Sum or average the rows of each bag. Backward passes give the rows' gradient to ``on_gradient``."""
+    if on_gradient is not None:
+        pooled: torch.Tensor = _Pool.apply(_LEAF, (rows, bags, on_gradient))  # type: ignore[no-untyped-call]
+        return pooled
+    out = np.empty((*bags.shape, rows.shape[1]), np.float32)
+    matrix = out.reshape(-1, rows.shape[1])
+    kernels.pool_rows(rows, bags.places, bags.offsets, matrix, mean=bags.mean, padding=bags.padding)
+    return torch.from_numpy(out)
 
 
 def bag_offsets(ids: torch.Tensor, offsets: torch.Tensor | None, *, has_last: bool) -> Ids | None:

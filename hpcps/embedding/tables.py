@@ -5,13 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
+from hpcps.core.host_memory import keep_freed_memory
 from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
 from hpcps.embedding.contents import TableContents
@@ -55,6 +56,8 @@ class Tables(TableContents):
         self._stagings: dict[torch.device, RowStaging] = {}
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
+        if tables:  # a batch's rows, vectors and gradients are freed together, which shrinks the heap in every step
+            keep_freed_memory()
 
     # --- rows ------------------------------------------------------------------------------------------
 
@@ -66,16 +69,24 @@ class Tables(TableContents):
         """Deduplicate the ids of a lookup."""
         return self._lookups.deduplicate(table, ids)
 
-    def look_up(
-        self, table: int, ids: Ids, device: torch.device, *, exact: bool = False, stored_only: bool = False
-    ) -> torch.Tensor:
-        """Return the rows of unique ids. If autograd is enabled, their gradients will be pushed."""
+    def look_up(self, table: int, ids: Ids, *, exact: bool = False, stored_only: bool = False) -> Array:
+        """Return the rows of sorted, distinct ids."""
         if self.is_over:
             raise ConfigError(
                 "cannot look up rows of embedding tables: the job is over, and its servers have shut down; do so inside"
                 " 'with hpcps.init()'"
             )
-        rows = torch.from_numpy(self._lookups.rows(table, ids, exact=exact, stored_only=stored_only))
+        return self._lookups.rows(table, ids, exact=exact, stored_only=stored_only)
+
+    def gradient_sink(self, table: int, ids: Ids) -> Callable[[Array], None] | None:
+        """Return the function that takes the gradient of some rows during backward; None if they need none."""
+        if not (torch.is_grad_enabled() and self._is_trained(table)):
+            return None
+        return lambda gradient: self.gradients.add(table, ids, lambda: gradient)
+
+    def as_tensor(self, table: int, ids: Ids, found: Array, device: torch.device) -> torch.Tensor:
+        """Return some rows on a device. If autograd is enabled, their gradients will be pushed."""
+        rows = torch.from_numpy(found)
         staging = self._staging(device)
         if staging is not None:
             rows = staging.to_device(rows)

@@ -32,10 +32,12 @@ from runs import DDP_LAUNCHERS, ROOT, Figure, run_program
 LIMIT_S = 600.0
 WARMUP_STEPS = 25
 STORE = HERE / "results" / "recommender.json"
+MALLOC_SETTINGS = (f"MALLOC_MMAP_THRESHOLD_={32 << 20}", f"MALLOC_TRIM_THRESHOLD_={256 << 20}")
+"""What hpcps sets for a worker with tables; the contestant torchrec-malloc gets the same."""
 SIZES = {"width-16": (20_000_000, 16), "width-64": (5_000_000, 64)}
 PARTS = {
-    "width-16": ("torchrec", "hpcps", "hpcps-stored", "hpcps-10x", "hpcps-no-prefetch"),
-    "width-64": ("torchrec", "hpcps", "hpcps-stored"),
+    "width-16": ("hpcps-stored", "torchrec", "hpcps", "hpcps-10x", "torchrec-malloc"),
+    "width-64": ("hpcps-stored", "torchrec", "hpcps", "torchrec-malloc"),
     "fast-net": ("torchrec", "hpcps", "ddp"),
     "mixed": ("torchrec", "hpcps", "ddp"),
 }
@@ -43,6 +45,7 @@ HOST_FIGURES = {
     "step": ("step_s", "hpcps", "torchrec", 1.0),
     "run": ("run_s", "hpcps", "torchrec", 1.0),
     "no_prefetch_step": ("step_s", "hpcps-no-prefetch", "torchrec", 1.0),
+    "same_malloc_step": ("step_s", "hpcps", "torchrec-malloc", 1.0),
     "stored_step": ("step_s", "hpcps-stored", "torchrec", 1.15),
     "stored_memory": ("job_bytes", "hpcps-stored", "torchrec", 1.0),
     "10x_rows_step": ("step_s", "hpcps-10x", "hpcps", 1.2),
@@ -66,7 +69,12 @@ def run_on_this_host(part: str, contestant: str, out: Path, flags: list[str]) ->
     ours = ["hpcps", "launch", "--server-num=1", "--worker-num=2", f"--log-dir={out / 'run'}", *flags]
     launcher = ours if side == "hpcps" else DDP_LAUNCHERS["torchrun"].split()
     command = [sys.executable, "-m", *launcher, str(HERE / "recommender_rank.py"), side, str(out), *arguments]
-    run_program(command, name=contestant, limit_s=LIMIT_S, log=out / "run.log")
+    run_program(
+        ["env", *MALLOC_SETTINGS * (variant == "malloc"), *command],
+        name=contestant,
+        limit_s=LIMIT_S,
+        log=out / "run.log",
+    )
 
 
 def run_in_lab(part: str, contestant: str, out: Path, flags: list[str]) -> None:
