@@ -109,7 +109,8 @@ def main() -> None:
         logits = job.gather([logits for logits, _ in found])
         clicks = job.gather([clicks for _, clicks in found])
         log_loss = nn.functional.binary_cross_entropy_with_logits(logits, clicks)
-        job.summary(test_auc=ht.roc_auc(logits, clicks), test_log_loss=log_loss)
+        if job.is_first:
+            job.summary(test_auc=ht.roc_auc(logits, clicks), test_log_loss=log_loss)
 
 
 if __name__ == "__main__":
