@@ -118,9 +118,9 @@ def run(what: str, folder: Path, *, speeds: str = "") -> list[dict[str, Any]]:
     arguments = ["--measure", what, str(folder)]
     words = [sys.executable, __file__, *arguments]
     if speeds:
-        flags = ["--server-num", "1", "--heterogeneous", "--set", f"capacity.prior=[{speeds}]"]
+        flags = ["--server-num", "1", "--heterogeneous", "--set", f"capacity.prior={speeds}"]
         flags += ["--set", "capacity.warmup_steps=1000", "--log-dir", str(folder / "_logs")]
-        words = launch_words(2 + speeds.count(","), flags, Path(__file__), arguments)
+        words = launch_words(2 + speeds.count(":"), flags, Path(__file__), arguments)
     output = run_program(words, name=what, limit_s=300, log=folder / "_output")
     return [json.loads(each) for each in re.findall(r"result (\{.*?\})", output)]
 
@@ -146,7 +146,7 @@ def parts(folder: Path) -> Iterator[Figure]:
     """Two workers share a lane at each of three boundaries, so they decode 19 of 16 lanes."""
     files = write(folder / "parts", NUM_FILES)
     total_mb = run("epoch", files)[0]["decoded_mb"]
-    workers = sorted(run("epoch", files, speeds="3,2,1,1"), key=lambda each: each["worker"])
+    workers = sorted(run("epoch", files, speeds="3:2:1:1"), key=lambda each: each["worker"])
     for each in workers:
         print(f"worker {each['worker']}: {each['samples_frac']:.0%} of the samples,", end=" ")
         print(f"decoded {each['decoded_mb']:.0f} of {total_mb:.0f} MB")
