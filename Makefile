@@ -115,9 +115,18 @@ bench-finetune: build #> distilgpt2 by an unchanged Trainer script, against torc
 bench-stale: build $(PROGRAMS_DIR)/torchft/.installed #> as root: time to a validation loss in hybrid mode, against DDP and DiLoCo; 6 hours (HPCPS_DATA, ARGS=--help)
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchft/site-packages $(PY) tests/bench/stale.py $(ARGS)
 
-$(PROGRAMS_DIR)/torchft/.installed: tests/bench/stale_torchft.txt $(INSTALLED)
+bench-recommender: build $(PROGRAMS_DIR)/torchrec/.installed #> a DLRM of 26 tables against TorchRec, over links as root; without ARGS also files and AUC; an hour (HPCPS_DATA, ARGS=--help)
+	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchrec/site-packages $(PY) tests/bench/recommender.py $(ARGS)
+ifeq ($(ARGS),)
+	$(ONE_THREAD) $(PY) tests/bench/files.py
+	$(ONE_THREAD) $(PY) tests/bench/clicks.py
+endif
+
+$(PROGRAMS_DIR)/torchrec/.installed: tests/bench/recommender_torchrec.txt
+$(PROGRAMS_DIR)/torchft/.installed: tests/bench/stale_torchft.txt
+$(PROGRAMS_DIR)/torchrec/.installed $(PROGRAMS_DIR)/torchft/.installed: $(INSTALLED)
 	rm -rf $(@D)
-	$(PY) -m pip --disable-pip-version-check install -q --no-deps --no-compile --target $(@D)/site-packages -r $<
+	$(PY) -m pip --disable-pip-version-check install -q --no-deps --no-compile --target $(@D)/site-packages -r $(filter %.txt,$^)
 	@touch $@
 
 bench-steps: build #> the steps that local steps need to a validation loss, by groups and period; 30 minutes (HPCPS_DATA)

@@ -65,10 +65,11 @@ def pool(rows: Array, bags: Bags, on_gradient: Callable[[Array], None] | None) -
     if on_gradient is not None:
         pooled: torch.Tensor = _Pool.apply(_LEAF, (rows, bags, on_gradient))  # type: ignore[no-untyped-call]
         return pooled
-    out = np.empty((*bags.shape, rows.shape[1]), np.float32)
-    matrix = out.reshape(-1, rows.shape[1])
+    # Not from_numpy, whose result the check of the loss in the first steps would read as a literal, value by value.
+    out = torch.empty(*bags.shape, rows.shape[1], dtype=torch.float32, device="cpu")
+    matrix = out.numpy().reshape(-1, rows.shape[1])
     kernels.pool_rows(rows, bags.places, bags.offsets, matrix, mean=bags.mean, padding=bags.padding)
-    return torch.from_numpy(out)
+    return out
 
 
 def bag_offsets(ids: torch.Tensor, offsets: torch.Tensor | None, *, has_last: bool) -> Ids | None:

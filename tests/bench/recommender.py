@@ -41,6 +41,8 @@ PARTS = {
     "fast-net": ("torchrec", "hpcps", "ddp"),
     "mixed": ("torchrec", "hpcps", "ddp"),
 }
+MAX_RUNS = {"ddp": 1, "torchrec-malloc": 2}
+"""Of the contestants that only stand beside the main comparison."""
 HOST_FIGURES = {
     "step": ("step_s", "hpcps", "torchrec", 1.0),
     "run": ("run_s", "hpcps", "torchrec", 1.0),
@@ -120,7 +122,7 @@ def run_part(part: str, contestants: list[str], args: argparse.Namespace) -> Run
     runs: Runs = {name: [] for name in contestants}
     for turn in range(args.runs):
         for name in contestants[:: -1 if turn % 2 else 1]:
-            if name == "ddp" and turn:  # it is far behind, and its runs are the longest
+            if turn >= MAX_RUNS.get(name, args.runs):
                 continue
             found = measure(part, name, args.out.resolve() / part / name, args.flags.split())
             runs[name].append(found)
