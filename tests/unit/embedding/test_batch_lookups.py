@@ -66,7 +66,7 @@ def train(model, optimizer, batches, *, steps_per_batch=1):
     return model.state_dict()
 
 
-def check_training(how, *, num_workers=3, **options):
+def check_training(how, *, num_workers=3, optimizer_on="auto", **options):
     computes = how != "columns"
 
     def worker(job):
@@ -77,7 +77,9 @@ def check_training(how, *, num_workers=3, **options):
             state = train(model, optimizer, ht.DistributedLoader(DATA, BATCH, job, shuffle=False, rows=rows), **options)
         return state
 
-    config = RunConfig(heterogeneous=True, partition=PartitionConfig(caps=(0, 0, 20)[:num_workers]))
+    config = RunConfig(
+        heterogeneous=True, optimizer_on=optimizer_on, partition=PartitionConfig(caps=(0, 0, 20)[:num_workers])
+    )
     got = run_ranks(worker, num_workers=num_workers, num_servers=2, config=config).results[0]
     model = Model(nn.Embedding, computes=computes)
     batches = torch.utils.data.DataLoader(DATA, BATCH)
@@ -131,6 +133,10 @@ def test_the_gradients_that_the_next_batch_needs_are_pushed_first(monkeypatch, h
     monkeypatch.setattr("hpcps.embedding.priority._BITMAP_FRAC", 10)
     check_training("rows", num_workers=num_workers)
     assert any(isinstance(each, RowGradients) and each.is_continuation for each in headers)
+
+
+def test_the_workers_may_update_the_dense_parameters():
+    check_training("rows", optimizer_on="workers")
 
 
 def test_a_batch_may_be_drawn_between_two_optimizers():
