@@ -81,6 +81,8 @@ def _noting_updates(original: Callable[[Any, str, Any], None]) -> Callable[[Any,
             vars(metric).pop(_EPOCH, None)
         elif name == "_update_count" and value != vars(metric).get(name) and (epochs := _open_epochs()):
             vars(metric)[_EPOCH] = epochs[-1]
+        elif name == "_computed" and value is not None and vars(metric).get(_EPOCH) in _open_epochs():
+            value = None  # compute() after the loop would return this worker's cached value
         original(metric, name, value)
 
     return set_attribute

@@ -168,3 +168,15 @@ def test_one_worker_cannot_compute_the_metric_of_all(tm):
 
     with pytest.raises(DataError, match="computes SumMetric over all workers"):
         run_ranks(worker, num_workers=2)
+
+
+@pytest.mark.slow
+def test_a_running_value_in_the_loop_does_not_become_the_result(tm):
+    def worker(job):
+        metrics = collection(tm)
+        for batch in ht.DistributedLoader(TensorDataset(SCORES, LABELS), 500, job, train=False):
+            metrics.update(*batch)
+            metrics.compute()
+        return metrics.compute()
+
+    torch.testing.assert_close(run_ranks(worker, num_workers=2).results, 2 * [collection(tm)(SCORES, LABELS)])
