@@ -147,4 +147,4 @@ class SimulatedJob:
         seconds = (FIXED_S + SAMPLE_S * count / worker.speed) * math.exp(self._random.gauss(0, NOISE_FRAC))
         worker.now_s += seconds
         worker.timed += [count, seconds] if count else []
-        worker.step = [epoch.num_done, count, seconds, 0.0, seconds, MODEL_BYTES, MODEL_BYTES]
+        worker.step = [epoch.num_done, count, seconds, 0.0, seconds, MODEL_BYTES, MODEL_BYTES, 0.0]

@@ -40,7 +40,7 @@ class Made:
     def _ask(self, batch_size: int, idle: int = 0) -> None:
         for rank, own_s in enumerate(self._compute_s, 1):
             num_samples = 0 if rank == idle else batch_size
-            step = [self.now_s, num_samples, own_s, self._step_s - own_s, self._step_s, 8, 8] if batch_size else []
+            step = [self.now_s, num_samples, own_s, self._step_s - own_s, self._step_s, 8, 8, 0] if batch_size else []
             self.meter.count(
                 AssignmentRequest(
                     rank=rank, loader=0, epoch=0, index=0, num_epochs=2, timed=[], logged=[], sums=[], weights=[],
