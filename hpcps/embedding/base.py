@@ -36,6 +36,9 @@ class RowSource(TableHost, Protocol):
         ``exact`` bypasses the table's codec. With ``stored_only``, an id without a stored row gives zeros.
         """
 
+    def has_optimizer(self, table: int) -> bool:
+        """Whether the job can train a table."""
+
     def gradient_sink(self, table: int, ids: Ids) -> Callable[[Array], None] | None:
         """The function that takes the gradient of some rows during backward; None if they need none."""
 
@@ -51,15 +54,18 @@ class ServerTable(TableState):
 
     _source: RowSource | None
 
-    @property
-    def zeroes_unseen(self) -> bool:
-        """True if an id without a stored row gives zeros, as it does when an export is served.
+    def zeroes_unseen(self, *, records_gradient: bool) -> bool:
+        """Whether an id without a stored row gives zeros, as it does when an export is served.
 
-        That holds for a trained table of hashed ids that is frozen or in ``eval()`` mode.
+        That holds for trained rows of hashed ids in evaluation, and always if this job does not train them. A lookup
+        that records a gradient needs the initial values, because the servers apply the gradient to those.
 
         :meta private:
         """
-        return self.num_embeddings == ANY_ID and self._has_moved and not (self.training and self.weight.requires_grad)
+        if self.num_embeddings != ANY_ID or not self._has_moved or self._source is None:
+            return False
+        is_evaluation = not (self.training or (records_gradient and self.weight.requires_grad))
+        return is_evaluation or not self._source.has_optimizer(self._number)
 
     @uncompiled
     def rows(self, ids: torch.Tensor) -> torch.Tensor:
@@ -87,7 +93,8 @@ class ServerTable(TableState):
 
     def _pool(self, unique: Ids, bags: Bags) -> torch.Tensor:
         assert self._source is not None  # _can_pool
-        rows = self._source.look_up(self._number, unique, stored_only=self.zeroes_unseen)
+        stored_only = self.zeroes_unseen(records_gradient=torch.is_grad_enabled())
+        rows = self._source.look_up(self._number, unique, stored_only=stored_only)
         return pool(rows, bags, self._source.gradient_sink(self._number, unique))
 
     def _fetch(self, unique: Ids, device: torch.device, *, exact: bool = False) -> torch.Tensor:
@@ -95,7 +102,8 @@ class ServerTable(TableState):
         if self._source is None:
             return self._fetch_local(torch.from_numpy(unique)).to(device, self.weight.dtype)
         self._refuse_late_weight()
-        rows = self._source.look_up(self._number, unique, exact=exact, stored_only=self.zeroes_unseen)
+        stored_only = self.zeroes_unseen(records_gradient=torch.is_grad_enabled())
+        rows = self._source.look_up(self._number, unique, exact=exact, stored_only=stored_only)
         return self._source.as_tensor(self._number, unique, rows, device).to(self.weight.dtype)
 
     def _refuse_ids(self, given: Ids) -> NoReturn:

@@ -146,7 +146,9 @@ class Lookups:
         return rows
 
     def _batch_rows(self, ids: Mapping[int, Ids]) -> BatchRows:
-        return BatchRows(self._client, ids, {table for table in ids if self._modules[table].zeroes_unseen})
+        # A script may enter no_grad only inside its loop, so the module's mode is the better prediction.
+        stored_only = {table for table in ids if self._modules[table].zeroes_unseen(records_gradient=False)}
+        return BatchRows(self._client, ids, stored_only)
 
     def _by_number(self, ids: Mapping[Any, torch.Tensor]) -> dict[int, Ids]:
         for table in ids.keys() - self._numbers.keys():

@@ -78,6 +78,10 @@ class Tables(TableContents):
             )
         return self._lookups.rows(table, ids, exact=exact, stored_only=stored_only)
 
+    def has_optimizer(self, table: int) -> bool:
+        """Return whether the job can train a table."""
+        return self._tables[table].is_trained
+
     def gradient_sink(self, table: int, ids: Ids) -> Callable[[Array], None] | None:
         """Return the function that takes the gradient of some rows during backward; None if they need none."""
         if not (torch.is_grad_enabled() and self._is_trained(table)):

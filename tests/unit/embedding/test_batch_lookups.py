@@ -161,7 +161,10 @@ def test_unseen_hashed_ids_give_zeros_in_evaluation_only(has_rows):
         loader = ht.DistributedLoader(torch.tensor([7, 2**60] * 4), 2, job, shuffle=False, train=False, rows=rows)
         for ids in loader:
             for is_training in (table.training, not table.training):
-                assert table.train(is_training)(ids).any(1).tolist() == [True, is_training]
+                with torch.no_grad():
+                    assert table.train(is_training)(ids).any(1).tolist() == [True, is_training]
+                assert table(ids).all(), "a script may train in eval() mode"
+        assert table.train().requires_grad_(False)(ids).all(), "or freeze the table for a while"
 
     ht.run(worker)
 
