@@ -69,15 +69,26 @@ class DataRecord:
             self._compare(index, is_redrawn=is_redrawn)
 
     def begin_pass(self, index: int, *, resumes: bool) -> None:
-        """Record the order of a pass. If it ``resumes`` in the middle, compare that with the saved one."""
+        """Record the order of a pass. If it ``resumes`` in the middle, compare that with the saved one.
+
+        Raises:
+            DataError: it differs, and settings can restore it.
+        """
         self._used |= self._loaders.keys() & {index}
         if (source := self._sources.get(index)) is None:
             return
         new = self._loaders[index]
         old = (self._saved or {}).get(index, {})
         new["order"] = source.digest_order() + source.digest_data()
-        is_reported = any(old.get(name) != new.get(name) for name in ("global_batch", "samples"))
-        if resumes and not is_reported and old.get("order", new["order"]) != new["order"]:
+        new["order_settings"] = source.order_settings
+        if not resumes or old.get("samples") != new.get("samples") or old.get("order", new["order"]) == new["order"]:
+            return  # `_compare` has reported other samples
+        if old.get("order_settings"):
+            raise DataError(
+                f"cannot resume in the middle of an epoch of loader {index}: it has another order than when the job was"
+                f" saved, so samples would be repeated and omitted; finish the epoch with {old['order_settings']}"
+            )
+        if old["global_batch"] == new["global_batch"]:
             self._warn(
                 f"loader {index} has other samples or another order than when the job was saved, so the rest of this"
                 " epoch repeats some samples and omits others; seed its sampler, or register it with job.checkpoint"

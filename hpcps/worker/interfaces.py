@@ -59,6 +59,9 @@ class Stepper(Protocol):
 class Fingerprints(Protocol):
     """Hashes what a loader reads, on demand. A digest is empty if it is unknown."""
 
+    order_settings: str
+    """The settings that alone determine the order, for an error message; empty if a sampler draws it."""
+
     def digest_data(self) -> str:
         """Hash the selection of samples."""
 

@@ -60,6 +60,7 @@ class FileBatches:
         self._train = train
         self._shuffle = shuffle
         self._seed: int | None = None
+        self.order_settings = f"lanes={dataset.lanes}, buffer_rows={dataset.buffer_rows} and shuffle={shuffle}"
         if loop.worker.num_workers > 1:
             self._index_together()
         order = self._order(_COST_SAMPLES)

@@ -92,6 +92,7 @@ class JobSplitter:
         self._unclaimed: _Reading | None = None
         self._digest_samples = digest_samples
         self._order_digest = ""
+        self.order_settings = ""
         self.first_indices: SampleIndices | None = None
         self.source = OrderSource(
             batches,

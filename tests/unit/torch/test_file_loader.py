@@ -57,7 +57,8 @@ def train(
     """Return this worker's samples by epoch and step."""
     model = nn.Sequential(nn.Linear(1, 1), *[nn.BatchNorm1d(1)] * norm)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
-    loader = ht.DistributedLoader(ht.FileDataset(files, COLUMNS, lanes=6, buffer_rows=150), size, job, **options)
+    dataset = ht.FileDataset(files, COLUMNS, lanes=options.pop("lanes", 6), buffer_rows=options.pop("buffer_rows", 150))
+    loader = ht.DistributedLoader(dataset, size, job, **options)
     if save is not None:
         job.checkpoint(str(save), every=6, keep=100)
     epochs = []
@@ -118,6 +119,54 @@ def test_a_resume_with_other_workers_uses_the_remaining_samples(
     rest = pooled(run(partial(train, files=files, save=tmp_path, size=size, num_workers=1), num_workers=2).results, 0)
     assert sorted(whole[:600] + rest) == list(range(TOTAL))
     assert size != 100 or rest == whole[600:]
+
+
+@pytest.mark.slow
+def test_a_resume_in_another_order_is_refused(files: Path, tmp_path: Path) -> None:
+    def run(**options: Any) -> list[Any]:
+        worker = partial(train, files=files, save=tmp_path, **options)
+        return run_ranks(worker, num_workers=1).results
+
+    whole = pooled(run(), 0)
+    for later in sorted(tmp_path.glob("step-*"))[1:]:
+        shutil.rmtree(later)
+    for options in ({"lanes": 4, "size": 77}, {"buffer_rows": 90}, {"shuffle": False}):
+        with pytest.raises(DataError, match="another order.* lanes=6, buffer_rows=150 and shuffle=True"):
+            run(**options)
+    assert pooled(run(), 0) == whole[600:]
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize("peeks", [False, True])
+@pytest.mark.parametrize("inside", [False, True])
+def test_a_later_epoch_resumes_in_its_order(files: Path, tmp_path: Path, peeks: bool, inside: bool) -> None:
+    def worker(job: Job) -> list[int]:
+        def make() -> ht.DistributedLoader:
+            loader = ht.DistributedLoader(ht.FileDataset(files, COLUMNS), 300, job, rows=lambda batch: {})
+            if peeks:
+                next(iter(loader))
+            return loader
+
+        model = nn.Linear(1, 1)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+        job.checkpoint(str(tmp_path), every=7, keep=100)
+        loader = None if inside else make()
+        seen = []
+        for _ in job.epochs(2):
+            for batch in loader or make():
+                seen += batch["n"].tolist()
+                optimizer.zero_grad()
+                model(torch.ones(1)).mean().backward()
+                optimizer.step()
+        return seen
+
+    (whole,) = run_ranks(worker, num_workers=1).results
+    for later in sorted(tmp_path.glob("step-*"))[1:]:
+        shutil.rmtree(later)
+    (rest,) = run_ranks(worker, num_workers=1).results
+    assert 0 < len(rest) < TOTAL
+    assert rest == whole[-len(rest) :]
 
 
 @pytest.mark.slow
