@@ -181,6 +181,9 @@ def _ids(cells: Any, column: Column) -> Array:
         raise ValueError("not text")
     text = _text(cells)
     data, bounds = _bytes_of(text)
+    if column.kind == "hash" and ord(".") in data and pc.any(pc.ends_with(text, ".0")).as_py():
+        text = pc.replace_substring_regex(text, r"^(-?\d+)\.0$", r"\1")  # pandas writes 5 so in a column that has gaps
+        data, bounds = _bytes_of(text)
     if column.kind == "hash" and column.fill == 0:
         return hash_texts(data, bounds, _empty)
     lengths = bounds[1:] - bounds[:-1]

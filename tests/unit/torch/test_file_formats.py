@@ -138,6 +138,11 @@ def test_an_id_does_not_depend_on_the_stored_type(tmp_path: Path) -> None:
     assert ht.FileDataset.hash(texts).tolist() == list(map(reference_hash, texts))
 
 
+def test_an_id_survives_a_gap_in_a_pandas_column(tmp_path: Path) -> None:
+    found = read(tmp_path, "n,user\n0,5.0\n1,\n2,-70.0\n3,1.5.0\n4,v5.0\n5,5.05\n", {"user": "hash"})
+    assert found["user"] == list(map(reference_hash, ["5", "", "-70", "1.5.0", "v5.0", "5.05"]))
+
+
 @pytest.mark.parametrize(
     ("content", "said"),
     [
