@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
@@ -121,7 +122,7 @@ def find_files(paths: Paths) -> list[Path]:
     files = []
     for given in [paths] if isinstance(paths, (str, os.PathLike)) else paths:
         path = Path(given).expanduser()
-        matches = [path] if path.exists() else _visible(map(Path, glob.glob(str(path), recursive=True)))
+        matches = [path] if path.exists() else _matches(path)
         found = dict.fromkeys(file.absolute() for match in matches for file in _files_in(match))
         if not found:
             raise DataError(f"cannot read {given}: there is no such file; pass files, directories or patterns")
@@ -132,6 +133,17 @@ def find_files(paths: Paths) -> list[Path]:
     if num_times > 1:
         raise DataError(f"cannot read {file}: it is listed {num_times} times, which repeats its samples; list it once")
     return files
+
+
+def _matches(pattern: Path) -> list[Path]:
+    """Expand a pattern. As with a dot, a wildcard does not match a leading underscore, such as that of _temporary."""
+    named = [part for part in pattern.parts if part.startswith("_")]
+
+    def is_wanted(name: str) -> bool:
+        return not name.startswith("_") or any(fnmatchcase(name, part) for part in named)
+
+    found = map(Path, glob.glob(str(pattern), recursive=True))
+    return _visible(path for path in found if all(map(is_wanted, path.parts)))
 
 
 def _files_in(path: Path) -> list[Path]:

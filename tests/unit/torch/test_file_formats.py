@@ -207,6 +207,14 @@ def test_directories_splits_and_digests(tmp_path: Path) -> None:
         list(dataset.batches(9))
 
 
+@pytest.mark.parametrize("pattern", ["_logs", "_logs/**", "_logs/**/*.csv", "_l*/*/*.csv"])
+def test_a_pattern_skips_the_leftovers_of_a_writer(tmp_path: Path, pattern: str) -> None:
+    for name in ("monday", "_temporary"):
+        (tmp_path / "_logs" / name).mkdir(parents=True)
+        (tmp_path / "_logs" / name / "part.csv").write_text("n\n1\n")
+    assert ht.FileDataset(tmp_path / pattern).files == [tmp_path / "_logs" / "monday" / "part.csv"]
+
+
 def test_padding_keeps_the_latest_items() -> None:
     ids, mask = ht.Jagged(*map(torch.tensor, WANTED["seen"])).padded(2, fill=9)
     assert ids.tolist() == [[2, 3], [9, 9], [4, 9]]
