@@ -105,6 +105,8 @@ class SampleMatch:
             self._is_noise &= any(
                 each.squared_gaps < limit * each.squared_steps for each in differing if each.num_agreed < 2
             )
-        # A label that has been constant so far may still vary: the samples may be sorted by it.
-        has_anchor = any(not each.differs and (each.varies or not is_last) for each in self._fields.values())
+        # A label that has been constant so far may still vary: the samples may be sorted by it. The doubt must end,
+        # because a stream may not.
+        may_vary = not is_last and self._window < _MAX_WINDOW
+        has_anchor = any(not each.differs and (each.varies or may_vary) for each in self._fields.values())
         return Match.AUGMENTED if has_anchor or self._is_noise else Match.DIFFERENT

@@ -65,7 +65,7 @@ def report_dataset(dataset: Any, client: WorkerClient, *, loader: int) -> None:
 
 def _scratch_copy(value: Any, depth: int) -> Any:
     """Copy a dataset without its data, so that reading leaves its counters, generators and unopened files alone."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind in _GENERATORS:
         return copy.deepcopy(value)
     if kind in (list, set, dict) and depth:

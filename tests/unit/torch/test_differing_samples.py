@@ -84,6 +84,17 @@ def test_all_workers_can_catch_the_refusal() -> None:
     assert run_ranks(worker, num_workers=2).results == [2, 2]
 
 
+def test_a_constant_field_does_not_excuse_a_stream_that_the_script_leaves() -> None:
+    def worker(job: Job) -> None:
+        stream = Log([(each, 1.0) for each in np.random.default_rng(job.worker_index).random(9000)])
+        for index, _ in enumerate(ht.DistributedLoader(stream, 30, job, train=False)):
+            if index == 100:
+                break
+
+    with pytest.raises(DataError, match=REFUSAL):
+        run_ranks(worker, num_workers=2)
+
+
 AUGMENTED: dict[str, Callable[[int], Iterable[Any]]] = {
     "noise": lambda worker: POINTS[:300] + 0.1 * noise(worker),
     "crops": lambda worker: zip(noise(worker), LABELS, strict=False),
