@@ -104,6 +104,7 @@ def main() -> None:
                 optimizer.step()
                 job.log(loss=loss)
         test = ht.DistributedLoader(test_set, 4096, job, train=False, collate_fn=to_ids)
+        model.eval()
         with torch.no_grad():
             found = [(model(ids).cpu(), clicks) for ids, clicks in test]
         logits = job.gather([logits for logits, _ in found])

@@ -79,7 +79,8 @@ class Jagged(NamedTuple):
         lengths: the items of each sequence, shape [samples].
 
     Example:
-        pooled = bag(history.values, history.offsets)
+        history = ht.Jagged(torch.tensor([7, 8, 9]), torch.tensor([0, 2]), torch.tensor([2, 1]))
+        pooled = torch.nn.EmbeddingBag(10, 4)(history.values, history.offsets)
         ids, mask = history.padded(50)
     """
 

@@ -54,8 +54,11 @@ class FileDataset(Dataset[Any]):
         NotBuiltError: pyarrow is not installed.
 
     Example:
-        clicks = ht.FileDataset("day_*.parquet", {"click": "label", "user": "hash", "history": "int"})
-        loader = ht.DistributedLoader(clicks, 4096, job, num_workers=2, cost="history")
+        with open(f"clicks-{job.worker_index}.csv", "w") as file:  # usually a pattern, such as "day_*.parquet"
+            for line in ("click,user", "1,a7", "0,b2"):
+                print(line, file=file)
+        clicks = ht.FileDataset(file.name, {"click": "label", "user": "hash"})
+        loader = ht.DistributedLoader(clicks, 4096, job, num_workers=2)
     """
 
     def __init__(
