@@ -281,7 +281,7 @@ class CheckpointClient(LoopHooks):
             return
         resumes = epoch.first_index > 0 and not (self._replay.is_waiting or self._replay.expects_peek)
         self._data.begin_pass(epoch.loader, resumes=resumes)
-        self.new_data.begin_pass(epoch.loader)
+        self.new_data.begin_pass(epoch.loader, resumes_first=resumes and epoch.number == 0)
         self._replay.begin_pass()
         if resumes and self._is_first:
             logger.warning(

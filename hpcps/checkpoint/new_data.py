@@ -59,6 +59,8 @@ class NewDataCheck:
         self._skipped: set[int] | None = None
         """The loaders that existed when ``job.epochs`` skipped all its epochs; None: it never has."""
         self._streams: set[int] = set()
+        self._resumed: set[int] = set()
+        """The streams that this attempt reads again up to a saved position, until they are compared."""
         self._verdicts: dict[int, bool | None] = {}
 
     def start(self, saved: Mapping[str, Any], *, finished_in: str) -> None:
@@ -72,6 +74,7 @@ class NewDataCheck:
 
     def describe(self) -> dict[str, Any]:
         """Return the record for a checkpoint. A loader keeps its first attempt's notes, taken in its first epoch."""
+        self._compare_resumed()
         notes = dict(self._saved.get("notes", {}))
         for index in filter(self._has_trained, self._loaders):
             notes[index] = [each for each in (*notes.get(index, ())[:1], self._notes.get(index)) if each]
@@ -91,8 +94,10 @@ class NewDataCheck:
             if self._is_started:
                 self._activate(index)
 
-    def begin_pass(self, index: int) -> None:
-        """Record that the script iterates over a loader."""
+    def begin_pass(self, index: int, *, resumes_first: bool) -> None:
+        """Record that the script iterates over a loader, perhaps from the middle of its first epoch."""
+        if resumes_first and index in self._streams:
+            self._resumed.add(index)
         self._pass_steps.setdefault(index, self._num_steps())
 
     def skip_epochs(self, *, are_last: bool) -> None:
@@ -129,6 +134,20 @@ class NewDataCheck:
             logger.warning(
                 "nothing was trained, and the data cannot be compared with that of the finished job; %s", self._remedy()
             )
+
+    def _compare_resumed(self) -> None:
+        """Warn of a stream that begins otherwise than before the resume. It may only be augmented at random."""
+        while self._resumed:
+            index = self._resumed.pop()
+            saved = self._saved.get("notes", {}).get(index)
+            before = saved[0].get("head", ()) if saved else ()
+            now = self._notes.get(index, {}).get("head", ())
+            if self._warns and any(old != new for old, new in zip(before, now, strict=False)):
+                logger.warning(
+                    "the stream of loader %d has other samples than when the job was saved, and the resume has skipped"
+                    " its start; if it is new data, name a new checkpoint directory and add --start-from",
+                    index,
+                )
 
     def _activate(self, index: int) -> None:
         if (probe := self._probes[index]()) is not None:

@@ -221,7 +221,7 @@ class RowClient:
 
         Args:
             gradients: by table, the ids and a gradient row for each; the members' gradients sum to the group's mean.
-            share_frac: the group's fraction of a full global batch.
+            share_frac: the group's fraction of the global batch.
             num_steps: steps that the script has made.
             options: the numeric optimizer options of each table.
             renews: this is the last step before the prefetched rows are needed, so update and refresh them first.

@@ -151,7 +151,7 @@ def update_rows(
         ids: one array per worker.
         gradients: one flat array per worker, ``spec.dim`` values per id.
         options: the current numeric options of the table's parameter group.
-        batch_frac: the group's fraction of a full global batch; it turns the group's mean gradient into its part of
+        batch_frac: the group's fraction of the global batch; it turns the group's mean gradient into its part of
             that batch's.
         step: number of this step of the table, from 1.
     """

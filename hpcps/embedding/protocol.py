@@ -93,7 +93,7 @@ class RowGradients:
         group: the worker's group.
         clock: the step, from 1 in each generation.
         num_members: size of the group; every member sends one message.
-        share_frac: the group's fraction of a full global batch.
+        share_frac: the group's fraction of the global batch.
         counts: number of ids per table, in the order of ``banks.py``; the ids and then the gradients follow.
         touched: per table, whether this member has any gradients, on this or another server.
         num_steps: steps that the member's script has made; the server uses the options of the member with the most.

@@ -143,7 +143,7 @@ class BatchAssignment(ControlMessage):
         group_count: samples of the whole group in this batch.
         group_start: position of the group's first sample.
         batch_start: position of the first sample of the global batch.
-        batch_frac: the group's fraction of a full global batch.
+        batch_frac: the group's fraction of the global batch.
         generation: generation of the grouping that this batch belongs to.
         groups: the groups of that generation as lists of world ranks; empty if the worker already has them.
         fixed_s: if samples have costs, the fixed step time of each group member. ``start`` is then the group's first

@@ -89,7 +89,7 @@ class PushHeader:
         since_clock: the group's first step in this generation, from 1.
         base_version: version of the parameters that the gradient was computed on.
         weight: number of samples (or tokens) that the payload averages, 0 or more.
-        share_frac: the group's fraction of a full global batch, 0 to 1.
+        share_frac: the group's fraction of the global batch, 0 to 1.
         sample_cost: mean cost of the payload's samples relative to the dataset's mean; 1 if unknown.
         numel: elements of the shard.
         meta_bytes: size of options and presence.

@@ -28,7 +28,7 @@ class KeyState:
         window: (group, sender, clock) of each push in the open window; the sender awaits a response.
         weight: total weight of those pushes.
         decayed: their weight after staleness decay.
-        share_frac: their fraction of a full global batch.
+        share_frac: their fraction of the global batch.
         window_age_s: seconds since the window opened, 0 if none is open.
         missed: the groups in the last closed window.
         missed_age_s: seconds since that window opened.

@@ -22,7 +22,7 @@ class Contribution:
 
     Args:
         weight: samples (or tokens) that the gradient is the mean of.
-        share_frac: the group's fraction of a full global batch.
+        share_frac: the group's fraction of the global batch.
         options: hyperparameters of all parameter groups, flattened.
         present: per tensor, whether any member of the group had a gradient.
         sample_cost: mean cost of a sample of the step, in units of a mean sample of the dataset; 1 if unknown.

@@ -70,7 +70,7 @@ class LocalBatch:
     Args:
         samples: the local batch size, or that of ``micro``.
         group_samples: the group's batch size.
-        share_frac: the group's fraction of a full global batch.
+        share_frac: the group's fraction of the global batch.
         batch_id: identifies the global batch; 0 outside a loader.
         num_members: workers of the group.
         density: what the loss is a mean over, such as valid tokens, per sample.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -46,13 +47,20 @@ DAYS: dict[str, Callable[[int], Any]] = {
 }
 
 
-def run(folder: Path, script: Callable[..., None], *datasets: Any, num_workers: int = 1, **options: Any) -> int:
+def run(
+    folder: Path,
+    script: Callable[..., None],
+    *datasets: Any,
+    num_workers: int = 1,
+    every: int | str = "",
+    **options: Any,
+) -> int:
     """Return the number of steps in this attempt."""
 
     def worker(job: Any) -> int:
         model = torch.nn.Linear(1, 1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters()), model, job)
-        job.checkpoint(folder)
+        job.checkpoint(folder, every=every)
         before = job.num_steps
 
         def train(loader: Any) -> None:
@@ -162,3 +170,12 @@ def test_unseen_data_is_refused_if_the_arguments_differ(
     monkeypatch.setattr(sys, "argv", ["train.py", "tuesday"])
     with pytest.raises(DataError, match=REFUSAL):
         run(tmp_path, inside, DAYS["tensors"](1))
+
+
+@pytest.mark.parametrize("day", [0, 1])
+def test_a_resume_within_another_stream_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture, day: int) -> None:
+    assert run(tmp_path, one_loop, Stream(lambda: range(400)), every=6) == 10
+    for later in sorted(tmp_path.glob("step-*"))[1:]:
+        shutil.rmtree(later)
+    assert run(tmp_path, one_loop, Stream(lambda: range(day, 400 + day))) == 4
+    assert ("the resume has skipped its start" in caplog.text) == bool(day)

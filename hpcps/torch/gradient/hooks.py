@@ -123,7 +123,7 @@ class StepHooks:
 
         Args:
             optimizer_index: the optimizer that steps.
-            share_frac: the group's fraction of a full global batch.
+            share_frac: the group's fraction of the global batch.
             num_steps: optimizer steps of the script so far.
         """
 
