@@ -202,6 +202,7 @@ _BY_PATH: Mapping[str, Reader] = {
     "log.tensorboard": Reader(_free_text, "a path", "runs/scalars"),
     "log.prometheus": Reader(_free_text, "PORT or HOST:PORT", "9400"),
     "checkpoint.time_limit": Reader(_time_limit, "a time", "2h"),
+    "checkpoint.start_from": Reader(_free_text, "a path", "runs/yesterday"),
 }
 
 
