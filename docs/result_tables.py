@@ -1,7 +1,8 @@
-"""The tables of the performance page, from tests/bench/results: the transcribed ones, and those of the race."""
+"""The tables of the performance page, from tests/bench/results: the transcribed ones, and those of the races."""
 
 from __future__ import annotations
 
+import json
 import statistics
 import sys
 from collections.abc import Mapping, Sequence
@@ -20,6 +21,19 @@ else:
 DASH = "–"
 _PEAK = "peak:"
 _CODEC_COURSES = ("even", "mixed", "article", "slow-link", "fast-net")
+_WIDTHS = ("width-16", "width-64")
+_RECOMMENDER_ROWS = (
+    ("step", "one host: step / TorchRec's", _WIDTHS, "step_s", "hpcps", "torchrec"),
+    ("run", "whole run / TorchRec's", _WIDTHS, "run_s", "hpcps", "torchrec"),
+    ("malloc", "step / TorchRec's with hpcps's allocator settings", _WIDTHS, "step_s", "hpcps", "torchrec-malloc"),
+    ("stored", "every row stored: step / TorchRec's", _WIDTHS, "step_s", "hpcps-stored", "torchrec"),
+    ("memory", "every row stored: memory / TorchRec's", _WIDTHS, "job_bytes", "hpcps-stored", "torchrec"),
+    ("rows_step", "ten times the rows: growth of the step", _WIDTHS, "step_s", "hpcps-10x", "hpcps"),
+    ("rows_memory", "ten times the rows: growth of a worker's memory", _WIDTHS, "worker_bytes", "hpcps-10x", "hpcps"),
+    ("gain", "speeds 3:2:1:1, 250 Mb/s: throughput / TorchRec's", ("mixed",), "run_s", "torchrec", "hpcps"),
+    ("ddp", "the same / DDP's", ("mixed",), "run_s", "ddp", "hpcps"),
+)
+"""A row's name and label, its parts, what is measured, and of whom over whom."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +68,7 @@ class Table:
 def read_tables(folder: Path) -> dict[str, Table]:
     """All tables, by ``file.table``."""
     tables = {f"race.{name}": table for name, table in _race_tables(read_race(folder / "race.json")).items()}
+    tables["recommender.race"] = _recommender_table(json.loads((folder / "recommender.json").read_text("utf-8")))
     for path in sorted(folder.glob("*.toml")):
         for name, stored in tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal).items():
             rows = [[_stored_cell(cell) for cell in row] for row in stored.pop("rows", ())]
@@ -75,6 +90,30 @@ def _stored_cell(stored: Any) -> Cell:
 
 def _text(value: str | int | Decimal) -> str:
     return value if isinstance(value, str) else f"{value:,}".lower().replace("+", "")
+
+
+def _recommender_table(parts: Mapping[str, Mapping[str, Sequence[Mapping[str, float]]]]) -> Table:
+    """Ratios within each turn of tests/bench/recommender.py, from its runs by part and contestant."""
+    rows = []
+    for name, label, names, key, first, second in _RECOMMENDER_ROWS:
+        cells = [Cell(value=label)]
+        num_pairs = []
+        for part in names:
+            runs = parts.get(part, {})
+            pairs = zip(runs.get(first, ()), runs.get(second, ()), strict=False)
+            ratios = [one[key] / other[key] for one, other in pairs]
+            num_pairs += [str(len(ratios))] if ratios else []
+            value = f"{statistics.median(ratios):.2f}" if ratios else DASH
+            ends = f"{min(ratios):.2f} to {max(ratios):.2f}" if len(ratios) > 1 else ""
+            cells.append(Cell(value=value, range=ends, name=f"{part}.{name}"))
+        cells += [Cell(value=DASH)] * (len(_WIDTHS) - len(names))
+        rows.append([*cells, Cell(value=", ".join(dict.fromkeys(num_pairs)) or DASH)])
+    return Table(
+        command="make bench ONLY=recommender ARGS=--store",
+        runs="medians of alternating pairs",
+        columns=("hpcps", "Width 16", "Width 64", "Pairs"),
+        rows=rows,
+    )
 
 
 # --- the race ------------------------------------------------------------------------------------------
