@@ -1,7 +1,4 @@
-"""Expands and pools the deduplicated rows of a batch on the CPU with the native kernels.
-
-For 106,496 indices into 32,000 rows of 16 values, torch's backward pass takes 17 ms and this one 1 ms.
-"""
+"""Expands and pools the deduplicated rows of a batch on the CPU with the native kernels."""
 
 from __future__ import annotations
 

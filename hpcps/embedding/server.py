@@ -37,7 +37,7 @@ from hpcps.embedding.row_codec import (
     ids_bytes,
     rows_bytes,
 )
-from hpcps.embedding.store import TableStore
+from hpcps.embedding.store import TableStore, read_rows
 from hpcps.errors import ProtocolError
 from hpcps.protocol.table_spec import TableSpec
 
@@ -227,7 +227,7 @@ class RowServer(TableStore):
             leaving = [ids[owner == server] for ids, owner in zip(all_ids, owners, strict=True)]
             sent = [encode_ids(ids, spec.num_rows) for ids, spec in zip(leaving, self._specs, strict=True)]
             for table, spec, ids in zip(self._tables, self._specs, leaving, strict=True):
-                sent += _read_rows(table, spec, ids)
+                sent += read_rows(table, spec, ids)
                 table.forget(ids)
             self._send(rank, RowValues(counts=[ids.size for ids in leaving], is_migration=True), sent)
 
@@ -288,11 +288,3 @@ def _by_table(ids: BankIds, payload: Bytes) -> list[tuple[Array, Array]]:
     dim = ids.bank.dim
     rows = decode_rows(gradient_codec(ids.bank.codec), payload, ids.ids.size, dim)
     return [(ids.ids[span], rows[span.start * dim : span.stop * dim]) for _, span in ids.spans()]
-
-
-def _read_rows(table: kernels.RowTable, spec: TableSpec, ids: Array) -> tuple[Array, Array]:
-    """The values and the optimizer state of stored rows."""
-    values = np.empty(ids.size * spec.dim, np.float32)
-    state = np.empty(ids.size * state_dim(spec), np.float32)
-    table.read(ids, values, state)
-    return values, state

@@ -18,7 +18,7 @@ from hpcps.embedding.protocol import NUM_PARTS
 from hpcps.embedding.snapshot import RowSnapshot
 from hpcps.protocol.table_spec import ANY_ID, TableSpec
 
-__all__ = ["TableStore"]
+__all__ = ["TableStore", "read_rows"]
 
 
 class TableStore:
@@ -142,10 +142,7 @@ class TableStore:
             yield ids.take(own), values.take(own, axis=0), state.take(own, axis=0)
 
     def _copy_rows(self, index: int, source: kernels.RowTable, ids: Array) -> None:
-        spec = self._specs[index]
-        values = np.empty(ids.size * spec.dim, np.float32)
-        state = np.empty(ids.size * state_dim(spec), np.float32)
-        source.read(ids, values, state)
+        values, state = read_rows(source, self._specs[index], ids)
         self._tables[index].restore(ids, values, state)
 
     def _admit_loaded(self, index: int, ids: Array) -> None:
@@ -169,3 +166,11 @@ def _describe_start(spec: TableSpec, saved: SavedTable) -> str:
     if saved.initial is None and saved.num_stored < min(saved.num_rows, spec.num_rows) and spec.num_rows != ANY_ID:
         notes.append("the others are drawn anew")
     return ", ".join(notes)
+
+
+def read_rows(table: kernels.RowTable, spec: TableSpec, ids: Array) -> tuple[Array, Array]:
+    """The values and the optimizer state of stored rows."""
+    values = np.empty(ids.size * spec.dim, np.float32)
+    state = np.empty(ids.size * state_dim(spec), np.float32)
+    table.read(ids, values, state)
+    return values, state
