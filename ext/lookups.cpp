@@ -2,7 +2,6 @@
 
 #include <algorithm>
 
-#include "isa.h"
 #include "row_store.h"
 
 namespace hpcps {
@@ -14,7 +13,7 @@ constexpr int64_t ROWS_AHEAD = 16;  // prefetch distance
 template <typename Use>
 void for_bags(const Bags bags, int64_t width, const Use use) {
     const int64_t size = bags.num_bags > 0 ? bags.num_places / bags.num_bags : 0;
-    const auto visit = [=](auto dim) {
+    run_for_width(width, [=](auto dim) {
         if (bags.offsets == nullptr && size == 1) {  // the usual feature, for which the inner loop vanishes
             for (int64_t bag = 0; bag < bags.num_bags; ++bag) use(dim, bag, bag, bag + 1, 1.0f);
             return;
@@ -26,9 +25,7 @@ void for_bags(const Bags bags, int64_t width, const Use use) {
             use(dim, bag, begin, end, static_cast<float>(std::max<int64_t>(count, 1)));
             begin = end;
         }
-    };
-    // A local copy cannot alias the rows, so its fields stay in registers.
-    run_vectorized([&] { with_width(width, decltype(visit)(visit)); });
+    });
 }
 
 void assign(float* __restrict sum, const float* __restrict term, int64_t dim) {

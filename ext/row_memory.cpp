@@ -119,10 +119,11 @@ Slabs::Slabs(int64_t width, std::shared_ptr<RowMemory> memory) : width(width), m
     while (width * 4 << (bits_ + 1) <= SLAB_BYTES) ++bits_;
 }
 
-Slabs::~Slabs() {
+void Slabs::clear() {
     for (float* const slab : slabs_)
         if (memory != nullptr) memory->release_slab(slab);
         else std::free(slab);
+    slabs_.clear();
 }
 
 void Slabs::reserve(int64_t num_rows) {

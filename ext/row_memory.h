@@ -57,10 +57,11 @@ private:
 class Slabs {
 public:
     Slabs(int64_t width, std::shared_ptr<RowMemory> memory);
-    ~Slabs();
+    ~Slabs() { clear(); }
     Slabs(const Slabs&) = delete;
 
     void reserve(int64_t num_rows);  // total capacity; throws if allocation fails
+    void clear();
     float* at(int64_t place) const {  // for immediate use
         float* const row = slabs_[static_cast<size_t>(place >> bits_)] + (place & ((int64_t{1} << bits_) - 1)) * width;
         if (memory != nullptr) memory->use(row, width * 4);

@@ -28,6 +28,18 @@ struct Term {
     const float* values;
 };
 
+// A stable merge without a branch on the ids, which would be mispredicted for every other one.
+void merge(const Term* one, const Term* middle, const Term* end, Term* out) {
+    const Term* other = middle;
+    while (one < middle && other < end) {
+        const int64_t is_other = other->id < one->id;
+        *out++ = one[(other - one) & -is_other];
+        other += is_other;
+        one += 1 - is_other;
+    }
+    std::copy(other, end, std::copy(one, middle, out));
+}
+
 // Sorts all gradients by id, stably. Fastest for ids that are already sorted, as those of a batch are.
 std::vector<Term> sort_by_id(const std::vector<RowGradients>& gradients, int64_t dim) {
     const auto is_before = [](const Term& one, const Term& other) { return one.id < other.id; };
@@ -41,9 +53,12 @@ std::vector<Term> sort_by_id(const std::vector<RowGradients>& gradients, int64_t
         for (int64_t i = 0; i < num_ids; ++i) own[i] = {ids[i], values + i * dim};
         if (!std::is_sorted(ids, ids + num_ids)) std::stable_sort(own, own + num_ids, is_before);
     }
-    for (size_t num = 1; num < gradients.size(); num *= 2)
-        for (size_t list = 0; list + num < gradients.size(); list += 2 * num)
-            std::inplace_merge(begin_of(list), begin_of(list + num), begin_of(list + 2 * num), is_before);
+    std::vector<Term> merged(gradients.size() > 1 ? terms.size() : 0);
+    for (size_t num = 1; num < gradients.size(); num *= 2) {
+        for (size_t list = 0; list < gradients.size(); list += 2 * num)
+            merge(begin_of(list), begin_of(list + num), begin_of(list + 2 * num), merged.data() + ends[list]);
+        terms.swap(merged);
+    }
     return terms;
 }
 
@@ -108,6 +123,40 @@ void apply_ftrl(float* __restrict row, float* __restrict sum, float* __restrict 
     }
 }
 
+// The order of operations is torch's, for sparse gradients. The gradient is overwritten.
+void apply(Rule rule, float* __restrict row, float* __restrict gradient, int64_t dim, float factor,
+           const StepScalars& scalars) {
+    const StepScalars local = scalars;  // a local copy cannot alias the rows
+    float* const __restrict first = row + dim;
+    if (local.weight_decay != 0 || local.shrink != 1) decay(row, gradient, dim, local);
+    if (rule == Rule::SGD) {
+        for (int64_t i = 0; i < dim; ++i) row[i] -= local.step_size * (gradient[i] * factor);
+    } else if (rule == Rule::ADAGRAD) {
+        for (int64_t i = 0; i < dim; ++i) {
+            const float g = gradient[i] * factor;
+            first[i] += g * g;
+            row[i] -= local.step_size * (g / (std::sqrt(first[i]) + local.eps));
+        }
+    } else if (rule == Rule::ROWWISE_ADAGRAD) {
+        for (int64_t i = 0; i < dim; ++i) gradient[i] *= factor;
+        *first += mean_square(gradient, dim);
+        const float root = std::sqrt(*first) + local.eps;
+        const float rate = root == 0 ? 0.0f : local.step_size / root;
+        for (int64_t i = 0; i < dim; ++i) row[i] -= rate * gradient[i];
+    } else if (rule == Rule::FTRL) {
+        for (int64_t i = 0; i < dim; ++i) gradient[i] *= factor;
+        apply_ftrl(row, first, first + dim, gradient, dim, local);
+    } else {
+        float* const __restrict second = first + dim;
+        for (int64_t i = 0; i < dim; ++i) {
+            const float g = gradient[i] * factor;
+            first[i] += (g - first[i]) * local.mean_rate;
+            second[i] += (g * g - second[i]) * local.square_rate;
+            row[i] -= local.step_size * (first[i] / (std::sqrt(second[i]) + local.eps));
+        }
+    }
+}
+
 // unique_ids for ids below 2^num_bits, at most 2^32. It sorts all ids with their positions and has no unpredictable
 // branch, which is faster than hashing while they fit in the cache.
 int64_t unique_small_ids(const int64_t* ids, int64_t num_ids, int num_bits, int64_t* unique, int64_t* indices) {
@@ -151,7 +200,7 @@ RowTable::RowTable(uint64_t num_rows, int64_t dim, uint64_t seed, double scale, 
 
 // Each output of a per-row SplitMix64 stream yields two columns. With x and y each the sum of two of its 16-bit fields,
 // the columns are x + y - mean and x - y. They are uncorrelated, and each is a sum of four uniform variables.
-void RowTable::write_initial_values(int64_t id, float* values) const {
+void RowTable::write_initial_values(int64_t id, float* values, int64_t width) const {
     using Bits = uint64_t __attribute__((vector_size(16)));
     using Ints = int32_t __attribute__((vector_size(16)));
     using Floats = float __attribute__((vector_size(16)));
@@ -162,7 +211,7 @@ void RowTable::write_initial_values(int64_t id, float* values) const {
         at += 2 * STEP;
         return __builtin_convertvector(reinterpret_cast<Ints>(pairs), Floats) * unit;
     };
-    for (int64_t num_left = dim; num_left > 0; num_left -= 4, values += 4) {
+    for (int64_t num_left = width; num_left > 0; num_left -= 4, values += 4) {
         const Floats four = next_four();
         if (num_left >= 4) std::memcpy(values, &four, sizeof four);
         else for (int64_t i = 0; i < num_left; ++i) values[i] = four[i];
@@ -171,45 +220,15 @@ void RowTable::write_initial_values(int64_t id, float* values) const {
 
 void RowTable::look_up(const int64_t* ids, int64_t num_ids, float* out, bool stored_only) const {
     const std::shared_lock<std::shared_mutex> lock(mutex_);
-    rows_.for_rows(num_parts_of(num_ids * dim), ids, num_ids, dim, [&](int64_t i, const float* row, uint32_t) {
-        if (row != nullptr) std::copy_n(row, dim, out + i * dim);
-        else if (stored_only) std::fill_n(out + i * dim, dim, 0.0f);
-        else write_initial_values(ids[i], out + i * dim);
+    for_parts(num_parts_of(num_ids * dim), num_ids, [&](int64_t, int64_t begin, int64_t end) {
+        run_for_width(dim, [&](auto width) {
+            rows_.for_range(ids, begin, end, width, [=](int64_t i, const float* row, uint32_t) {
+                if (row != nullptr) std::memcpy(out + i * width, row, static_cast<size_t>(width) * sizeof(float));
+                else if (stored_only) std::fill_n(out + i * width, int64_t{width}, 0.0f);
+                else write_initial_values(ids[i], out + i * width, width);
+            });
+        });
     });
-}
-
-// The order of operations is torch's, for sparse gradients. The gradient is overwritten.
-void RowTable::apply(float* __restrict row, float* __restrict gradient, float factor,
-                     const StepScalars& scalars) const {
-    const StepScalars local = scalars;  // a local copy cannot alias the rows
-    float* const __restrict first = row + dim;
-    if (local.weight_decay != 0 || local.shrink != 1) decay(row, gradient, dim, local);
-    if (rule == Rule::SGD) {
-        for (int64_t i = 0; i < dim; ++i) row[i] -= local.step_size * (gradient[i] * factor);
-    } else if (rule == Rule::ADAGRAD) {
-        for (int64_t i = 0; i < dim; ++i) {
-            const float g = gradient[i] * factor;
-            first[i] += g * g;
-            row[i] -= local.step_size * (g / (std::sqrt(first[i]) + local.eps));
-        }
-    } else if (rule == Rule::ROWWISE_ADAGRAD) {
-        for (int64_t i = 0; i < dim; ++i) gradient[i] *= factor;
-        *first += mean_square(gradient, dim);
-        const float root = std::sqrt(*first) + local.eps;
-        const float rate = root == 0 ? 0.0f : local.step_size / root;
-        for (int64_t i = 0; i < dim; ++i) row[i] -= rate * gradient[i];
-    } else if (rule == Rule::FTRL) {
-        for (int64_t i = 0; i < dim; ++i) gradient[i] *= factor;
-        apply_ftrl(row, first, first + dim, gradient, dim, local);
-    } else {
-        float* const __restrict second = first + dim;
-        for (int64_t i = 0; i < dim; ++i) {
-            const float g = gradient[i] * factor;
-            first[i] += (g - first[i]) * local.mean_rate;
-            second[i] += (g * g - second[i]) * local.square_rate;
-            row[i] -= local.step_size * (first[i] / (std::sqrt(second[i]) + local.eps));
-        }
-    }
 }
 
 // One thread owns all rows of an index part. It visits them by ascending id, so gradients are read sequentially.
@@ -238,16 +257,18 @@ void RowTable::step(const std::vector<RowGradients>& gradients, float factor, co
     run_parts(static_cast<int64_t>(tasks.size()), [&](int64_t thread) {
         Task& task = tasks[static_cast<size_t>(thread)];
         const int64_t num_ids = static_cast<int64_t>(task.ids.size());
-        rows_.for_rows(1, task.ids.data(), num_ids, rows_.width, [&](int64_t i, float* row, uint32_t number) {
-            if (i + 8 < num_ids) prefetch(task.first_terms[i + 8]->values, dim);
-            if (row != nullptr) {
-                rows_.save_for_snapshot(number);
-            } else {
-                row = rows_.add(task.ids[i]);
-                write_initial_values(task.ids[i], row);
-                std::fill_n(row + dim, state_dim, scalars.first_state);
-            }
-            apply(row, sum_terms(task.first_terms[i], end, dim, task.sum.data()), factor, scalars);
+        run_for_width(dim, [&](auto width) {
+            rows_.for_range(task.ids.data(), 0, num_ids, rows_.width, [&](int64_t i, float* row, uint32_t place) {
+                if (i + 8 < num_ids) prefetch(task.first_terms[i + 8]->values, width);
+                if (row != nullptr) {
+                    rows_.save_for_snapshot(place);
+                } else {
+                    row = rows_.add(task.ids[i]);
+                    write_initial_values(task.ids[i], row, width);
+                    std::fill_n(row + width, state_dim, scalars.first_state);
+                }
+                apply(rule, row, sum_terms(task.first_terms[i], end, width, task.sum.data()), width, factor, scalars);
+            });
         });
     });
 }
@@ -273,10 +294,10 @@ void RowTable::store(const int64_t* ids, int64_t num_ids, const float* values, c
     for (int64_t i = 0; i < num_ids; ++i) ++num_of[part_of(ids[i])];
     const std::unique_lock<std::shared_mutex> lock(mutex_);
     rows_.reserve(num_of);
-    rows_.for_rows(1, ids, num_ids, rows_.width, [&](int64_t i, float* row, uint32_t number) {
+    rows_.for_rows(1, ids, num_ids, rows_.width, [&](int64_t i, float* row, uint32_t place) {
         const bool is_new = row == nullptr;
         if (is_new) row = rows_.add(ids[i]);
-        else rows_.save_for_snapshot(number);
+        else rows_.save_for_snapshot(place);
         std::copy_n(values + i * dim, dim, row);
         set_state(i, row + dim, is_new);
     });

@@ -66,8 +66,7 @@ public:
 private:
     template <typename SetState>
     void store(const int64_t* ids, int64_t num_ids, const float* values, const SetState& set_state);
-    void write_initial_values(int64_t id, float* values) const;
-    void apply(float* row, float* gradient, float factor, const StepScalars& scalars) const;
+    void write_initial_values(int64_t id, float* values, int64_t width) const;
     const uint64_t seed_;
     const float unit_;
     RowStore rows_;  // per row: dim values, then the optimizer state

@@ -20,6 +20,9 @@ from hpcps.protocol.table_spec import ANY_ID, TableSpec
 
 __all__ = ["TableStore", "read_rows"]
 
+_MIN_HASHED_IDS = 1 << 32
+"""A table with this many possible ids never changes to a direct index; see ``ext/row_store.h``."""
+
 
 class TableStore:
     """The part of `RowServer` that handles no messages; that class documents the arguments."""
@@ -40,7 +43,7 @@ class TableStore:
         """The job's tables, followed by an access table for each if any of them uses admission or expiry."""
         self._memory = memory
         self._directory = folder
-        self._tables = [make_table(spec, memory) for spec in self._specs]
+        self._tables = list(map(self._make_table, range(len(self._specs))))
         self._num_steps = [0] * len(self._specs)
         self._saved: list[SavedTable] = []
         self._replaced: dict[int, kernels.RowTable] = {}
@@ -108,13 +111,20 @@ class TableStore:
             self._copy_rows(index, previous, ids)
             table.write(ids, values, spec.initial_state)
 
+    def _make_table(self, index: int) -> kernels.RowTable:
+        spec = self._specs[index]
+        if index >= self._num_tables and self._specs[index - self._num_tables].expire_after:
+            # Expiry lists one part of an access table per step, which is fast only with the hash index.
+            spec = dataclasses.replace(spec, num_rows=max(spec.num_rows, _MIN_HASHED_IDS))
+        return make_table(spec, self._memory)
+
     def _reset(self, index: int, initial: tuple[int, float] | None) -> kernels.RowTable:
         """Replace a table by one that has only its padding row, and return the previous one."""
         previous = self._tables[index]
         if initial is not None:
             self._specs[index] = dataclasses.replace(self._specs[index], seed=initial[0], scale=initial[1])
         for each in range(index, len(self._specs), self._num_tables):  # the table and its access table
-            self._tables[each] = make_table(self._specs[each], self._memory)
+            self._tables[each] = self._make_table(each)
         spec = self._specs[index]
         padding = np.array([] if spec.padding_idx is None else [spec.padding_idx], np.int64)
         padding = padding[self._partition.owners(padding) == self._server]

@@ -118,7 +118,7 @@ def test_twenty_steps_are_those_of_torch(make, rule):
 @given(
     rule=st.sampled_from(list(NUMBERS)),
     num_rows=st.sampled_from([1, 20, 2**40, 2**63]),
-    dim=st.integers(1, 20),
+    dim=st.integers(1, 20) | st.sampled_from([16, 32, 64]),
     seed=st.integers(-(2**63), 2**63 - 1),
     steps=st.lists(st.lists(st.integers(0, 40), max_size=3), max_size=4),
 )
@@ -137,12 +137,13 @@ def test_both_implementations_give_the_same_bits(rule, num_rows, dim, seed, step
 
 
 @needs_built
-def test_threads_change_no_bit():
+@pytest.mark.parametrize("num_ids", [60_000, 2**40], ids=["direct", "hashed"])
+def test_threads_change_no_bit(num_ids):
     before, found = native.num_threads(), []
     try:
         for number in (1, 3):
             native.set_num_threads(number)
-            table, rng = native.RowTable(60_000, 16, seed=0, scale=1, rule="adagrad"), np.random.default_rng(3)
+            table, rng = native.RowTable(num_ids, 16, seed=0, scale=1, rule="adagrad"), np.random.default_rng(3)
             for _ in range(3):
                 table.step(*random_step(rng, 60_000, 16, (30_000, 40_000)), 1.0, NUMBERS["adagrad"])
             found.append((*read(table, "adagrad", 16), look_up(table, np.arange(60_000), 16)))
@@ -152,8 +153,9 @@ def test_threads_change_no_bit():
 
 
 @needs_built
-def test_threads_may_read_while_one_steps():
-    table, rng = native.RowTable(100_000, 4, seed=0, scale=0, rule="sgd"), np.random.default_rng(4)
+@pytest.mark.parametrize("num_ids", [100_000, 550_000, 2**40], ids=["direct", "changing", "hashed"])
+def test_threads_may_read_while_one_steps(num_ids):
+    table, rng = native.RowTable(num_ids, 4, seed=0, scale=0, rule="sgd"), np.random.default_rng(4)
     ids = np.arange(100_000)
     with ThreadPoolExecutor(3) as pool:
         reads = [pool.submit(look_up, table, ids, 4) for _ in range(60)]
@@ -185,9 +187,10 @@ def test_a_table_resumes_from_saved_rows(make, rule):
     sizes=st.lists(st.integers(1, 30), min_size=1, max_size=20),
     seed=st.integers(0, 2**32 - 1),
 )
-def test_a_copy_has_rows_as_they_were_when_it_began(rule, sizes, seed):
+@pytest.mark.parametrize("num_ids", [NUM_ROWS, 2**40], ids=["direct", "hashed"])
+def test_a_copy_has_rows_as_they_were_when_it_began(num_ids, rule, sizes, seed):
     for kernels in (native, reference):
-        table, rng = kernels.RowTable(NUM_ROWS, DIM, seed=1, scale=1, rule=rule), np.random.default_rng(seed)
+        table, rng = kernels.RowTable(num_ids, DIM, seed=1, scale=1, rule=rule), np.random.default_rng(seed)
 
         def change(table=table, rng=rng):
             table.step(*random_step(rng), 1.0, NUMBERS[rule])
@@ -243,6 +246,37 @@ def test_a_table_grows_and_keeps_every_row(make):
         table.restore(ids[some], values[some], np.empty(0, np.float32))
     assert np.array_equal(table.touched(), ids)
     assert np.array_equal(look_up(table, ids, 1)[:, 0], values)
+
+
+@needs_built
+@pytest.mark.parametrize("is_copying", [False, True])
+def test_a_table_that_fills_up_keeps_its_rows_and_needs_4_bytes_per_id(is_copying):
+    num_ids = 600_000
+    rng = np.random.default_rng(7)
+    table, hashed = (native.RowTable(size, 1, seed=1, scale=1, rule="sgd") for size in (num_ids, 2**40))
+
+    def change():
+        ids, grads = random_step(rng, num_ids, 1, (30_000, 20_000, 5))
+        for each in (table, hashed):
+            each.step(ids, grads, 1.0, NUMBERS["sgd"])
+            each.forget(ids[1][:5000])
+
+    change()
+    before = read(table, "sgd", 1)
+    if is_copying:
+        table.begin_copy()
+    for _ in range(3):
+        change()
+    if is_copying:
+        ids = np.empty(num_ids, np.int64)
+        values = np.empty(num_ids, np.float32)
+        order = np.argsort(ids[: table.copy(ids, values, values[:0])])
+        assert np.array_equal(ids[order], before[0])
+        assert np.array_equal(values[order], before[1])
+    change()
+    assert all(map(np.array_equal, read(table, "sgd", 1), read(hashed, "sgd", 1)))
+    assert np.array_equal(table.touched(17), hashed.touched(17))
+    assert table.num_bytes == 4 * table.num_touched + 4 * num_ids < hashed.num_bytes
 
 
 def resident_bytes() -> int:
