@@ -10,6 +10,35 @@ from mpi4py import MPI
 __all__ = ["Requests"]
 
 
+class _Batch:
+    """The requests of `Requests.add_batch`.
+
+    A closure that registers itself would be a reference cycle, and keep their buffers until a garbage collection.
+    """
+
+    def __init__(
+        self,
+        starts: Iterable[Callable[[], MPI.Request]],
+        add: Callable[[MPI.Request, Callable[[MPI.Status], None]], None],
+        then: Callable[[], None],
+    ) -> None:
+        self._waiting = deque(starts)
+        self._add = add
+        self._then = then
+        self.num_left = len(self._waiting)
+
+    def start_next(self) -> None:
+        """Start one more request."""
+        self._add(self._waiting.popleft()(), self._on_complete)
+
+    def _on_complete(self, _: MPI.Status) -> None:
+        self.num_left -= 1
+        if self._waiting:
+            self.start_next()
+        elif self.num_left == 0:
+            self._then()
+
+
 class Requests:
     """The pending requests of one rank and their callbacks. Progress thread only.
 
@@ -63,20 +92,9 @@ class Requests:
         are_sends: bool = False,
     ) -> None:
         """Start one or more requests, ``max_inflight`` at a time, and call ``then`` when all have completed."""
-        waiting = deque(starts)
-        num_left = len(waiting)
-        add = self.add_send if are_sends else self.add
-
-        def on_complete(_: MPI.Status) -> None:
-            nonlocal num_left
-            num_left -= 1
-            if waiting:
-                add(waiting.popleft()(), on_complete)
-            elif num_left == 0:
-                then()
-
-        for _ in range(min(max_inflight, num_left)):
-            add(waiting.popleft()(), on_complete)
+        batch = _Batch(starts, self.add_send if are_sends else self.add, then)
+        for _ in range(min(max_inflight, batch.num_left)):
+            batch.start_next()
 
     def poll(self) -> bool:
         """Run the callbacks of completed requests; return whether there were any."""
