@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import struct
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +20,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcps.comm.bulk_queue import BulkQueue
 from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
@@ -105,6 +107,7 @@ class Channel(Inbox):
         self._reads_device: bool | None = None
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
+        self._bulk_queues: dict[int, BulkQueue] = defaultdict(BulkQueue)
         self._sums = Sums(transport)
         self._small_sums: dict[bool, SmallSums] = {}
         """By ``everyone``. A fault-tolerant job keeps MPI's collectives, which fail when a member dies."""
@@ -283,28 +286,42 @@ class Channel(Inbox):
         self.transport.call(partial(send, lambda _: self.finish(handle)))
         return handle
 
-    def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
+    def bulk(
+        self,
+        rank: int,
+        head: bytes,
+        body: Array,
+        *,
+        then: Callable[[], None] | None = None,
+        is_request: bool = False,
+        max_unanswered: int | None = None,
+    ) -> None:
         """Send a bulk message of any size, from a server to any rank or from a worker to a server.
 
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
+        ``is_request`` says that the rank responds with one bulk message. With ``max_unanswered``, this message and all
+        later ones wait until at most that many requests lack their response.
         """
         self._check_receiver(rank, "bulk")
         self.counters.bulk_messages += 1
         self.counters.bulk_bytes += len(head) + body.nbytes
         done = None if then is None else lambda _: then()
-        self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
+        send = partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done)
+        self.transport.call(
+            lambda: self._bulk_queues[rank].put(send, is_request=is_request, max_unanswered=max_unanswered)
+        )
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
         """Return an uninitialized body for one bulk message to ``rank``, and the ``then`` callback that frees it."""
         return self.transport.borrow(rank, num_bytes)
 
-    def bulk_parts(self, rank: int, head: bytes, parts: Sequence[Array]) -> None:
+    def bulk_parts(self, rank: int, head: bytes, parts: Sequence[Array], *, is_request: bool = False) -> None:
         """Send the concatenation of ``parts`` as a bulk message. They are copied, so they may be reused at once."""
         flat = [_bytes(part) for part in parts]
         body, then = self.borrow(rank, sum(part.size for part in flat))
         if flat:
             np.concatenate(flat, out=body)
-        self.bulk(rank, head, body, then=then)
+        self.bulk(rank, head, body, then=then, is_request=is_request)
 
     def link_use(self, server: int) -> LinkUse:
         """Return the size and duration of this worker's pushes to a server (by index) so far."""
@@ -360,6 +377,8 @@ class Channel(Inbox):
         if isinstance(message, PullResponse):
             self._forward(message)
         elif isinstance(message, Push | BulkMessage):
+            if isinstance(message, BulkMessage) and not self._discards:
+                self._bulk_queues[message.source].on_message()
             self._put_into_inbox(message)
         else:
             self._put_into_inbox(Control(message.source, message.head + message.body.tobytes()))

@@ -178,7 +178,7 @@ class RowClient:
                 exact=pending.exact,
                 stored_only=pending.stored_only,
             )
-            self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids])
+            self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids], is_request=True)
 
     def _register(self, pending: _Pending) -> int:
         """Register a request and return its number."""
@@ -195,7 +195,7 @@ class RowClient:
             number = self._register(_Pending(num_missing=len(self._servers)))
             head = pack_rows(Repartition(number=number, ends=list(partition.ends), parts=parts.tolist()))
             for rank in self._servers:
-                self._client.channel.bulk_parts(rank, head, [])
+                self._client.channel.bulk_parts(rank, head, [], is_request=True)
             self._wait(number)
 
     def _wait(self, number: int) -> _Pending:
@@ -250,7 +250,9 @@ class RowClient:
             header = replace(header, clock=self._clock[1], is_continuation=round_index > 0)
             by_server = self._split_by_server(ids, [own == round_index for own in rounds.of_ids])
             for rank, places in zip(self._servers, by_server, strict=True):
-                self._send_gradients(rank, header, ids=ids, rows=rows, places=places)
+                self._send_gradients(
+                    rank, header, ids=ids, rows=rows, places=places, max_unanswered=rounds.max_unanswered(round_index)
+                )
             if round_index == rounds.num_priority:  # this round changes no row that was refreshed
                 self._refreshed |= {number: self._clock for number, clock in self._refreshed.items() if clock == before}
             else:
@@ -311,7 +313,14 @@ class RowClient:
         return [[np.flatnonzero(own == server) for own in owners] for server in range(len(self._servers))]
 
     def _send_gradients(
-        self, rank: int, header: RowGradients, *, ids: Sequence[BankIds], rows: list[list[Array]], places: _Places
+        self,
+        rank: int,
+        header: RowGradients,
+        *,
+        ids: Sequence[BankIds],
+        rows: list[list[Array]],
+        places: _Places,
+        max_unanswered: int | None,
     ) -> None:
         """Send a server the ids and gradients at the given places. ``rows`` has the pieces of each bank's matrix."""
         chosen = list(map(BankIds.select, ids, places))
@@ -328,7 +337,8 @@ class RowClient:
                 _gather(pieces, own, out=part.view(np.float32).reshape(-1, bank.dim))
             else:
                 part[:] = encode_rows(gradient_codec(bank.codec), _gather(pieces, own).ravel(), bank.dim)
-        self._client.channel.bulk(rank, pack_rows(replace(header, counts=count_ids(chosen))), body, then=then)
+        head = pack_rows(replace(header, counts=count_ids(chosen)))
+        self._client.channel.bulk(rank, head, body, then=then, max_unanswered=max_unanswered)
 
     def _on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a server's response. A refresh always arrives after the first response to its request."""

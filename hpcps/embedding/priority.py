@@ -52,6 +52,14 @@ class PushRounds:
     of_ids: list[Ids]
     requests: Collection[int]
 
+    def max_unanswered(self, round_index: int) -> int | None:
+        """When a round may leave; see `Channel.bulk`.
+
+        The last round must not compete with other members' urgent ones. Responses lag behind their rounds, so those
+        have nearly arrived once most are answered.
+        """
+        return (self.num_priority - 1) // 2 if round_index == self.num_priority else None
+
 
 class PushScheduler:
     """Splits a member's push into rounds, according to the rows that its group needs next.
