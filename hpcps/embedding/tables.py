@@ -21,6 +21,7 @@ from hpcps.embedding.lookups import Lookups
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
+from hpcps.embedding.weight import TableWeight
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.gradient.hooks import LoaderBatch
 from hpcps.torch.intercept.autograd import uncompiled
@@ -158,6 +159,16 @@ class Tables(TableContents):
 
     def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
         check_optimizer_state(module, state)
+
+    def check_new_group(self, params: Sequence[torch.Tensor]) -> None:
+        if any(isinstance(param, TableWeight) for param in params):
+            raise ConfigError(
+                "cannot add a parameter group with an embedding table: the servers have already laid out the tables;"
+                " add it before making the DistributedOptimizer, and freeze its weight after that"
+            )
+
+    def updates_part_of(self, optimizer_index: int) -> bool:
+        return any(table.is_trained for table in self._of(optimizer_index).values())
 
     def before_state_dict(self, optimizer_index: int) -> None:
         if any(state_dim(table.spec) for table in self._of(optimizer_index).values()):

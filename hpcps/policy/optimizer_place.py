@@ -72,9 +72,7 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
     steps_locally = may_split and config.wants_local_steps
     needs = {
         "optimizer_on=servers": config.optimizer_on == "servers",
-        "the model has embedding tables on the servers": facts.has_tables
-        and not steps_locally
-        and config.optimizer_on != "workers",
+        "the model has embedding tables on the servers": facts.has_tables and may_split and not steps_locally,
         "with gradients='sharded' no worker has the full gradient": facts.is_sharded,
         "overlap=1 computes the next step while the servers apply this one": config.overlap > 0
         and not facts.is_embedded,

@@ -181,7 +181,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         model = self._model
         if steps.site.on_servers:
             return self._step_on_servers() if closure is None else self._step_on_servers(closure)
-        if closure is None or model.refusal is None:
+        if closure is None or model.refusal is None or any(hook.updates_part_of(self._index) for hook in steps.hooks):
             return self._step(closure)
         # This optimizer may call its closure at any time, and more than once.
         loss = self._wrapped.step(partial(steps.evaluate, model, closure, max_grad_norm=self._max_grad_norm))
@@ -279,7 +279,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Add a parameter group, which starts with the first worker's values. Collective over the workers.
 
         Raises:
-            ConfigError: the servers run the optimizer, or may do so later; their shard layout is fixed.
+            ConfigError: the servers run the optimizer, or may do so later; their shard layout is fixed. Or the
+                group has an embedding table.
         """
         steps = self._steps
         given = param_group["params"]
@@ -287,6 +288,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not isinstance(given, set):  # torch rejects a set
             given = param_group["params"] = [given] if isinstance(given, torch.Tensor) else list(given)
         params = [each[1] if isinstance(each, tuple) else each for each in given]
+        for hook in steps.hooks:
+            hook.check_new_group(params)
         if any(hook.has_added_group(params) for hook in steps.hooks):
             return
         self._wrapped.add_param_group(param_group)

@@ -11,6 +11,7 @@ from test_training import KIND, ROUNDING, counts
 from torch import nn
 
 import hpcps.torch as ht
+from hpcps.core.config import RunConfig
 from hpcps.embedding.staging import RowStaging
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
@@ -62,7 +63,8 @@ def test_a_model_on_a_device_has_tables(num_workers: int, habit: str, ids_on: st
 
 
 @pytest.mark.usefixtures("mock_device")
-def test_only_the_push_of_row_gradients_waits_for_the_device() -> None:
+@pytest.mark.parametrize(("optimizer_on", "num_dense"), [("servers", DIM + 1), ("workers", 0)])
+def test_only_the_push_of_row_gradients_waits_for_the_device(optimizer_on: str, num_dense: int) -> None:
     """One wait for each table in a step, beside the two of all else; and each row crosses once."""
 
     def worker(job: Job) -> list[int]:
@@ -76,8 +78,11 @@ def test_only_the_push_of_row_gradients_waits_for_the_device() -> None:
             found = [now - then for now, then in zip(counts(), before, strict=True)]
         return found
 
-    ((bytes_in, bytes_out, num_waits),) = run_ranks(worker, num_workers=1).results
-    num_rows, num_dense, places = len(IDS[:12].unique()), DIM + 1, IDS[:12].nbytes
+    ((bytes_in, bytes_out, num_waits),) = run_ranks(
+        worker, num_workers=1, config=RunConfig(optimizer_on=optimizer_on)
+    ).results
+    num_rows = len(IDS[:12].unique())
+    places = IDS[:12].nbytes
     assert bytes_out == pytest.approx(4 * (num_rows * (DIM + 1) + num_dense), abs=8)
     assert bytes_in == pytest.approx(4 * (num_rows * (DIM + 1) + num_dense) + 2 * places, abs=500)
     assert num_waits <= 4

@@ -112,6 +112,13 @@ class StepHooks:
     def before_state_dict(self, optimizer_index: int) -> None:
         """Run before the script reads an optimizer's state."""
 
+    def check_new_group(self, params: Sequence[torch.Tensor]) -> None:
+        """Run before the script adds a parameter group."""
+
+    def updates_part_of(self, optimizer_index: int) -> bool:
+        """Return True if the feature updates some parameters of an optimizer, which must not see their gradients."""
+        return False
+
     def has_added_group(self, params: Sequence[torch.Tensor]) -> bool:
         """Return True if the feature has already added the parameter group that the script is adding."""
         return False

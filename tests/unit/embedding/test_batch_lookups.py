@@ -135,8 +135,8 @@ def test_the_gradients_that_the_next_batch_needs_are_pushed_first(monkeypatch, h
     assert any(isinstance(each, RowGradients) and each.is_continuation for each in headers)
 
 
-def test_the_workers_may_update_the_dense_parameters():
-    check_training("rows", optimizer_on="workers")
+def test_the_servers_may_update_the_dense_parameters():
+    check_training("rows", optimizer_on="servers")
 
 
 def test_a_batch_may_be_drawn_between_two_optimizers():

@@ -127,8 +127,9 @@ KINDS: dict[str, tuple[Make, Make, bool]] = {
 @pytest.mark.parametrize(
     ("num_workers", "num_servers", "ahead"), [(1, 1, False), (3, 2, False), (3, 2, True), (3, 3, True)]
 )
+@pytest.mark.parametrize("optimizer_on", ["workers", "servers"])
 def test_tables_train_like_sparse_torch_embeddings(
-    name: str, kind: str, num_workers: int, num_servers: int, ahead: bool
+    name: str, kind: str, num_workers: int, num_servers: int, ahead: bool, optimizer_on: str
 ) -> None:
     ours, theirs, weighs = KINDS[name]
     uneven = {"heterogeneous": True, "partition": PartitionConfig(caps=(2, 0, 0))} if num_workers > 1 else {}
@@ -136,7 +137,7 @@ def test_tables_train_like_sparse_torch_embeddings(
         lambda job: train(job, ours(seed=5), kind, weighs=weighs, ahead=ahead),
         num_workers=num_workers,
         num_servers=num_servers,
-        config=RunConfig(**uneven),
+        config=RunConfig(optimizer_on=optimizer_on, **uneven),
     ).results
     batches = [torch.cat(parts) for parts in zip(*(seen for _, seen in results), strict=True)]
     (first, *got), _ = results[0]
@@ -741,7 +742,9 @@ def check_moves(worker: Callable[[Job], list[torch.Tensor]]) -> None:
     """Rows leave a server that becomes slow, and the worker returns what it does without."""
 
     def run(*script: str) -> Outcome:
-        config = RunConfig(emulate=EmulateConfig(script=script), routing=RoutingConfig(interval_steps=7))
+        config = RunConfig(
+            emulate=EmulateConfig(script=script), routing=RoutingConfig(interval_steps=7), optimizer_on="servers"
+        )
         return run_ranks(worker, num_workers=2, num_servers=2, config=config)
 
     outcome = run("5:s1=3e4")
