@@ -48,6 +48,9 @@ class Rule(ABC):
         """A new accumulator for the gradients that ``step`` takes."""
         return Accumulator(self.values.size, self.values.dtype.name)
 
+    def prepare(self) -> None:  # noqa: B027
+        """Do now what would delay the first step. A rule that only holds the workers' state never needs it."""
+
     def load(self, values: RealArray) -> None:
         """Overwrite the parameters."""
         self.values[:] = values

@@ -78,7 +78,11 @@ def make_parts(
 
     def make_rule(shard: Shard) -> Rule:
         make = partial(new_rule, shard, specs[shard.part], tensors)
-        return make_or_store(make, shard, specs[shard.part]) if registration.on_workers else make()
+        if registration.on_workers:
+            return make_or_store(make, shard, specs[shard.part])
+        rule = make()
+        rule.prepare()
+        return rule
 
     has_links = channel.slowest_link_bytes_per_s > 0 or channel.transport.link.emulated_bytes_per_s > 0
     compresses = {"auto": has_links, "on": True, "off": False}[config.compression.responses]

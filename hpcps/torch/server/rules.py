@@ -10,7 +10,8 @@ from __future__ import annotations
 import importlib
 import math
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -263,7 +264,10 @@ class TorchRule(Rule):
 
     def adopt(self, values: RealArray) -> None:
         """Update ``values`` in place; see `Rule.adopt`. Not fused, so one process matches plain torch bit for bit."""
+        was_prepared = self._optimizer is not None
         self._build(values, fused=False)
+        if was_prepared:
+            self.prepare()
 
     def move_to(self, values: RealArray) -> None:
         np.copyto(values, self.values)
@@ -274,23 +278,36 @@ class TorchRule(Rule):
     def _build(self, values: RealArray, *, fused: bool) -> None:
         self.values = values
         self._params = self._cut(values)
-        groups = []
+        self._optimizer: torch.optim.Optimizer | None = None
+        self._state: defaultdict[torch.Tensor, Any] = defaultdict(dict)
+        self._groups: list[dict[str, Any]] = []
         spec = self._spec
         faster: dict[str, Flag] = {"fused": True} if fused and spec.kind in _FUSED else {}
         for index, (row, flags) in enumerate(zip(spec.options, spec.flags, strict=True)):
             params = [p for p, group in zip(self._params, self._group_of, strict=True) if group == index]
             if params:
                 options = {**_settings(spec.option_names, row), **_choose(dict(flags), faster)}
-                groups.append({"params": params, "hpcps_group": index, **options})
+                self._groups.append({"params": params, "hpcps_group": index, **options})
+
+    def prepare(self) -> None:
+        self._get_optimizer()
+
+    def _get_optimizer(self) -> torch.optim.Optimizer:
+        """Make the optimizer on first use. That imports torch's compiler, which takes seconds and about 70 MB."""
+        if self._optimizer is not None:
+            return self._optimizer
+        spec = self._spec
         if ":" not in spec.kind:
             with cpu_default_device():
-                self._optimizer: torch.optim.Optimizer = self._class(groups)
+                optimizer: torch.optim.Optimizer = self._class(self._groups)
         else:  # a subclass may require any constructor arguments, and all its settings are in the groups
-            self._optimizer = self._class.__new__(self._class)
+            optimizer = self._class.__new__(self._class)
             defaults = _settings(spec.option_names, spec.options[0]) | dict(spec.flags[0])
-            torch.optim.Optimizer.__init__(self._optimizer, groups, dict.fromkeys(_LOCAL_FLAGS, False) | defaults)
-        # Skip the script's global optimizer hooks, which are meant for its own optimizer.
-        self._step: Callable[[torch.optim.Optimizer], object] = self._class.step.__wrapped__
+            torch.optim.Optimizer.__init__(optimizer, self._groups, dict.fromkeys(_LOCAL_FLAGS, False) | defaults)
+        optimizer.state.update(self._state)
+        self._state = optimizer.state
+        self._optimizer = optimizer
+        return optimizer
 
     def _cut(self, values: RealArray) -> list[torch.Tensor]:
         """View the shard's pieces; unsplit tensors get their original shape."""
@@ -312,7 +329,8 @@ class TorchRule(Rule):
             )
         if not all(math.isfinite(number) for row in hyper for number in row):
             raise ProtocolError(f"cannot step: an option of {hyper} is not finite; check the scheduler")
-        for group in self._optimizer.param_groups:
+        optimizer = self._get_optimizer()
+        for group in optimizer.param_groups:
             group.update(_settings(self._spec.option_names, hyper[group["hpcps_group"]]))
             if step_frac != 1:
                 group.update(self._fractional_options(group, step_frac))
@@ -321,12 +339,13 @@ class TorchRule(Rule):
         ]
         self._rescale_counts(here, 1 / step_frac)
         # Torch's fused SGD cannot mix tensors with and without a momentum buffer.
-        begun = [":" in self._spec.kind or bool(self._optimizer.state.get(param)) for param, _ in here]
+        begun = [":" in self._spec.kind or bool(self._state.get(param)) for param, _ in here]
         for turn in sorted(set(begun)):
             for (param, part), has_begun in zip(here, begun, strict=True):
                 param.grad = (part.to_sparse(1) if self._is_sparse else part) if has_begun is turn else None
             with cpu_default_device():
-                self._step(self._optimizer)
+                # Skip the script's global optimizer hooks, which are meant for its own optimizer.
+                self._class.step.__wrapped__(optimizer)
         self._rescale_counts(here, step_frac)
         for param, _ in here:
             param.grad = None
@@ -343,13 +362,13 @@ class TorchRule(Rule):
         """Rescale the step count for Adam-style bias correction: stored in whole steps, applied in fractional ones."""
         if factor != 1 and "betas" in self._decay_options:
             for param, _ in params:
-                if "step" in self._optimizer.state[param]:
-                    self._optimizer.state[param]["step"] *= factor
+                if "step" in self._state[param]:
+                    self._state[param]["step"] *= factor
 
     def state(self) -> RuleState:
         found: dict[str, npt.NDArray[Any]] = {}
         for index, param in enumerate(self._params):
-            for name, value in self._optimizer.state.get(param, {}).items():
+            for name, value in self._state.get(param, {}).items():
                 if value is not None:
                     is_tensor = torch.is_tensor(value)
                     found[f"{index}/{name}"] = value.detach().cpu().numpy() if is_tensor else np.array(float(value))
@@ -357,15 +376,14 @@ class TorchRule(Rule):
 
     def restore(self, state: RuleState) -> None:
         found = split_state(state, self._shard.pieces, whole=self._is_whole)
-        self._optimizer.state.clear()
-        groups = self._optimizer.param_groups
-        fused = {id(param) for group in groups if group.get("fused") for param in group["params"]}
+        self._state.clear()
+        fused = {id(param) for group in self._groups if group.get("fused") for param in group["params"]}
         for param, arrays in zip(self._params, found, strict=True):
             if arrays:
-                self._optimizer.state[param] = {
+                self._state[param] = {
                     name: _like(param, array, fused=id(param) in fused) for name, array in arrays.items()
                 }
-        restore_numbers_(self._optimizer.state.values(), self._spec.numbers)
+        restore_numbers_(self._state.values(), self._spec.numbers)
 
 
 def _like(param: torch.Tensor, array: npt.NDArray[Any], *, fused: bool) -> torch.Tensor:

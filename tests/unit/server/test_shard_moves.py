@@ -373,3 +373,20 @@ def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
             new_server.store.import_shard(shard, make_rule(shard), given, version=1)
         assert list(new_server.store.keys) == [1]
         assert new_server.channel.calls == []
+
+
+def test_a_rule_holds_state_without_an_optimizer_and_then_steps_from_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    def step(rule: Rule) -> None:
+        rule.step(np.arange(NUMEL, dtype=np.float32), present=[True], hyper=SPEC.options, step_frac=1.0)
+
+    first = make_rule(SHARDS[0])
+    step(first)
+    with monkeypatch.context() as patch:
+        patch.setattr("torch.optim.Optimizer.__init__", None)
+        second = make_rule(SHARDS[0])
+        second.load(first.values)
+        second.restore(first.state())
+        np.testing.assert_equal(second.state(), first.state())
+    step(first)
+    step(second)
+    np.testing.assert_equal(second.values, first.values)
