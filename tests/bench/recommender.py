@@ -3,7 +3,7 @@
     part       cluster                                            figures
     width-16   one host, two workers, real computation;           step and whole run over TorchRec's; the same, and the
     width-64   20 M rows of width 16, or 5 M of width 64          memory, with every row stored; ten times the rows
-    mixed      race_courses.py's cluster of this name, with       throughput of a whole run over TorchRec's
+    mixed      race_courses.py's cluster of this name, with       throughput of a whole run over TorchRec's and DDP's
                emulated speeds 3:2:1:1 of the dense layers
 
 A whole run is 75 steps from the first batch, without the start of the processes. "Step" is the mean of the last 50.
@@ -38,8 +38,7 @@ SIZES = {"width-16": (20_000_000, 16), "width-64": (5_000_000, 64)}
 PARTS = {
     "width-16": ("hpcps-stored", "torchrec", "hpcps", "hpcps-10x", "torchrec-malloc"),
     "width-64": ("hpcps-stored", "torchrec", "hpcps", "torchrec-malloc"),
-    # ddp runs only by --contestants: with sparse gradients on four gloo ranks, torch 2.13 aborts with a corrupt heap.
-    "mixed": ("torchrec", "hpcps"),
+    "mixed": ("torchrec", "hpcps", "ddp"),
 }
 MAX_RUNS = {"ddp": 1, "torchrec-malloc": 2}
 """Of the contestants that only stand beside the main comparison."""

@@ -11,6 +11,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -147,6 +148,22 @@ def equal_batches(samples: list[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         yield [each[begin : begin + size] for each in samples]
 
 
+def reduce_in_turn(executor, bucket):
+    """DDP's all-reduce under backward, one bucket at a time: concurrent sparse ones corrupt the heap in torch 2.13."""
+    gradient = bucket.buffer()
+    result = torch.futures.Future()
+
+    def reduce() -> None:
+        try:
+            dist.all_reduce(gradient.div_(dist.get_world_size()))
+            result.set_result(gradient)
+        except RuntimeError as error:
+            result.set_exception(error)
+
+    executor.submit(reduce)
+    return result
+
+
 def make_ddp(args: argparse.Namespace, sizes: list[int]) -> tuple[nn.Module, list[nn.Parameter]]:
     """Every rank has all tables, with sparse gradients. They start equal, so they are not broadcast."""
 
@@ -155,7 +172,9 @@ def make_ddp(args: argparse.Namespace, sizes: list[int]) -> tuple[nn.Module, lis
 
     torch.sparse.check_sparse_tensor_invariants.disable()
     model = Dlrm(lambda: Bags(map(make_bag, sizes)), args, dist.get_rank())
-    return nn.parallel.DistributedDataParallel(model, init_sync=False), list(model.parameters())
+    wrapped = nn.parallel.DistributedDataParallel(model, init_sync=False)
+    wrapped.register_comm_hook(ThreadPoolExecutor(1), reduce_in_turn)
+    return wrapped, list(model.parameters())
 
 
 def make_torchrec(args: argparse.Namespace, sizes: list[int]) -> tuple[nn.Module, list[nn.Parameter]]:
