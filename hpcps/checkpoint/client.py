@@ -70,7 +70,7 @@ class CheckpointClient(LoopHooks):
         config: the settings in force; nothing is saved without a directory.
         objects: the script's objects that are saved too, by name.
         state: saves and restores the script; None until the script creates an optimizer.
-        new_data: refuses data that a finished job would skip.
+        new_data: refuses new data that a resumed job would skip.
     """
 
     def __init__(self, loop: TrainingLoop, *, close_job: Callable[[], None]) -> None:
@@ -99,7 +99,7 @@ class CheckpointClient(LoopHooks):
         self._replay = Replay(loop, lambda: cast(WorkerState, self.state))
         self._data = DataRecord(warns=self._is_first)
         self.new_data = NewDataCheck(
-            lambda: cast(WorkerState, self.state).num_steps, self._data.differs, warns=self._is_first
+            lambda: cast(WorkerState, self.state).num_steps, self._data.differs, worker=loop.worker.worker_index
         )
         self._stage = ShardStage(loop.client)
         self._num_queries = 0
@@ -181,10 +181,12 @@ class CheckpointClient(LoopHooks):
             raise ConfigError(found.refusal)
         if self._is_first:
             write_record(config, resumed=bool(found.path))
+        self.new_data.prepare(config.dir)
+        ignored = config.start_from, self._loop.config.log.dir
         if not found.path:
             self.state.check_savable()
             self._data.start({}, ())
-            self.new_data.start({}, finished_in="")
+            self.new_data.start({}, is_finished=False, ignored=ignored)
             return False
         self._first_epochs = found.epochs
         self._skips = found.num_repeated
@@ -193,7 +195,7 @@ class CheckpointClient(LoopHooks):
         saved = self.state.restore(found.script_state)
         self._data.start(saved.get("data", {}), found.cursors)
         is_finished = not any(found.cursors) and saved.get("replay", {}).get("place", "end") == "end"
-        self.new_data.start(saved.get("new_data", {}), finished_in=config.dir if is_finished else "")
+        self.new_data.start(saved.get("new_data", {}), is_finished=is_finished, ignored=ignored)
         self._replay.resume(saved.get("replay"), is_mid_epoch=any(found.cursors))
         self._saved_steps = self._loop.metrics.num_steps
         return True
@@ -281,7 +283,7 @@ class CheckpointClient(LoopHooks):
             return
         resumes = epoch.first_index > 0 and not (self._replay.is_waiting or self._replay.expects_peek)
         self._data.begin_pass(epoch.loader, resumes=resumes)
-        self.new_data.begin_pass(epoch.loader, resumes_first=resumes and epoch.number == 0)
+        self.new_data.begin_pass(epoch.loader, resumes=resumes)
         self._replay.begin_pass()
         if resumes and self._is_first:
             logger.warning(

@@ -1,85 +1,86 @@
-"""Refuses new data in the directory of a finished job, which would resume at its end and skip that data."""
+"""Refuses new data that a resumed job would skip: all of it after the end of training, or the start of an epoch.
+
+The loaders' samples decide. Where they are compared only in part or not at all, the script's files and arguments do,
+and the log says what is not known.
+"""
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import shlex
 import sys
 import weakref
-from collections.abc import Callable, Mapping
-from typing import Any, NoReturn, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NoReturn
 
+from hpcps.checkpoint.inputs import Inputs
+from hpcps.core.opened_files import OPENED
 from hpcps.errors import DataError
+from hpcps.worker.data_probe import DataProbe, Notes, Verdict
 
-__all__ = ["DataProbe", "NewDataCheck"]
+__all__ = ["NewDataCheck"]
 
 logger = logging.getLogger(__name__)
 
 
-class DataProbe(Protocol):
-    """Notes what a loader yields, and recognizes it in a later run.
-
-    Attributes:
-        notes: the dict that it fills during its first pass; None: it notes nothing.
-    """
-
-    notes: dict[str, Any] | None
-
-    def differs(self, notes: Mapping[str, Any]) -> bool | None:
-        """Read the data, and return whether it differs from these notes; None if that cannot be told."""
-
-
 class NewDataCheck:
-    """Compares the training loaders that one worker does not train on with those of the finished job.
+    """Compares the training data that one worker skips with that of the checkpoint.
 
     Args:
         num_steps: returns the script's optimizer steps over all attempts.
-        differs: compares a loader's length and digest with the checkpoint's, like `DataProbe.differs`.
-        warns: this worker logs.
+        differs: compares a loader's length and digest with the checkpoint's; None if they do not tell.
+        worker: this worker's index. The first one logs, compares the files, and reads a finished job's streams.
     """
 
-    def __init__(self, num_steps: Callable[[], int], differs: Callable[[int], bool | None], *, warns: bool) -> None:
+    def __init__(self, num_steps: Callable[[], int], differs: Callable[[int], bool | None], *, worker: int) -> None:
         self._num_steps = num_steps
         self._differs = differs
-        self._warns = warns
+        self._worker = worker
         self._saved: Mapping[str, Any] = {}
-        self._is_started = False
+        self._inputs: Inputs | None = None
         self._directory = ""
-        """The checkpoint directory if the job has resumed from the end of training; else empty."""
+        self._is_finished = False
+        """The job has resumed from the end of training."""
+        self._has_begun = False
         self._first_steps = 0
         self._loaders: list[int] = []
         """The training loaders that the script makes outside ``job.epochs``, and so in every attempt."""
-        self._probes: dict[int, Callable[[], DataProbe | None]] = {}
+        self._probes: weakref.WeakValueDictionary[int, DataProbe] = weakref.WeakValueDictionary()
         self._held: dict[int, DataProbe] = {}
         """The probes of loaders that may turn out to be skipped, after the script has dropped them."""
-        self._notes: dict[int, dict[str, Any]] = {}
+        self._notes: dict[int, Notes] = {}
         self._pass_steps: dict[int, int] = {}
         """The step count at each loader's first pass in this attempt."""
         self._skipped: set[int] | None = None
         """The loaders that existed when ``job.epochs`` skipped all its epochs; None: it never has."""
         self._streams: set[int] = set()
-        self._resumed: set[int] = set()
-        """The streams that this attempt reads again up to a saved position, until they are compared."""
-        self._verdicts: dict[int, bool | None] = {}
+        self._verdicts: dict[int, Verdict] = {}
 
-    def start(self, saved: Mapping[str, Any], *, finished_in: str) -> None:
-        """Begin with what `describe` has returned. ``finished_in`` is the directory, if its job has finished."""
+    def prepare(self, directory: str) -> None:
+        """Begin to take notes, before a checkpoint restores any state of the datasets."""
+        self._directory = directory
+        self._notes = {index: probe.start() for index, probe in self._probes.items()}
+
+    def start(self, saved: Mapping[str, Any], *, is_finished: bool, ignored: Sequence[str]) -> None:
+        """Begin with what `describe` has returned. Files under the ``ignored`` paths are not data."""
         self._saved = saved
-        self._is_started = True
-        self._directory = finished_in
+        self._is_finished = is_finished
         self._first_steps = self._num_steps()
-        for index in self._probes:
-            self._activate(index)
+        self._held = {index: probe for index, probe in self._probes.items() if index in self._expected()}
+        if self._worker == 0:
+            self._inputs = Inputs(saved.get("inputs", {}), ignored=[self._directory, *ignored], is_finished=is_finished)
 
     def describe(self) -> dict[str, Any]:
-        """Return the record for a checkpoint. A loader keeps its first attempt's notes, taken in its first epoch."""
-        self._compare_resumed()
-        notes = dict(self._saved.get("notes", {}))
-        for index in filter(self._has_trained, self._loaders):
-            notes[index] = [each for each in (*notes.get(index, ())[:1], self._notes.get(index)) if each]
+        """Return the record for a checkpoint. A loader keeps the notes of the last attempt that trained on it."""
         known = {*self._saved.get("loaders", ()), *self._loaders}
-        return {"notes": notes, "loaders": sorted(known), "arguments": _digest_arguments()}
+        notes = dict(self._saved.get("notes", {}))
+        notes |= {index: self._notes.get(index, {}) for index in filter(self._has_trained, self._pass_steps)}
+        inputs = self._saved.get("inputs", {})
+        if self._inputs is not None and self._num_steps() > self._first_steps:
+            inputs = self._inputs.describe()
+        notes = {index: each for index, each in notes.items() if index in known or index in self._probes}
+        return {"notes": notes, "loaders": sorted(known), "inputs": inputs, "worker": self._worker}
 
     def add(self, index: int, *, is_stream: bool) -> None:
         """Record a training loader that the script makes outside ``job.epochs``."""
@@ -88,17 +89,36 @@ class NewDataCheck:
             self._streams.add(index)
 
     def add_probe(self, index: int, probe: DataProbe) -> None:
-        """Give a loader a probe. It is ignored unless the loader was added."""
-        if index in self._loaders:
-            self._probes[index] = weakref.ref(probe)
-            if self._is_started:
-                self._activate(index)
+        """Give a training loader a probe."""
+        self._probes[index] = probe
+        if self._directory:
+            self._notes = {at: each for at, each in self._notes.items() if at in self._probes or at in self._loaders}
+            self._notes[index] = probe.start()
+        if index in self._expected():
+            self._held[index] = probe
 
-    def begin_pass(self, index: int, *, resumes_first: bool) -> None:
-        """Record that the script iterates over a loader, perhaps from the middle of its first epoch."""
-        if resumes_first and index in self._streams:
-            self._resumed.add(index)
+    def begin_training(self) -> None:
+        """Record that the script's setup is over, and report a file that has changed since the checkpoint."""
+        if self._inputs is not None and not self._has_begun:
+            self._has_begun = True
+            if change := self._inputs.changed_file():
+                self._warn(f"the job was saved with other files: {change}")
+
+    def begin_pass(self, index: int, *, resumes: bool) -> None:
+        """Record that the script iterates over a loader, which ``resumes`` if it skips the start of the epoch.
+
+        Raises:
+            DataError: it would skip new data. A stream raises this while it skips.
+        """
+        self.begin_training()
         self._pass_steps.setdefault(index, self._num_steps())
+        if self._has_trained(index) and not resumes:
+            return
+        report = partial(self._on_resume if resumes else self._on_next_epoch, index)
+        if (probe := self._probes.get(index)) is not None and (notes := self._saved_notes(index)):
+            probe.follow(notes, report, resumes=resumes)
+        else:
+            report(Verdict.UNKNOWN)
 
     def skip_epochs(self, *, are_last: bool) -> None:
         """Check a loop over ``job.epochs`` that yields nothing; ``are_last``: the finished job had no later one.
@@ -110,67 +130,84 @@ class NewDataCheck:
         """
         self._skipped = set(self._loaders)
         for index in self._expected():
-            if index not in self._streams and self._is_new(index) and are_last:
+            if index not in self._streams and self._verdict(index) is Verdict.NEW and are_last:
                 self._refuse(f"loader {index} has other data")
 
     def cancel(self) -> None:
         """Check nothing more, because the job exits before its end."""
-        self._directory = ""
+        self._is_finished = False
 
     def close(self) -> None:
         """Raise `DataError` if the job has ended without training on new data."""
-        if not self._directory:
-            return
+        try:
+            if self._is_finished and self._inputs is not None:
+                self._check_finished(self._inputs)
+        finally:
+            if self._worker == 0:
+                OPENED.clear()
+
+    def _check_finished(self, inputs: Inputs) -> None:
         skipped = [index for index in self._expected() if self._skipped is not None or index not in self._pass_steps]
         added = (self._skipped or set()) - self._pass_steps.keys() - set(self._saved.get("loaders", self._loaders))
-        for index in (*filter(self._is_new, skipped), *sorted(added)):
+        for index in (*(each for each in skipped if self._verdict(each) is Verdict.NEW), *sorted(added)):
             self._refuse(f"loader {index} has other data")
-        is_known = bool(skipped) and all(self._is_new(index) is False for index in skipped)
-        if is_known or self._skipped is None or self._num_steps() > self._first_steps:
+        verdict = max(map(self._verdict, skipped), default=Verdict.UNKNOWN)
+        if verdict is Verdict.SAME or self._num_steps() > self._first_steps or (self._skipped is None and not skipped):
             return
-        if self._saved.get("arguments", _digest_arguments()) != _digest_arguments():
-            self._refuse("the script has other arguments, with data that cannot be compared")
-        if self._warns:
-            logger.warning(
-                "nothing was trained, and the data cannot be compared with that of the finished job; %s", self._remedy()
+        if change := inputs.changed_file(only_large=verdict is Verdict.SAMPLED):
+            self._refuse(f"there is other data ({change})")
+        if verdict is Verdict.SAMPLED:
+            self._say("nothing was trained: the data agrees with that of the finished job, but only in a spot check")
+        elif self._skipped is not None and inputs.has_other_arguments():
+            self._refuse("the script's arguments have other values, with data that cannot be compared")
+        else:
+            self._warn("nothing was trained, and the data cannot be compared with that of the finished job")
+
+    def _on_resume(self, index: int, verdict: Verdict) -> None:
+        """A loader that is made in each epoch may depend on the weights, so only a changed file shows it to be new."""
+        differs = self._differs(index)
+        if verdict is Verdict.UNKNOWN and differs is False:
+            verdict = Verdict.SAMPLED
+        is_new = verdict is Verdict.NEW and index in self._loaders and self._saved["worker"] == self._worker
+        if is_new or (verdict >= Verdict.RANDOM and self._inputs and self._inputs.changed_file(only_large=True)):
+            raise DataError(
+                f"cannot resume in the middle of an epoch of loader {index}: it has other samples than when the job was"
+                f" saved, of which the first would be skipped; {self._remedy()}. To resume anyway, pass"
+                " check_samples=False to the loader"
             )
+        if differs or verdict is Verdict.SAME:  # `DataRecord` reports the former
+            return
+        if verdict >= Verdict.RANDOM:
+            self._warn(f"loader {index} has other samples than before, perhaps by chance; the resume skips its start")
+        elif verdict is Verdict.SAMPLED:
+            self._say(f"the data of loader {index} agrees with the checkpoint's, but only in a spot check")
+        else:
+            self._say(f"the data of loader {index} is not compared with the checkpoint's; the resume skips its start")
 
-    def _compare_resumed(self) -> None:
-        """Warn of a stream that begins otherwise than before the resume. It may only be augmented at random."""
-        while self._resumed:
-            index = self._resumed.pop()
-            saved = self._saved.get("notes", {}).get(index)
-            before = saved[0].get("head", ()) if saved else ()
-            now = self._notes.get(index, {}).get("head", ())
-            if self._warns and any(old != new for old, new in zip(before, now, strict=False)):
-                logger.warning(
-                    "the stream of loader %d has other samples than when the job was saved, and the resume has skipped"
-                    " its start; if it is new data, name a new checkpoint directory and add --start-from",
-                    index,
-                )
-
-    def _activate(self, index: int) -> None:
-        if (probe := self._probes[index]()) is not None:
-            probe.notes = self._notes[index] = {}
-            if index in self._expected():
-                self._held[index] = probe
+    def _on_next_epoch(self, index: int, verdict: Verdict) -> None:
+        if verdict >= Verdict.RANDOM and not self._differs(index):
+            chance = ", perhaps by chance" if verdict is Verdict.RANDOM else ""
+            self._warn(f"loader {index} has other samples than before{chance}, and gets only the remaining epochs")
 
     def _has_trained(self, index: int) -> bool:
         return index in self._pass_steps and self._num_steps() > self._pass_steps[index]
 
     def _expected(self) -> list[int]:
         """The loaders that the finished job trained on and this attempt has not. An older record lists none."""
-        trained = self._saved.get("notes", self._loaders) if self._directory else ()
+        trained = self._saved.get("notes", self._loaders) if self._is_finished else ()
         return [index for index in self._loaders if index in trained and not self._has_trained(index)]
 
-    def _is_new(self, index: int) -> bool | None:
+    def _saved_notes(self, index: int) -> Notes:
+        notes = self._saved.get("notes", {}).get(index)
+        return notes if isinstance(notes, dict) else {}  # an older record has a list of other digests
+
+    def _verdict(self, index: int) -> Verdict:
         if index not in self._verdicts:
-            verdict = self._differs(index)
+            verdict = {True: Verdict.NEW, False: Verdict.SAMPLED, None: Verdict.UNKNOWN}[self._differs(index)]
             probe = self._held.pop(index, None)
-            notes = self._saved.get("notes", {}).get(index)
-            if not verdict and probe is not None and notes:
-                found = {probe.differs(each) for each in notes}
-                verdict = False if False in found else verdict if None in found else True
+            if verdict is not Verdict.NEW and probe is not None and (notes := self._saved_notes(index)):
+                found = probe.compare(notes)
+                verdict = verdict if found is Verdict.UNKNOWN else found
             self._verdicts[index] = verdict
         return self._verdicts[index]
 
@@ -180,13 +217,15 @@ class NewDataCheck:
             f" --start-from {shlex.quote(self._directory)} (start_from= of job.checkpoint)"
         )
 
+    def _say(self, text: str) -> None:
+        if self._worker == 0:
+            sys.stderr.write(f"hpcps: {text}\n")
+
+    def _warn(self, text: str) -> None:
+        if self._worker == 0:
+            logger.warning("%s; %s", text, self._remedy())
+
     def _refuse(self, reason: str) -> NoReturn:
-        text = f"cannot resume from {self._directory}: its job has finished and {reason}, which would be skipped"
-        error = DataError(f"{text}; {self._remedy()}")
         self.cancel()
-        raise error
-
-
-def _digest_arguments() -> str:
-    """Only a hash is saved, because arguments may hold secrets."""
-    return hashlib.sha256(ascii(sys.argv[1:]).encode()).hexdigest()[:8]
+        text = f"cannot resume from {self._directory}: its job has finished and {reason}, which would be skipped"
+        raise DataError(f"{text}; {self._remedy()}")

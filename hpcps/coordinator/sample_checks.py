@@ -7,7 +7,6 @@ there, the coordinator raises it.
 
 from __future__ import annotations
 
-import struct
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from hpcps.coordinator.sample_match import Match, SampleMatch
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.order_messages import SampleSketch, StreamRefusal
+from hpcps.protocol.sample_numbers import unpack_numbers
 
 __all__ = ["SampleChecks"]
 
@@ -34,6 +34,8 @@ class _Comparison:
     sketches: dict[tuple[int, bool], dict[int, SampleSketch]] = field(default_factory=lambda: defaultdict(dict))
     """By position, by ``is_early``, and by rank, until all workers have reported."""
     matches: dict[int, SampleMatch] = field(default_factory=lambda: defaultdict(SampleMatch))
+    latest: dict[int, tuple[SampleSketch, SampleSketch]] = field(default_factory=dict)
+    """By rank, the last pair that was compared."""
     left: set[int] = field(default_factory=set)
     refusal: str = ""
     raised: set[int] = field(default_factory=set)
@@ -69,7 +71,7 @@ class SampleChecks:
         if first is None or state.refusal:
             return []
         for other in arrived.values() if sketch is first else [sketch]:
-            if other is not first and (text := self._compare(first, other, state.matches[other.rank])):
+            if other is not first and (text := self._compare(first, other, state)):
                 if pass_.left or first.is_last or other.is_last:
                     raise DataError(text, rank=other.rank)
                 state.refusal = text
@@ -87,7 +89,7 @@ class SampleChecks:
         """Forget a pass that all workers have left.
 
         Raises:
-            DataError: a worker leaves a refused pass without having raised the error.
+            DataError: a worker leaves a refused pass without having raised the error, or the last samples differ.
         """
         if not request.leaves or (state := self._passes.get((request.loader, request.epoch))) is None:
             return
@@ -97,31 +99,49 @@ class SampleChecks:
             state.left.add(request.rank)
         if len(state.left) == len(self._workers):
             del self._passes[request.loader, request.epoch]
+            for rank, pair in () if state.refusal else state.latest.items():
+                if text := self._report(*pair, state.matches[rank], state.matches[rank].leave()):
+                    raise DataError(text, rank=rank)
 
-    def _compare(self, first: SampleSketch, other: SampleSketch, match: SampleMatch) -> str:
+    def _compare(self, first: SampleSketch, other: SampleSketch, state: _Comparison) -> str:
         """Return the error; empty if there is none."""
-        subject = f"the {'stream' if first.is_stream else 'dataset'} of loader {first.loader}"
-        refusal = f"cannot split {subject}: it differs between workers, so samples would be dropped"
         if first.count != other.count:
             short, long = sorted((first, other), key=lambda each: each.count)
             return (
-                f"{refusal}: it ends after {short.start + short.count} samples on rank {short.rank}, and continues on"
-                f" rank {long.rank}; {_REMEDY}"
+                f"{_refusal(first)}: it ends after {short.start + short.count} samples on rank {short.rank}, and"
+                f" continues on rank {long.rank}; {_REMEDY}"
             )
         if first.is_early:
             return ""
-        verdict = match.add(_numbers(first), _numbers(other), is_last=first.is_last)
+        match = state.matches[other.rank]
+        state.latest[other.rank] = first, other
+        has_own_files = first.files and other.files and set(first.files).isdisjoint(other.files)
+        match.is_random |= first.randomness != other.randomness and not has_own_files
+        # A dataset leaves out its random fields, whereas a field that a stream lacks is a difference.
+        zeros = {name: bytes(len(data)) for name, data in (first.fields | other.fields).items() if first.is_stream}
+        verdict = match.add(
+            unpack_numbers(zeros | first.fields), unpack_numbers(zeros | other.fields), is_last=first.is_last
+        )
+        return self._report(first, other, match, verdict)
+
+    def _report(self, first: SampleSketch, other: SampleSketch, match: SampleMatch, verdict: Match) -> str:
+        """Warn of augmentation, or return the error."""
         found = f"ranks {first.rank} and {other.rank} have other values in {', '.join(match.differing[:3])}"
         if first.is_stream:
             found += f" within the first {first.start + first.count} samples of epoch {first.epoch + 1}"
         if verdict is Match.AUGMENTED and first.loader not in self._warned:
             self._warned.add(first.loader)
+            cause = "It draws random numbers of its own" if match.is_random else "The differences are small"
             self._warn(
-                f"{subject} differs between workers: {found}. The rest agrees, so training continues. {_OVERRIDE}."
+                f"{_subject(first)} differs between workers: {found}. {cause}, so training continues. {_OVERRIDE}."
                 f" Otherwise samples are being dropped: {_REMEDY}"
             )
-        return f"{refusal}: {found}; {_REMEDY}. {_OVERRIDE}" if verdict is Match.DIFFERENT else ""
+        return f"{_refusal(first)}: {found}; {_REMEDY}. {_OVERRIDE}" if verdict is Match.DIFFERENT else ""
 
 
-def _numbers(sketch: SampleSketch) -> dict[str, tuple[float, ...]]:
-    return {name: struct.unpack(f"<{len(data) // 8}d", data) for name, data in sketch.fields.items()}
+def _subject(sketch: SampleSketch) -> str:
+    return f"the {'stream' if sketch.is_stream else 'dataset'} of loader {sketch.loader}"
+
+
+def _refusal(sketch: SampleSketch) -> str:
+    return f"cannot split {_subject(sketch)}: it differs between workers, so samples would be dropped"

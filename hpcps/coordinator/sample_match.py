@@ -1,29 +1,34 @@
-"""Decides whether two workers hold the same samples, from one number per sample and field.
+"""Decides whether two workers hold the same samples, from a few means per batch and field that cover every sample.
 
-Equal numbers settle it. Different ones may come from augmentation with a generator of the worker's own. That is
-accepted if there is evidence for it: a field that tells samples apart agrees, or the differences are small beside those
-between neighboring samples. It is never accepted for a field that is shifted one way, or that had long agreed.
+Equal numbers settle it. Different ones mean different data, whatever other fields agree, with two exceptions:
+
+- Every difference is noise, which is small beside the differences between neighboring samples.
+- The streams were seen to draw different random numbers. As that may also shuffle them, some field must show that the
+  samples at the same position belong together.
 """
 
 from __future__ import annotations
 
 import enum
-from collections import defaultdict
+import itertools
+import math
+import statistics
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+
+from hpcps.protocol.sample_numbers import count_differences, varies
 
 __all__ = ["Match", "SampleMatch"]
 
 _FIRST_WINDOW = 32
-_MAX_WINDOW = 512
-"""Samples per verdict. Windows double, so that the first verdict is early, and chance does not end a long job."""
-_SETTLED_SAMPLES = 256
-"""A field that has agreed in this many samples is not augmented."""
-_MIN_SHIFT_SAMPLES = 16
+_WINDOW = 1024
+"""The latest numbers of a field, on which a verdict rests."""
 _SHIFT_FRAC = 0.8
 """Mean difference over its root mean square. Of 16 samples with Gaussian noise, one set in 10,000 reaches this."""
 _NOISE_FRAC = 0.2
 """Squared differences between workers over those between neighbors, which is 1 for unrelated samples."""
+_MIN_SCORE = 4.5
+"""A correlation times the root of its sample size. Unrelated fields reach this about once in 40,000 times."""
 
 
 class Match(enum.Enum):
@@ -34,41 +39,56 @@ class Match(enum.Enum):
     DIFFERENT = enum.auto()
 
 
-@dataclass(slots=True)
 class _Field:
-    """The history of a field, and its sums over the current window."""
+    """The latest numbers of a field on both workers."""
 
-    num_agreed: int = 0
-    differs: bool = False
-    varies: bool = False
-    last: float | None = None
-    gaps: float = 0.0
-    squared_gaps: float = 0.0
-    squared_steps: float = 0.0
+    def __init__(self) -> None:
+        self.differs = False
+        self._varies = False
+        self._ours: deque[float] = deque(maxlen=_WINDOW)
+        self._theirs: deque[float] = deque(maxlen=_WINDOW)
 
     def add(self, ours: Sequence[float], theirs: Sequence[float]) -> None:
-        rounding = 1e-4 * (max(ours) - min(ours))  # the last bits of computed floats depend on the CPU
-        for one, other in zip(ours, theirs, strict=False):
-            gap = other - one
-            step = 0.0 if self.last is None else one - self.last
-            tolerance = 0.0 if one.is_integer() and other.is_integer() else rounding + 1e-6 * abs(one)
-            self.differs |= abs(gap) > tolerance
-            self.varies |= abs(step) > tolerance
-            self.num_agreed += not self.differs
-            self.last = one
-            self.gaps += gap
-            self.squared_gaps += gap * gap
-            self.squared_steps += step * step
+        self._ours.extend(ours)
+        self._theirs.extend(theirs)
+        self.differs = self.differs or count_differences(ours, theirs) > 0
+        self._varies = self._varies or varies([self._ours[0], *ours])
+
+    def is_shifted(self) -> bool:
+        gaps = sum(self._theirs) - sum(self._ours)
+        return abs(gaps) > _SHIFT_FRAC * math.sqrt(len(self._ours)) * math.dist(self._ours, self._theirs)
+
+    def is_close(self, frac: float) -> bool:
+        steps = sum((after - before) ** 2 for before, after in itertools.pairwise(self._ours))
+        return math.dist(self._ours, self._theirs) ** 2 < frac * steps and not self.is_shifted()
+
+    def is_noise(self, frac: float) -> bool:
+        return self.is_close(frac) and 2 * count_differences(self._ours, self._theirs) > len(self._ours)
+
+    def is_related(self, min_score: float) -> bool:
+        """Whether it varies, and rises and falls together on both workers."""
+        if not self.differs:
+            return self._varies
+        signs = [[(b > a) - (b < a) for a, b in itertools.pairwise(each)] for each in (self._ours, self._theirs)]
+        is_defined = all(len(set(each)) > 1 for each in signs)
+        score = statistics.correlation(*signs) * math.sqrt(len(self._ours)) if is_defined else 0.0
+        return score > min_score or self.is_close(_NOISE_FRAC)
 
 
 class SampleMatch:
-    """The comparison of one pass on two workers."""
+    """The comparison of one pass on two workers.
+
+    Attributes:
+        is_random: their streams draw different random numbers, and are not known to read different files.
+    """
 
     def __init__(self) -> None:
+        self.is_random = False
         self._fields: dict[str, _Field] = defaultdict(_Field)
-        self._window = _FIRST_WINDOW
         self._size = 0
-        self._is_noise = False
+        self._due = _FIRST_WINDOW
+        self._slack = 1
+        """2 once differences have been accepted, so that chance does not end a long job."""
 
     @property
     def differing(self) -> list[str]:
@@ -78,35 +98,31 @@ class SampleMatch:
     def add(
         self, ours: Mapping[str, Sequence[float]], theirs: Mapping[str, Sequence[float]], *, is_last: bool
     ) -> Match:
-        """Compare further samples. The verdict is ``SAME`` while there are too few for another."""
+        """Compare further samples. The verdict is ``SAME`` while no other is due."""
         for name in sorted(ours.keys() & theirs.keys()):
-            self._fields[name].add(ours[name], theirs[name])
+            if len(ours[name]) == len(theirs[name]):
+                self._fields[name].add(ours[name], theirs[name])
         self._size += max(map(len, ours.values()), default=0)
-        differing = [self._fields[name] for name in self.differing]
-        if any(field.num_agreed >= _SETTLED_SAMPLES for field in differing):
-            return Match.DIFFERENT
-        if self._size < self._window and not is_last:
+        if not self.differing or (self._size < self._due and not is_last):
             return Match.SAME
-        verdict = self._judge(differing, is_last=is_last) if differing else Match.SAME
-        self._window = min(_MAX_WINDOW, 2 * self._window)
-        self._size = 0
-        for field in self._fields.values():
-            field.gaps = field.squared_gaps = field.squared_steps = 0.0
-        return verdict
+        self._due = self._size + min(self._size, _WINDOW)
+        return self._judge(is_final=is_last or self._size >= _WINDOW)
 
-    def _judge(self, differing: Sequence[_Field], *, is_last: bool) -> Match:
-        is_first = self._window == _FIRST_WINDOW
-        is_shifted = any(each.gaps**2 > _SHIFT_FRAC**2 * self._size * each.squared_gaps for each in differing)
-        if is_shifted and self._size >= (_MIN_SHIFT_SAMPLES if is_first else _FIRST_WINDOW):
-            return Match.DIFFERENT
-        if is_first or self._size >= _FIRST_WINDOW:
-            self._is_noise = (is_first or self._is_noise) and not is_shifted
-            limit = _NOISE_FRAC if is_first else 2 * _NOISE_FRAC
-            self._is_noise &= any(
-                each.squared_gaps < limit * each.squared_steps for each in differing if each.num_agreed < 2
-            )
-        # A label that has been constant so far may still vary: the samples may be sorted by it. The doubt must end,
-        # because a stream may not.
-        may_vary = not is_last and self._window < _MAX_WINDOW
-        has_anchor = any(not each.differs and (each.varies or may_vary) for each in self._fields.values())
-        return Match.AUGMENTED if has_anchor or self._is_noise else Match.DIFFERENT
+    def leave(self) -> Match:
+        """Judge a pass that the script has left. A label that has been constant so far might still have varied."""
+        if not self.differing:
+            return Match.SAME
+        return self._judge(is_final=len(self.differing) == len(self._fields) and self._size >= _FIRST_WINDOW)
+
+    def _judge(self, *, is_final: bool) -> Match:
+        differing = [self._fields[name] for name in self.differing]
+        if not self.is_random:
+            is_accepted = all(each.is_noise(_NOISE_FRAC * self._slack) for each in differing)
+        elif self._size >= _FIRST_WINDOW and any(each.is_shifted() for each in differing):
+            is_accepted = False
+        elif not is_final:
+            return Match.AUGMENTED
+        else:
+            is_accepted = any(each.is_related(_MIN_SCORE / self._slack**2) for each in self._fields.values())
+        self._slack = 2
+        return Match.AUGMENTED if is_accepted else Match.DIFFERENT

@@ -63,7 +63,9 @@ class SampleSketch(ControlMessage):
         epoch: the epoch, from 0.
         start: position of the global batch of a stream that they are from.
         count: samples that the stream has in that batch.
-        fields: by field of a sample, a little-endian float64 for each summarized sample.
+        fields: by field of a sample, a little-endian float64 for each bucket of samples.
+        randomness: a digest of the generators that the stream has drawn from.
+        files: digests of the first files that it has opened.
         is_early: only the count is valid; the fields follow unless the script only peeks at the batch.
         is_last: no samples follow.
         is_stream: False for a map-style dataset, which has one sketch.
@@ -75,6 +77,8 @@ class SampleSketch(ControlMessage):
     start: int = 0
     count: int = 0
     fields: dict[str, bytes]
+    randomness: str = ""
+    files: tuple[str, ...] = ()
     is_early: bool = False
     is_last: bool
     is_stream: bool = True

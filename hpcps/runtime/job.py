@@ -142,6 +142,7 @@ class Job:
             raise DataError(f"cannot run {count} epochs; need 0 or more; change the argument of job.epochs")
         metrics = self.loop.metrics
         self.checkpoints.resume()
+        self.checkpoints.new_data.begin_training()
         self.loop.uses_epochs |= count > 0
         first = self.loop.num_epochs
         self.loop.num_epochs = self.loop.num_epochs + count
@@ -307,7 +308,7 @@ class Job:
             self.checkpoints.warn_if_unsaved()
             self.loop.close()
             self._close()
-            self.checkpoints.new_data.close()  # may read a whole stream, for which no rank should wait
+            self.checkpoints.new_data.close()  # may read a stream, for which no rank should wait
 
     def __enter__(self) -> Job:
         self._sync_metrics()  # the block may run in another thread

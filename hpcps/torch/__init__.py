@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from hpcps import init, run
 from hpcps.core.deprecated import look_up
+from hpcps.core.opened_files import OPENED as _OPENED
 
 if TYPE_CHECKING:
     from hpcps.embedding.convert.model import convert_embeddings
@@ -45,6 +46,8 @@ __all__ = [
     "roc_auc",
     "run",
 ]
+
+_OPENED.install()  # on import, because scripts load their data before they join the job
 
 _MODULES = {
     "BalancedBatchSampler": "hpcps.torch.data.sampler",

@@ -1,10 +1,12 @@
-"""In the directory of a finished job, new data is trained on or refused, and the same data is accepted."""
+"""In the directory of an earlier job, new data is trained on or refused, and the same data is accepted."""
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -16,7 +18,9 @@ from ranks import run_ranks
 from torch.utils import data
 
 import hpcps.torch as ht
+from hpcps.core.opened_files import OPENED
 from hpcps.errors import DataError
+from hpcps.torch.data import stream_probe
 
 REFUSAL = "its job has finished and .* --start-from "
 
@@ -44,6 +48,10 @@ DAYS: dict[str, Callable[[int], Any]] = {
     "appended stream": lambda day: Stream(lambda: [1] * (80 + day)),
     "stream with another end": lambda day: Stream(lambda: [*range(80), day]),
     "shuffled stream": lambda day: Stream(lambda: random.sample(range(80 + day), 80 + day)),
+    "noisy, equally long": lambda day: Noisy(range(day, 80 + day)),
+    "one row": lambda day: data.TensorDataset(torch.arange(400.0) + day * (torch.arange(400) == 201)),
+    "one sample of a stream": lambda day: Stream(lambda: (n + day * (n == 201) for n in range(400))),
+    "shuffled, equally long": lambda day: Stream(lambda: random.sample(range(day, 80 + day), 80)),
 }
 
 
@@ -60,7 +68,7 @@ def run(
     def worker(job: Any) -> int:
         model = torch.nn.Linear(1, 1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters()), model, job)
-        job.checkpoint(folder, every=every)
+        job.checkpoint(folder, every=every, keep=9)
         before = job.num_steps
 
         def train(loader: Any) -> None:
@@ -172,10 +180,112 @@ def test_unseen_data_is_refused_if_the_arguments_differ(
         run(tmp_path, inside, DAYS["tensors"](1))
 
 
-@pytest.mark.parametrize("day", [0, 1])
-def test_a_resume_within_another_stream_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture, day: int) -> None:
-    assert run(tmp_path, one_loop, Stream(lambda: range(400)), every=6) == 10
-    for later in sorted(tmp_path.glob("step-*"))[1:]:
+def write_day(path: Path, day: int) -> None:
+    path.parent.mkdir(exist_ok=True)
+    path.write_text("".join(f"{n + day * (n == 7):300}\n" for n in range(80)))
+    os.utime(path, (day, day))
+
+
+def read_days(folder: Path) -> list[int]:
+    return [int(word) for path in sorted(folder.iterdir()) for word in path.read_text().split()]
+
+
+def files_inside(job: Any, train: Any, _: Any) -> None:
+    for _ in job.epochs(1):
+        train(ht.DistributedLoader(read_days(Path(sys.argv[1])), 40, job))
+
+
+def files_by_torch(job: Any, train: Any, _: Any) -> None:
+    one_loop(job, train, [data.DataLoader(read_days(Path(sys.argv[1])), 40)])
+
+
+def files_sampled(job: Any, train: Any, _: Any) -> None:
+    one_loop(job, train, [ht.DistributedLoader(Noisy(read_days(Path(sys.argv[1]))), 40, job)])
+
+
+@pytest.mark.slow
+@pytest.mark.full(ci=4)
+@pytest.mark.parametrize("script", [files_inside, files_by_torch, files_sampled])
+@pytest.mark.parametrize("new", ["mon/0.txt", "mon/1.txt", "tue/0.txt"])
+def test_the_files_decide_where_the_samples_cannot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: Any, new: str
+) -> None:
+    def attempt(*arguments: str) -> int:
+        monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
+        return run(tmp_path / "saved", script)
+
+    OPENED.clear()
+    monkeypatch.chdir(tmp_path)
+    write_day(Path("mon/0.txt"), 0)
+    assert attempt("mon")
+    Path("mon/0.txt").touch()
+    assert not attempt("mon", "--out", "model.pt")
+    write_day(Path(new), 1)
+    with pytest.raises(DataError, match=REFUSAL):
+        attempt(new[:3])
+
+
+def test_a_spot_check_is_called_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for kind in ("noisy", "stream"):
+        assert [run(tmp_path / kind, one_loop, DAYS[kind](0)) for _ in range(2)] == [2, 0]
+        assert ("only in a spot check" in capsys.readouterr().err) == (kind == "noisy")
+
+
+def test_a_blocked_stream_does_not_hold_up_a_finished_job(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream_probe, "_DEADLINE_S", 0.05)
+    released = threading.Event()
+    assert run(tmp_path, one_loop, DAYS["stream"](0))
+    assert not run(tmp_path, one_loop, Stream(lambda: iter(released.wait, True)))
+    released.set()
+    assert "cannot be compared" in caplog.text
+
+
+two_epochs = partial(one_loop, count=2)
+LONG_DAYS: dict[str, Callable[[int], Any]] = {
+    "class": lambda day: Noisy(range(day, 400 + day)),
+    "one sample": DAYS["one sample of a stream"],
+    "shorter": lambda day: Stream(lambda: range(400 - 300 * day)),
+    "shuffled": lambda day: Stream(lambda: random.sample(range(day, 400 + day), 400)),
+    "seeded": lambda day: Stream(lambda: random.Random(day).choices(range(999), k=400)),
+}
+
+
+def interrupt(folder: Path, dataset: Any, step: int, **options: Any) -> None:
+    assert run(folder, two_epochs, dataset, every=step, **options) == 20
+    for later in sorted(folder.glob("step-*"))[1:]:
         shutil.rmtree(later)
-    assert run(tmp_path, one_loop, Stream(lambda: range(day, 400 + day))) == 4
-    assert ("the resume has skipped its start" in caplog.text) == bool(day)
+
+
+@pytest.mark.slow
+@pytest.mark.full(ci=5)
+@pytest.mark.parametrize("step", [6, 18])
+@pytest.mark.parametrize("kind", LONG_DAYS)
+def test_a_resume_does_not_skip_new_data(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str, step: int
+) -> None:
+    interrupt(tmp_path, LONG_DAYS[kind](0), step)
+    with pytest.raises(DataError, match="middle of an epoch of loader 0: it has other samples .* --start-from"):
+        run(tmp_path, two_epochs, LONG_DAYS[kind](1))
+    num_beyond = 2 * (step > 10 and kind != "class")  # batches that were assigned beyond the end of the stream
+    assert run(tmp_path, two_epochs, LONG_DAYS[kind](0)) == 20 - step + num_beyond
+    assert not run(tmp_path, two_epochs, LONG_DAYS[kind](0))
+    assert "other samples" not in caplog.text and "cannot be compared" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["class", "one sample"])
+def test_new_data_for_the_remaining_epochs_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    assert run(tmp_path, one_loop, LONG_DAYS[kind](0)) == run(tmp_path, two_epochs, LONG_DAYS[kind](1))
+    assert "gets only the remaining epochs" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_random_stream_resumes_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    stream = Stream(lambda: ((n, random.Random().random()) for n in range(400)))
+    interrupt(tmp_path, stream, 18, num_workers=2)
+    assert run(tmp_path, two_epochs, stream, num_workers=3) in range(1, 10)
+    assert "perhaps by chance" in caplog.text
+    assert not run(tmp_path, two_epochs, stream)

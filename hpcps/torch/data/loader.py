@@ -21,18 +21,19 @@ from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES
 from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import Cost, SampleIndices, read_costs
-from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
+from hpcps.torch.data.dataset_probe import DatasetProbe
+from hpcps.torch.data.epochs import Batch, EpochRunner, Rows
 from hpcps.torch.data.file_batches import FileBatches
 from hpcps.torch.data.micro_batches import MicroBatcher, MicroCollate, check_micro_batch, rows_of_parts
 from hpcps.torch.data.order_source import EpochSampler
 from hpcps.torch.data.orders import NUM_FILLERS
-from hpcps.torch.data.probes import BatchProbe, StreamProbe
 from hpcps.torch.data.sampler import BalancedBatchSampler
 from hpcps.torch.data.samples import digest_samples, is_built_in, reads_like, without_bypass
-from hpcps.torch.data.sketches import report_dataset
 from hpcps.torch.data.splitter import JobSplitter
 from hpcps.torch.data.stream import Stream
 from hpcps.torch.data.stream_check import StreamCheck
+from hpcps.torch.data.stream_probe import StreamProbe
+from hpcps.torch.data.watched_stream import WatchedStream
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.table import Table, num_rows, select, to_tensors
@@ -92,8 +93,8 @@ class DistributedLoader(DataLoader[Any]):
         micro_batch: the most samples in one forward pass; it may differ between workers. The loader then yields
             ``MicroBatches`` in place of a batch, and a faster worker gets more of them. ``"auto"`` measures how many
             samples fit in the GPU's memory.
-        check_samples: compare some samples between the workers. Set it to False if a stream or a dataset class of
-            yours is refused although it differs only by random augmentation.
+        check_samples: compare samples between the workers, and with a checkpoint's. Set it to False if a stream or a
+            dataset class of yours is refused although it differs only by random augmentation.
         options: ``prefetch_factor``, ``timeout`` and ``multiprocessing_context``, as for ``DataLoader``.
 
     Raises:
@@ -140,14 +141,7 @@ class DistributedLoader(DataLoader[Any]):
         **options: Any,
     ) -> None:
         _check_options(options)
-        if job is None or (global_batch is None and batch_sampler is None):
-            raise TypeError(
-                f"cannot make a DistributedLoader without {'job' if job is None else 'global_batch'}; write"
-                " DistributedLoader(dataset, global_batch, job) or DistributedLoader(dataset, job=job,"
-                " batch_sampler=batches)"
-            )
-        if global_batch is not None and global_batch < 1:
-            raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
+        job = _check_required(job, global_batch, batch_sampler)
         _check_exclusive(sampler, batch_sampler, shuffle=shuffle is not _SHUFFLE and shuffle, drop_last=drop_last)
         if micro_batch is not None:
             check_micro_batch(micro_batch, has_costs=cost is not None)
@@ -165,58 +159,79 @@ class DistributedLoader(DataLoader[Any]):
         self._check_samples = check_samples
         self._splitter: JobSplitter | None = None
         self._files: FileBatches | None = None
-        has_sampler = sampler is not None or batch_sampler is not None
+        order: dict[str, Any] = {"sampler": sampler, "batch_sampler": batch_sampler, "generator": generator}
         if isinstance(dataset, FileDataset):
-            _check_files(
-                sampler=sampler, batch_sampler=batch_sampler, generator=generator, worker_init_fn=worker_init_fn
-            )
-            self._files = FileBatches(
-                dataset,
-                job.loop,
-                global_batch=int(cast(int, global_batch)),
-                train=train,
-                shuffle=bool(shuffle),
-                drop_last=drop_last,
-                cost=cost,
-            )
-            self._runner = self._files.runner
-            self._add_attributes(options, sampler=None, batch_sampler=None, _dataset_kind=1)
-            return
-        if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
-            _check_stream(dataset, needs_indices=bool(num_workers or pin_memory or cost is not None or has_sampler))
-            self._index = job.loop.open_loader(STREAM_SAMPLES, cast(int, global_batch), trains=train)
-            self._stream_probe = StreamProbe(cast(Iterable[Any], dataset))
+            _check_files(**order, worker_init_fn=worker_init_fn)
+            self._open_files(dataset, shuffle=bool(shuffle), cost=cost)
+        elif isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
+            has_indices = any(each is not None for each in (cost, sampler, batch_sampler))
+            _check_stream(dataset, needs_indices=bool(num_workers or pin_memory or has_indices))
+            self._open_stream(job)
+        else:
+            order |= self._open_indexed(job, shuffle=bool(shuffle), cost=cost, **order)
+        self._add_attributes(options, **order, _dataset_kind=int(self._splitter is None))
+
+    def _open_files(self, dataset: FileDataset, *, shuffle: bool, cost: Cost | None) -> None:
+        size = int(cast(int, self.batch_size))
+        self._files = FileBatches(
+            dataset,
+            self._loop,
+            global_batch=size,
+            train=self._train,
+            shuffle=shuffle,
+            drop_last=self.drop_last,
+            cost=cost,
+        )
+        self._runner = self._files.runner
+
+    def _open_stream(self, job: Job) -> None:
+        size = cast(int, self.batch_size)
+        self._index = job.loop.open_loader(STREAM_SAMPLES, size, trains=self._train)
+        self._runner = EpochRunner(job.loop, self._index, global_batch=size, train=self._train)
+        self._stream_probe = StreamProbe(cast(Iterable[Any], self.dataset))
+        if self._train and self._check_samples:
             job.checkpoints.new_data.add_probe(self._index, self._stream_probe)
-            self._runner = EpochRunner(job.loop, self._index, global_batch=cast(int, global_batch), train=train)
-            self._add_attributes(options, sampler=None, batch_sampler=None, generator=generator, _dataset_kind=1)
-            return
-        if generator is not None and shuffle and not has_sampler and job.is_first:
+
+    def _open_indexed(
+        self,
+        job: Job,
+        *,
+        shuffle: bool,
+        cost: Cost | None,
+        sampler: Iterable[int] | None,
+        batch_sampler: Iterable[Sequence[int]] | None,
+        generator: torch.Generator | None,
+    ) -> dict[str, Any]:
+        """Open a map-style dataset, and return the loader's ``sampler`` and ``batch_sampler``."""
+        dataset = self.dataset
+        if generator is not None and shuffle and sampler is None and batch_sampler is None and job.is_first:
             logger.warning(
                 "generator= does not change the order of shuffle=True, which follows --seed; to shuffle by it, pass"
                 " sampler=RandomSampler(dataset, generator=generator)"
             )
         if batch_sampler is None:
-            sampler = EpochSampler(_num_samples(dataset), shuffle=bool(shuffle)) if sampler is None else sampler
-            batch_sampler = BatchSampler(sampler, int(cast(int, global_batch)), bool(drop_last))
+            sampler = EpochSampler(_num_samples(dataset), shuffle=shuffle) if sampler is None else sampler
+            batch_sampler = BatchSampler(sampler, int(cast(int, self.batch_size)), bool(self.drop_last))
         elif isinstance(batch_sampler, BalancedBatchSampler):
             batch_sampler = batch_sampler.batches
         self._splitter = JobSplitter(
             batch_sampler,
             job,
-            global_batch=global_batch,
-            train=train,
+            global_batch=self.batch_size,
+            train=self._train,
             seed=generator.initial_seed() if isinstance(generator, torch.Generator) else None,
             costs=read_costs(dataset, cost, _num_samples(dataset)) if cost is not None else None,
             digest_samples=partial(digest_samples, dataset),
         )
         self._runner = self._splitter.runner
-        if check_samples and job.num_workers > 1 and not is_built_in(dataset):
-            report_dataset(dataset, job.loop.client, loader=job.loop.num_loaders - 1)
-        self._probe = BatchProbe(dataset, partial(_fetch, without_bypass(dataset), collate_fn=collate_fn))
-        job.checkpoints.new_data.add_probe(job.loop.num_loaders - 1, self._probe)
+        self._probe = DatasetProbe(dataset)
+        if self._check_samples and self._train:
+            job.checkpoints.new_data.add_probe(job.loop.num_loaders - 1, self._probe)
+        if self._check_samples and job.num_workers > 1 and not is_built_in(dataset):
+            self._probe.report(job.loop.client, loader=job.loop.num_loaders - 1)
         self._balanced = BalancedBatchSampler(batch_sampler, self._splitter)
         sampler = getattr(batch_sampler, "sampler", SequentialSampler(cast(Any, dataset)))  # the default is torch's
-        self._add_attributes(options, sampler=sampler, batch_sampler=self._balanced, generator=generator)
+        return {"sampler": sampler, "batch_sampler": self._balanced}
 
     def _add_attributes(self, options: dict[str, Any], **values: Any) -> None:
         """Add the other attributes of a ``DataLoader``, except those that a subclass defines."""
@@ -268,7 +283,7 @@ class DistributedLoader(DataLoader[Any]):
         else:
             lookahead = (self.prefetch_factor or _PREFETCH_FACTOR) * self.num_workers
             read = self._read_with_torch if self.num_workers or self.pin_memory else self._read_here
-            yield from self._splitter.iterate(partial(self._read_noting, read), lookahead=lookahead, rows=self._rows)
+            yield from self._splitter.iterate(read, lookahead=lookahead, rows=self._rows)
 
     def _collate(self) -> Callable[[Sequence[Any]], Any]:
         collate = _Collate(self.collate_fn)
@@ -288,23 +303,18 @@ class DistributedLoader(DataLoader[Any]):
     def _read_stream(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))
         size = cast(int, self.batch_size)
-        seed = check = None
-        if self._loop.worker.num_workers > 1:
+        samples = cast(Iterable[Any], self.dataset)
+        is_shared = self._loop.worker.num_workers > 1
+        seed = check = watched = None
+        if self._stream_probe.is_started or (is_shared and self._check_samples):
+            samples = watched = WatchedStream(samples, size=size, start=self._loop.first_position(epoch))
+            self._stream_probe.watch(watched, epoch.number)
+        if is_shared:
             seed = int(seeds.generate_state(1)[0])
-            check = StreamCheck(self._loop, epoch, global_batch=size, compares_values=self._check_samples)
-        samples = self._stream_probe.watch(cast(Iterable[Any], self.dataset))
+            check = StreamCheck(self._loop, epoch, global_batch=size, watched=watched)
         stream = Stream(samples, spare=NUM_FILLERS, seed=seed, check=check)
         min_size = size if self.drop_last else 1
         return stream.read(self._loop, epoch, collate=self._collate(), min_size=min_size)
-
-    def _read_noting(self, read: Reader, epoch: WorkerEpoch) -> Iterator[Batch]:
-        """Yield the batches of ``read``, and show the probe the first one, or its first micro-batch."""
-        for batch, fetch_s in read(epoch):
-            if self._probe.notes == {}:
-                indices = cast(SampleIndices, cast(JobSplitter, self._splitter).first_indices)
-                size, part = (len(indices), batch) if self._micro is None else batch[0]
-                self._probe.note(indices[:size], part)
-            yield batch, fetch_s
 
     def _read_here(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         dataset = without_bypass(self.dataset)
@@ -369,6 +379,18 @@ def _check_options(options: Collection[str]) -> None:
         if name not in (*_FORWARDED, *_IGNORED):
             hint = "; write global_batch, the samples of a step over all workers" if name == "batch_size" else ""
             raise TypeError(f"cannot make a DistributedLoader with {name!r}: there is no such option{hint}")
+
+
+def _check_required(job: Job | None, global_batch: int | None, batch_sampler: object) -> Job:
+    if job is None or (global_batch is None and batch_sampler is None):
+        raise TypeError(
+            f"cannot make a DistributedLoader without {'job' if job is None else 'global_batch'}; write"
+            " DistributedLoader(dataset, global_batch, job) or DistributedLoader(dataset, job=job,"
+            " batch_sampler=batches)"
+        )
+    if global_batch is not None and global_batch < 1:
+        raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
+    return job
 
 
 def _check_exclusive(sampler: object, batch_sampler: object, *, shuffle: bool, drop_last: bool) -> None:

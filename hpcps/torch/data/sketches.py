@@ -1,135 +1,226 @@
-"""Summarizes samples as one number per field, which ``coordinator/sample_match.py`` compares between workers."""
+"""Summarizes samples as one number per sample and field, to compare them between workers and between runs.
+
+Integers and texts give whole numbers, which must be equal. Floats give a projection, which rounding changes little.
+Samples are processed a field at a time, but the numbers of one do not depend on the others.
+"""
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import itertools
-import logging
-import random
+import os
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 import torch
 
-from hpcps.protocol.order_messages import SampleSketch
-from hpcps.torch.device.rng import SharedRng
-from hpcps.worker.client import WorkerClient
+__all__ = ["Buckets", "Digest", "Sketch", "project_rows", "sketch_of"]
 
-__all__ = ["Sketch", "pack_sketches", "report_dataset", "sketch_of"]
-
-logger = logging.getLogger(__name__)
-
-Sketch: TypeAlias = dict[str, float]
+Numbers: TypeAlias = npt.NDArray[np.float64]
+Sketch: TypeAlias = dict[str, Numbers]
+"""By field, a number for each sample; 0 if it lacks the field."""
+_Fields: TypeAlias = Iterator[tuple[str, Numbers]]
 
 _MAX_FIELDS = 64
-_MAX_DEPTH = 4
+_MAX_ITEMS = 1024
+_MAX_DEPTH = 5
+_MAX_ELEMS = 4096
+"""Evenly spaced elements of one array that count."""
 _MAX_VALUE = 1e100
-_WEIGHTS = np.cos(np.arange(1024) ** 2)
-"""Projects up to this many elements of an array of floats, so that small noise changes the result little."""
-_DATASET_SAMPLES = 16
-_MAX_COPIED_ITEMS = 64
-_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
+_NUM_BUCKETS = 64
+_OPAQUE = (TypeError, ValueError, RuntimeError)
+"""Raised by an array that numpy cannot show, such as CuPy's or a sparse tensor."""
+_PRIME = 2**31 - 1
+_WHOLE_SCALE = 2**20
+"""Keeps a mean of whole numbers whole, and a change of one of them visible."""
+_WHOLE_WEIGHTS = np.random.RandomState(0).permutation(_MAX_ELEMS) * 2 + 1
+_WEIGHTS = (_WHOLE_WEIGHTS + _MAX_ELEMS) / (np.e * _MAX_ELEMS)
+"""They are positive, so that a flipped or cropped image still resembles the original."""
 
 
-def sketch_of(sample: object) -> Sketch:
-    """Return a number for each number, text and array in a sample."""
-    fields = itertools.islice(_fields(sample, "sample", _MAX_DEPTH), _MAX_FIELDS)
-    return {name: value if abs(value) < _MAX_VALUE else 0.0 for name, value in fields}
+def sketch_of(samples: Sequence[Any]) -> Sketch:
+    """Return a number for each number, text and array in some samples."""
+    sketch: Sketch = {}
+    for name, numbers in _fields(samples, "sample", _MAX_DEPTH):
+        sketch[name] = sketch[name] + numbers if name in sketch else numbers
+    return sketch
 
 
-def pack_sketches(sketches: Sequence[Sketch]) -> dict[str, bytes]:
-    """Return the ``fields`` of a `SampleSketch`."""
-    names = sorted({name for each in sketches for name in each})[:_MAX_FIELDS]
-    return {name: np.array([each.get(name, 0.0) for each in sketches], "<f8").tobytes() for name in names}
+def project_rows(rows: Any) -> Numbers:
+    """Return a number for each row of an array or tensor."""
+    rows = rows.reshape(len(rows), -1)
+    rows = rows[:, :: _stride(rows.shape[1])]
+    if isinstance(rows, torch.Tensor):
+        rows = rows.detach().cpu()
+        rows = (rows.double() if rows.is_floating_point() else rows).numpy(force=True)
+    if rows.dtype.kind in "biu":
+        return np.asarray(np.fmod(rows.astype(np.int64) @ _WHOLE_WEIGHTS[: rows.shape[1]], _PRIME), np.float64)
+    if rows.dtype.kind not in "fc":
+        return np.array([_hash_text(str(row.tolist())) for row in rows], np.float64)
+    values = rows.real.astype(np.float64, order="C")
+    values[~(np.abs(values) < _MAX_VALUE)] = 0.0
+    return np.asarray((values * _WEIGHTS[: rows.shape[1]]).sum(1))
 
 
-def report_dataset(dataset: Any, client: WorkerClient, *, loader: int) -> None:
-    """Send a few samples of a map-style dataset for comparison, without the fields that change from read to read."""
-    try:
-        indices = np.linspace(0, len(dataset) - 1, min(len(dataset), _DATASET_SAMPLES)).astype(np.int64).tolist()
-        scratch = _scratch_copy(dataset, _MAX_DEPTH)
-        reads = []
-        for _ in range(2):
-            with SharedRng(0):
-                reads.append(pack_sketches([sketch_of(scratch[index]) for index in indices]))
-    except Exception as error:  # for example, it works only in a DataLoader worker; training shows a real fault
-        logger.info("cannot compare the dataset of loader %d between workers: %r", loader, error)
-        return
-    fields = {name: values for name, values in reads[0].items() if reads[1].get(name) == values}
-    sketch = SampleSketch(rank=client.rank, loader=loader, fields=fields, is_last=True, is_stream=False)
-    client.control.send_to_coordinator(sketch)
+class Buckets:
+    """Sums any number of samples into a few numbers per field. Consecutive samples go to consecutive buckets."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._weights = np.zeros(_NUM_BUCKETS)
+        self._sums: Sketch = {}
+
+    def add(self, sketch: Sketch, count: int) -> None:
+        """Add the next samples. Their weights vary, so that their order matters."""
+        turns, buckets = np.divmod(np.arange(self._count, self._count + count), _NUM_BUCKETS)
+        weights = 1 + turns % 31
+        self._count += count
+        self._weights += np.bincount(buckets, weights, _NUM_BUCKETS)
+        for name in sorted(sketch):
+            key = name if name in self._sums or len(self._sums) < _MAX_FIELDS else "further fields"
+            if key not in self._sums:
+                self._sums[key] = np.zeros(_NUM_BUCKETS)
+            self._sums[key] += np.bincount(buckets, sketch[name] * weights, _NUM_BUCKETS)
+
+    def pack(self) -> dict[str, bytes]:
+        """Return the ``fields`` of a `SampleSketch`: means, so that fuller buckets do not make a field vary."""
+        fields = {}
+        for name, sums in self._sums.items():
+            means = sums[: self._count] / self._weights[: self._count]
+            is_whole = (sums == np.floor(sums)).all() and np.abs(means).max() < 2**40
+            fields[name] = (np.rint(means * _WHOLE_SCALE) if is_whole else means).astype("<f8").tobytes()
+        return fields
 
 
-def _scratch_copy(value: Any, depth: int) -> Any:
-    """Copy a dataset without its data, so that reading leaves its counters, generators and unopened files alone."""
-    kind: Any = type(value)
-    if kind in _GENERATORS:
-        return copy.deepcopy(value)
-    if kind in (list, set, dict) and depth:
-        if len(value) > _MAX_COPIED_ITEMS or kind is set:
-            return value.copy()
-        if kind is dict:
-            return {key: _scratch_copy(each, depth - 1) for key, each in value.items()}
-        return [_scratch_copy(each, depth - 1) for each in value]
-    is_plain = kind.__new__ is object.__new__ and hasattr(value, "__dict__") and not getattr(kind, "__slots__", ())
-    if not (depth and is_plain and (hasattr(kind, "__getitem__") or callable(value))):
-        return value
-    if hasattr(kind, "__del__"):  # it must not close what it shares with the original
-        kind = type(kind.__name__, (kind,), {"__del__": lambda self: None})
-    scratch = object.__new__(kind)
-    vars(scratch).update({name: _scratch_copy(each, depth - 1) for name, each in vars(value).items()})
-    return scratch
+class Digest:
+    """A running digest of samples that does not depend on their order."""
 
+    def __init__(self) -> None:
+        self._hashes = np.zeros(2, np.uint64)
+        """Of all numbers, and of the whole ones."""
+        self._sums = np.zeros(2)
+        """Of the other numbers on a logarithmic scale, so that no field hides another, and of their magnitudes."""
 
-def _fields(value: Any, name: str, depth: int) -> Iterator[tuple[str, float]]:
-    if isinstance(value, torch.Tensor):
-        if value.layout == torch.strided and not (value.is_nested or value.is_quantized or value.is_meta):
-            yield name, _project(_to_array(value))
-    elif isinstance(value, int | float):
-        yield name, float(value if isinstance(value, float) else value % 2**52)
-    elif isinstance(value, str | bytes | bytearray):
-        yield name, zlib.crc32(value.encode(errors="replace") if isinstance(value, str) else value)
-    elif hasattr(type(value), "__array__") or hasattr(type(value), "__array_interface__"):
-        try:
-            array = np.asarray(value)
-        except (TypeError, ValueError, RuntimeError):  # CuPy, for one, refuses
+    def add(self, sketch: Sketch) -> None:
+        """Add some samples."""
+        if not sketch:
             return
-        if array.dtype.hasobject and depth:
-            yield from _fields(array.tolist(), name, depth - 1)
-        elif not array.dtype.hasobject:
-            yield name, _project(array)
-    elif isinstance(value, list) and len(value) > 8 and set(map(type, value)) in ({int}, {float}, {str}):
-        yield from _fields(np.array(value), name, depth)
+        numbers = np.stack(list(sketch.values())) + 0.0  # without negative zeros
+        salts = np.array([[2 * _hash_text(name) + 1] for name in sketch], np.uint64)
+        hashes = _mix(numbers.view(np.uint64)) * salts
+        is_whole = numbers == np.floor(numbers)
+        self._hashes += _mix(np.stack([hashes.sum(0), (hashes * is_whole).sum(0)])).sum(1)
+        scaled = np.arcsinh(numbers[~is_whole])
+        self._sums += scaled.sum(), np.abs(scaled).sum()
+
+    def describe(self) -> dict[str, Any]:
+        """Return the state. Equal samples have the same ``exact``."""
+        return {"exact": hex(self._hashes[0]), "whole": hex(self._hashes[1]), "sums": self._sums.tolist()}
+
+    @staticmethod
+    def are_close(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+        """Whether two states may differ only in the last bits of floats, which depend on the CPU."""
+        tolerance = 1e-6 * one["sums"][1]
+        return one["whole"] == other["whole"] and np.allclose(one["sums"], other["sums"], rtol=0, atol=tolerance)
+
+
+def _mix(bits: Any) -> Any:
+    """The finalizer of SplitMix64, which keeps 0."""
+    bits = (bits ^ bits >> np.uint64(30)) * np.uint64(0xBF58476D1CE4E5B9)
+    bits = (bits ^ bits >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
+    return bits ^ bits >> np.uint64(31)
+
+
+def _stride(num_elems: int) -> int:
+    return -(-num_elems // _MAX_ELEMS) | 1
+
+
+def _hash_text(text: str) -> int:
+    if text[:1] == "/" and os.path.isfile(text):  # each host or attempt may have its copy in another directory
+        text = f"{os.path.basename(text)} {os.path.getsize(text)}"
+    return zlib.crc32(text.encode(errors="replace"))
+
+
+def _grouped(values: Sequence[Any], keys: Sequence[object], read: Callable[[Sequence[Any]], _Fields]) -> _Fields:
+    """Read the values with equal keys together."""
+    if len(set(keys)) == 1:
+        yield from read(values)
+        return
+    groups = defaultdict(list)
+    for position, key in enumerate(keys):
+        groups[key].append(position)
+    for positions in groups.values():
+        for name, some in read([values[at] for at in positions]):
+            numbers = np.zeros(len(values))
+            numbers[positions] = some
+            yield name, numbers
+
+
+def _fields(values: Sequence[Any], name: str, depth: int) -> _Fields:
+    if len(values) > 1 and all(each is values[0] for each in values):  # such as a vocabulary that all refer to
+        return ((key, numbers.repeat(len(values))) for key, numbers in _fields(values[:1], name, depth))
+    return _grouped(values, list(map(type, values)), lambda some: _of_one_type(some, name, depth))
+
+
+def _of_one_type(values: Sequence[Any], name: str, depth: int) -> _Fields:
+    first = values[0]
+    if isinstance(first, int):
+        yield name, np.array([each if -_PRIME < each < _PRIME else each % _PRIME for each in values], np.float64)
+    elif isinstance(first, float | np.number):
+        yield name, project_rows(np.array(values))
+    elif isinstance(first, str | bytes | bytearray):
+        yield name, np.fromiter(map(_hash_text if isinstance(first, str) else zlib.crc32, values), np.float64)
+    elif hasattr(type(first), "__array__") or hasattr(type(first), "__array_interface__"):
+        with suppress(*_OPAQUE):
+            arrays: Sequence[Any] = values if isinstance(first, torch.Tensor) else list(map(np.asarray, values))
+            forms = [(each.shape, each.dtype) for each in arrays]
+            yield from _grouped(arrays, forms, lambda some: _of_arrays(some, name, depth))
+    elif depth and isinstance(first, list | tuple):
+        forms = [(len(each), isinstance(each, list) and _is_vector(each)) for each in values]
+        yield from _grouped(values, forms, lambda some: _of_sequences(some, name, depth))
     elif depth:
-        for key, each in _items(value):
-            yield from _fields(each, f"{name}[{key!r}]", depth - 1)
+        is_record = isinstance(first, Mapping) or dataclasses.is_dataclass(first)
+        records = values if isinstance(first, Mapping) else list(map(_attributes, values))
+        keys = [tuple(itertools.islice(each.keys(), _MAX_ITEMS)) for each in records]
+        yield from _grouped(records, keys, lambda some: _of_records(some, name, depth if is_record else min(depth, 3)))
 
 
-def _items(value: Any) -> list[tuple[object, object]]:
-    if isinstance(value, list | tuple):
-        return list(enumerate(value[:_MAX_FIELDS]))
+def _of_arrays(arrays: Sequence[Any], name: str, depth: int) -> _Fields:
+    with suppress(*_OPAQUE):
+        if (stride := _stride(len(arrays[0].reshape(-1)))) > 1:
+            arrays = [each.reshape(-1)[::stride] for each in arrays]
+        if isinstance(arrays[0], torch.Tensor):
+            yield name, project_rows(torch.stack(list(arrays)).as_subclass(torch.Tensor))
+        elif not arrays[0].dtype.hasobject:
+            yield name, project_rows(np.array(arrays))
+        elif depth:
+            yield from _fields([each.tolist() for each in arrays], name, depth - 1)
+
+
+def _is_vector(items: list[Any]) -> bool:
+    return len(items) > 8 and set(map(type, items)) in ({int}, {float}, {str})
+
+
+def _of_sequences(values: Sequence[Any], name: str, depth: int) -> _Fields:
+    if isinstance(values[0], list) and _is_vector(values[0]):
+        yield from _fields([str(each) if type(each[0]) is str else np.array(each) for each in values], name, depth)
+        return
+    for at, column in enumerate(itertools.islice(zip(*values, strict=True), _MAX_ITEMS)):
+        yield from _fields(column, f"{name}[{at}]", depth - 1)
+
+
+def _of_records(records: Sequence[Any], name: str, depth: int) -> _Fields:
+    for at, key in enumerate(list(itertools.islice(records[0].keys(), _MAX_ITEMS))):
+        label = repr(key) if isinstance(key, str | int | tuple | np.generic) else at  # not an address
+        yield from _fields([each[key] for each in records], f"{name}[{label}]", depth - 1)
+
+
+def _attributes(value: Any) -> Mapping[str, Any]:
     if dataclasses.is_dataclass(value):
-        return [(each.name, getattr(value, each.name, None)) for each in dataclasses.fields(value)]
-    fields = value if isinstance(value, Mapping) else getattr(value, "__dict__", {})
-    return sorted(fields.items(), key=lambda item: str(item[0]))
-
-
-def _to_array(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
-    try:
-        return tensor.numpy(force=True)
-    except TypeError:  # numpy lacks the type
-        return tensor.detach().float().numpy(force=True)
-    except RuntimeError:  # a subclass without storage
-        return np.zeros(0)
-
-
-def _project(array: np.ndarray[Any, Any]) -> float:
-    if array.dtype.kind in "biu" and array.size == 1:
-        return float(array.item() % 2**52)
-    if array.dtype.kind not in "fc":
-        return zlib.crc32(array.tobytes())
-    some = array.real.flat[:: 1 + array.size // len(_WEIGHTS)]
-    return float(np.where(np.isfinite(some), some, 0).dot(_WEIGHTS[: len(some)]))
+        return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
+    return getattr(value, "__dict__", {})

@@ -68,7 +68,6 @@ class JobSplitter:
     Attributes:
         source: draws the order of each epoch.
         runner: runs the epochs.
-        first_indices: this worker's samples in the first batch of the latest epoch.
     """
 
     def __init__(
@@ -93,7 +92,6 @@ class JobSplitter:
         self._digest_samples = digest_samples
         self._order_digest = ""
         self.order_settings = ""
-        self.first_indices: SampleIndices | None = None
         self.source = OrderSource(
             batches,
             global_batch,
@@ -157,8 +155,6 @@ class JobSplitter:
         for assignment in self._assignments(reading):
             indices = self._local_indices(reading, assignment)
             if indices.size:
-                if not reading.num_sampled:
-                    self.first_indices = indices
                 reading.num_sampled += 1
                 yield indices
                 self._check_reader(reading)

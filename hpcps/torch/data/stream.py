@@ -67,8 +67,6 @@ class Stream:
             return self.take(assignment, through=through)
         check.begin_batch(assignment)
         taken = self.take(assignment, through=check.batch.stop)
-        if self._position - 1 in check.batch and self._position - 1 not in check.watched:
-            check.add(self._spare[-1])
         check.end_batch(self._position)
         return taken
 
@@ -90,8 +88,6 @@ class Stream:
                     break
                 if assignment.start <= self._position < assignment.start + assignment.count:
                     own.append(sample)
-                if self._check is not None and self._position in self._check.watched:
-                    self._check.add(sample)
                 self._spare.append(sample)
                 self._position += 1
         if self._ended:

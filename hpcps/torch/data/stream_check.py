@@ -4,33 +4,32 @@ from __future__ import annotations
 
 import dataclasses
 
+from hpcps.core.opened_files import digest_file
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.order_messages import SampleSketch
-from hpcps.torch.data.sketches import Sketch, pack_sketches, sketch_of
+from hpcps.torch.data.sketches import Buckets
+from hpcps.torch.data.watched_stream import WatchedStream
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["StreamCheck"]
 
-_BATCH_SAMPLES = 32
-"""Evenly spaced samples that are compared in each global batch. The last one of the stream is compared too."""
-
 
 class StreamCheck:
-    """The reports of one pass. Without ``compares_values``, only the length is compared."""
+    """The reports of one pass. Without ``watched``, only the length is compared."""
 
-    def __init__(self, loop: TrainingLoop, epoch: WorkerEpoch, *, global_batch: int, compares_values: bool) -> None:
+    def __init__(
+        self, loop: TrainingLoop, epoch: WorkerEpoch, *, global_batch: int, watched: WatchedStream | None
+    ) -> None:
         self._loop = loop
         self._client = loop.client
         self._epoch = epoch
         self._size = global_batch
-        self._compares_values = compares_values
-        self._sketches: list[Sketch] = []
+        self._watched = watched
+        self._files: tuple[str, ...] = ()
         self._unsent: list[SampleSketch] = []
         self.batch = range(0)
-        self.watched = range(0)
-        """The positions of the current batch whose samples `add` needs."""
 
     def begin_batch(self, assignment: BatchAssignment) -> None:
         """Raise `DataError` if the coordinator has refused the stream from this batch on."""
@@ -42,12 +41,8 @@ class StreamCheck:
             self._loop.end_epoch(self._epoch)
             raise DataError(refusal.text)
         self.batch = range(assignment.batch_start, assignment.batch_start + self._size)
-        self.watched = self.batch[:: -self._size // _BATCH_SAMPLES]
-
-    def add(self, sample: object) -> None:
-        """Summarize a sample, before the stream or the script can change it."""
-        if self._compares_values:
-            self._sketches.append(sketch_of(sample))
+        if self._watched is not None:
+            self._watched.buckets = Buckets()
 
     def end_batch(self, position: int) -> None:
         """Report the current batch, of which the stream has been read up to a position."""
@@ -57,10 +52,14 @@ class StreamCheck:
             epoch=self._epoch.number,
             start=self.batch.start,
             count=max(0, position - self.batch.start),
-            fields=pack_sketches(self._sketches),
+            fields={},
             is_last=position < self.batch.stop,
         )
-        self._sketches = []
+        if (watched := self._watched) is not None and watched.buckets is not None:
+            self._files = self._files or tuple(filter(None, map(digest_file, watched.files)))
+            sketch = dataclasses.replace(
+                sketch, fields=watched.buckets.pack(), randomness=watched.digest_randomness(), files=self._files
+            )
         self._unsent.append(sketch)
         if self._epoch.num_done:
             self.flush()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +18,8 @@ import hpcps.torch as ht
 from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
+from hpcps.torch.data import watched_stream
+from hpcps.torch.data.sketches import Digest, sketch_of
 
 POINTS = np.random.default_rng(9).standard_normal((900, 5))
 LABELS = (POINTS[:, 0] > 0).tolist()
@@ -30,11 +34,29 @@ class Log(IterableDataset[Any]):
         return iter(self.samples)
 
 
-def count(job: Job, dataset: Any, *, train: bool = True, **options: Any) -> float:
+class Drawn(IterableDataset[Any]):
+    """Makes its samples with a generator of the worker's own."""
+
+    def __init__(self, make: Callable[[Any], Iterable[Any]], worker: int) -> None:
+        self.make = make
+        self.rng = np.random.default_rng(worker)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.make(self.rng))
+
+
+@pytest.fixture(autouse=True)
+def unshared_global_generators(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Workers are threads here, so each would take the others' seeding for that of its stream."""
+    states = watched_stream.read_random()
+    monkeypatch.setattr(watched_stream, "read_random", lambda: states)
+
+
+def count(job: Job, dataset: Any, *, train: bool = True, batch: int = 30, **options: Any) -> float:
     model = torch.nn.Linear(1, 1)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
     total = 0
-    for size in ht.DistributedLoader(dataset, 30, job, train=train, collate_fn=len, **options):
+    for size in ht.DistributedLoader(dataset, batch, job, train=train, collate_fn=len, **options):
         total += size
         if train:
             optimizer.zero_grad()
@@ -95,21 +117,78 @@ def test_a_constant_field_does_not_excuse_a_stream_that_the_script_leaves() -> N
         run_ranks(worker, num_workers=2)
 
 
-AUGMENTED: dict[str, Callable[[int], Iterable[Any]]] = {
-    "noise": lambda worker: POINTS[:300] + 0.1 * noise(worker),
-    "crops": lambda worker: zip(noise(worker), LABELS, strict=False),
-    "sorted by label": lambda worker: ((point, n // 200) for n, point in enumerate(noise(worker))),
-    "negatives": lambda worker: enumerate(np.random.default_rng(worker).integers(1000, size=300)),
-    "rounding": lambda worker: POINTS[:300] + 1e-7 * noise(worker),
+HIDDEN: dict[str, Callable[[int], Any]] = {
+    "line numbers": lambda worker: Log(enumerate(noise(worker))),
+    "equal labels": lambda worker: Log(zip(noise(worker), LABELS, strict=False)),
+    "one id": lambda worker: Log(2**60 + n + worker * (n == 402) for n in range(900)),
+    "one float": lambda worker: Log(point + worker * (n == 402) for n, point in enumerate(POINTS)),
+    "one of many fields": lambda worker: Log((*range(99), worker * n) for n in range(90)),
+    "other keys": lambda worker: Log({f"feature {worker}": n} for n in range(90)),
+    "shuffled": lambda worker: Drawn(lambda rng: ((point, 0.3) for point in rng.permutation(POINTS)), worker),
+    "split and augmented": lambda worker: Drawn(lambda rng: (x + rng.random() for x in POINTS[worker::2]), worker),
+}
+
+
+@pytest.mark.parametrize("name", HIDDEN)
+def test_what_agrees_does_not_excuse_what_differs(name: str) -> None:
+    with pytest.raises(DataError, match=REFUSAL):
+        run_ranks(lambda job: count(job, HIDDEN[name](job.worker_index), train=False, batch=200), num_workers=2)
+
+
+def test_augmentation_does_not_excuse_other_files(tmp_path: Path) -> None:
+    def worker(job: Job) -> None:
+        path = tmp_path / f"{job.worker_index}.npy"
+        np.save(path, noise(job.worker_index))
+        count(job, Drawn(lambda rng: enumerate(np.load(path) + rng.random((300, 5))), job.worker_index), train=False)
+
+    with pytest.raises(DataError, match=REFUSAL):
+        run_ranks(worker, num_workers=2)
+
+
+def with_local_generator(worker: int) -> Iterator[Any]:
+    generator = np.random.RandomState(worker)
+    for label in LABELS[:300]:
+        yield generator.rand(5), label
+
+
+AUGMENTED: dict[str, Callable[[Any, int], Iterable[Any]]] = {
+    "noise": lambda _, worker: POINTS[:300] + 0.1 * noise(worker),
+    "crops": lambda rng, _: ((rng.random(5), label) for label in LABELS[:300]),
+    "sorted by label": lambda rng, _: ((rng.random(5), n // 200) for n in range(300)),
+    "negatives": lambda rng, _: enumerate(rng.integers(1000, size=300)),
+    "rounding": lambda _, worker: POINTS[:300] + 1e-7 * noise(worker),
+    "rare": lambda rng, _: (x + rng.normal() if n == 280 else x for n, x in enumerate(POINTS[:300])),
+    "heavy": lambda rng, _: (rng.permutation(x) + rng.normal(0, 0.6, 5) for x in POINTS[:300]),
+    "local generator": lambda _, worker: with_local_generator(worker),
+    "numpy generator per sample": lambda *_: ((np.random.default_rng().random(), y) for y in LABELS[:300]),
+    "Python generator per sample": lambda *_: ((random.Random().random(), y) for y in LABELS[:300]),
 }
 
 
 @pytest.mark.parametrize("name", AUGMENTED)
 def test_augmentation_is_accepted(name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    def worker(job: Job) -> float:
+        index = job.worker_index
+        return count(job, Drawn(lambda rng: AUGMENTED[name](rng, index), index), train=False)
+
     monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
-    outcome = run_ranks(lambda job: count(job, Log(AUGMENTED[name](job.worker_index)), train=False), num_workers=3)
-    assert outcome.results == [300] * 3
+    assert run_ranks(worker, num_workers=3).results == [300] * 3
     assert ("differs between workers" in caplog.text) == (name != "rounding")
+
+
+def test_the_digest_of_odd_samples_does_not_depend_on_their_batches() -> None:
+    samples = [
+        *(None, True, -(2**70), float("nan"), "/\0", b"x", [], [2**70] * 9, ["a"] * 9, [1] * 9, [0.5] * 9, object()),
+        *({"a": torch.rand(size), size: np.ones((size, 2), np.uint8)} for size in (0, 3, 3, 9000, 9000)),
+        *(torch.eye(2).to_sparse(), torch.ones(3).bfloat16(), torch.tensor(2), np.array(["a", None]), np.array(["b"])),
+        *(np.float16(2), np.datetime64("2020"), Log([1.5]), *POINTS[:9]),
+    ]
+    together = Digest()
+    together.add(sketch_of(samples))
+    apart = Digest()
+    for sample in reversed(samples):
+        apart.add(sketch_of([sample]))
+    assert together.describe()["exact"] == apart.describe()["exact"] != Digest().describe()["exact"]
 
 
 def test_without_the_check_only_the_length_must_agree() -> None:
