@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,8 @@ def install(session: Session) -> None:
     patches.watch_gathers(partial(_gather, session))
     sharded.install(session)
     watch_frameworks(session)
+    # The script has not begun. Its collections and the search for its state can skip the objects of torch's import.
+    gc.freeze()
 
 
 def _gather(session: Session, name: str, output: Any, tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:
