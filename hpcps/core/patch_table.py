@@ -93,6 +93,8 @@ PATCHES = (
           "Finds the model, times its steps and takes over the reduction of its gradients"),
     Patch("torch.autograd", ("backward",), Use.DDP | Use.NATIVE,
           "Weights the loss by the local batch size, and notices a loss scale"),
+    Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING,
+          "Shows the check of the loss that Python reads the local batch"),
     Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
           "Lets torch's clipping functions work on the reduced gradient"),
     Patch(f"{_LOADER}:DataLoader", ("_index_sampler",), Use.BALANCING,

@@ -260,6 +260,8 @@ class Balancer:
             return 0
         if self._cut_loaders or any(part.total for part in source.parts) or self._worker.config.wants_local_steps:
             return 0
+        if self._weighting.late.follows_rows:
+            return 0
         if source.loader.kept.cut_totals:  # after its end the script may return to those batches
             return source.loader.num_batches - source.schedule.num_drawn - 1
         return math.inf

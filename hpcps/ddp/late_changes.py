@@ -12,10 +12,12 @@ import numpy as np
 import torch
 
 from hpcps.ddp.loaders import Match
+from hpcps.ddp.notices import Notices
 from hpcps.ddp.weights import Floats, Part
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.loss.number_watch import NumberWatch, local_place
 from hpcps.torch.loss.trial import LossTrial, Objection
+from hpcps.torch.trace.blind_spots import BlindSpot
 from hpcps.torch.trace.compiled_calls import keeping_stopped_traces
 from hpcps.torch.trace.gather_watch import KeptGathers
 
@@ -25,7 +27,9 @@ __all__ = ["LateChanges"]
 class LateChanges:
     """One worker's watches. They add their objections to its ``trial``."""
 
-    def __init__(self, trial: LossTrial) -> None:
+    def __init__(self, trial: LossTrial, notices: Notices) -> None:
+        self._notices = notices
+        self._sees_returns = False
         self._trial = trial
         self._gathers: KeptGathers | None = None
         self._numbers: NumberWatch | None = None
@@ -34,6 +38,11 @@ class LateChanges:
     def numbers_digest(self) -> int:
         """This worker's column for `compare_numbers`."""
         return 0 if self._numbers is None else self._numbers.digest
+
+    @property
+    def follows_rows(self) -> bool:
+        """Whether the script keeps gathered rows, so that every loss must be read."""
+        return self._gathers is not None and self._gathers.kept_site is not None
 
     def watch_numbers(self) -> None:
         """Run when the trial cannot tell whether its numbers come from a count."""
@@ -53,11 +62,13 @@ class LateChanges:
     def begin_forward(self, inputs: object, batch: Match | None) -> None:
         """Run before a training forward pass; ``batch`` is None if its loss will not be read."""
         if self._gathers is not None:
-            if batch is None:
+            if batch is None and (site := self._gathers.kept_site) is not None:
+                self._notices.say_unverified(BlindSpot.GATHER.value.format(site))
+            if batch is None or self._trial.objection is Objection.LATE_GATHER:
                 self._gathers.stop()
                 self._gathers = None
             else:
-                self._gathers.begin_forward(inputs, is_new=batch.is_new)
+                self._gathers.begin_forward(inputs)
         if self._numbers is not None:
             if batch is not None and batch.is_uneven:
                 self._numbers.begin_forward(inputs)
@@ -69,6 +80,19 @@ class LateChanges:
         """Run after any forward pass."""
         if self._numbers is not None and torch.is_grad_enabled():
             self._numbers.end_forward()
+        if self._gathers is not None and self.follows_rows:
+            self._gathers.resume()
+
+    def before_backward(self) -> None:
+        """Run after `read`. An adapter does not report the return from backward, so rows are followed through it."""
+        if self._gathers is not None and not self._sees_returns and self.follows_rows:
+            self._gathers.resume()
+
+    def after_backward(self) -> None:
+        """Run when a backward pass has returned to the script."""
+        self._sees_returns = True
+        if self._gathers is not None and self.follows_rows:
+            self._gathers.resume()
 
     def pause(self) -> None:
         """Stop both watches for now. Call it outside `untraced`, which would put them back."""
@@ -97,8 +121,12 @@ class LateChanges:
             numbers.forget()
         return place is not None
 
-    def clear(self) -> None:
-        """End both watches."""
+    def close(self) -> None:
+        """Stop for good. The numbers remain for a last comparison."""
         self.pause()
         self._gathers = None
+
+    def restart(self) -> None:
+        """Run when the script trains on a new loader, whose loss may still use the old rows."""
+        self.pause()
         self._numbers = None

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import sys
 
 from hpcps.core.events import ScriptEvent
+from hpcps.protocol.control import DecisionReport
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["TESTED_VERSIONS", "Notices"]
@@ -28,12 +30,14 @@ class Notices:
         warnings: the warnings so far.
         unmoved: the latest notice on why whole micro-batches stay, or "".
         at_close: a warning about what this worker has found, if the script ends before all workers have checked it.
+        unshared: notices that wait for `share`.
     """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.warnings: list[str] = []
         self.unmoved = ""
         self.at_close = ""
+        self.unshared: list[str] = []
         self._worker = worker
         self._given: set[str] = set()
         self._withheld: dict[str, None] | None = {}
@@ -60,6 +64,22 @@ class Notices:
             self._withheld[layers] = None
         elif not any(text.startswith(start) and layers in text for text in self._given):
             self.say(start + layers)
+
+    def say_unverified(self, claim: str) -> None:
+        """Name an assumption of balancing that no check has covered. Work must be uneven by now."""
+        text = f"could not verify {claim}; `hpcps compare` checks the first steps against plain DDP"
+        if self._worker.worker_index == 0:
+            self.say(text)
+        elif self._is_new(text):
+            self.unshared.append(text)
+
+    def share(self) -> None:
+        """Let the first worker say what only others have found. Collective over the workers."""
+        with self._worker.metrics.waiting():
+            found = self._worker.client.gather_bytes(json.dumps(self.unshared).encode(), "the other workers' notices")
+        self.unshared = []
+        for text in (each for texts in found for each in json.loads(texts)):
+            self.say(text)
 
     def note_uneven(self) -> None:
         """Run when a batch is not the one that torchrun gives this worker."""
@@ -106,6 +126,9 @@ class Notices:
 
     def close(self) -> None:
         """Run when the script has ended."""
+        client = self._worker.client
+        for text in self.unshared:
+            client.control.send_to_coordinator(DecisionReport(rank=client.rank, event=ScriptEvent(text=text)))
         if self.at_close:
             self.warn(self.at_close, is_local=True)
 

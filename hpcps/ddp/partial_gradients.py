@@ -5,6 +5,7 @@ Until the reduction, a worker's gradient is that of its own samples. With anothe
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -18,7 +19,7 @@ from hpcps.torch.trace.op_trace import untraced
 __all__ = ["PartialGradients"]
 
 _NUM_PASSES = 8
-"""Backward passes without a reduction that are checked; each check waits for the device."""
+"""Backward passes without a reduction that are checked by value, which waits for the device."""
 _NUM_EDGE = 2
 """Gradients that are checked at either end of a model."""
 
@@ -27,38 +28,49 @@ class _Seen(NamedTuple):
     param: weakref.ref[torch.Tensor]
     version: int
     """It shows a clipping that has not changed a value yet. A write through ``.data`` shows only in the values."""
-    values: Fingerprint
+    values: Fingerprint | None
 
 
 class PartialGradients:
     """One worker's observation.
 
+    Args:
+        is_lasting: all later passes are checked too, by the versions of the gradients.
+
     Attributes:
         is_changed: the script has changed such a gradient, other than by discarding it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_lasting: bool) -> None:
         self.is_changed = False
+        self._is_lasting = is_lasting
         self._num_passes = 0
         self._seen: list[_Seen] = []
 
-    def end_backward(self, params: Iterable[torch.Tensor]) -> None:
+    def end_backward(self, params: Iterable[torch.Tensor], *, by_value: bool) -> None:
         """Run at the end of a backward pass that has not reduced the gradients of these parameters."""
-        self._num_passes += 1
-        if self._num_passes > _NUM_PASSES:
+        self._num_passes += by_value
+        by_value = by_value and self._num_passes <= _NUM_PASSES
+        if not (by_value or self._is_lasting):
             return
+        pairs = [(each, each.grad) for each in params if each.grad is not None]
         with untraced():
-            pairs = [(each, each.grad) for each in params if each.grad is not None and is_readable(each.grad)]
-            edges = pairs[:_NUM_EDGE] + pairs[_NUM_EDGE:][-_NUM_EDGE:]
-            self._seen = [_Seen(weakref.ref(param), grad._version, fingerprint(grad)) for param, grad in edges]
+            self._seen = [
+                _Seen(weakref.ref(param), grad._version, fingerprint(grad) if by_value else None)
+                for ordered in (pairs, reversed(pairs))
+                for param, grad in itertools.islice((pair for pair in ordered if is_readable(pair[1])), _NUM_EDGE)
+            ]
 
     def begin_backward(self) -> None:
         """Run before any backward pass."""
         while self._seen:
             seen = self._seen.pop()
             gradient = getattr(seen.param(), "grad", None)
-            if gradient is not None and is_readable(gradient):
+            if gradient is None or not is_readable(gradient):
+                continue
+            is_same = gradient._version == seen.version
+            if seen.values is not None or not is_same:
                 with untraced():
                     found = fingerprint(gradient)
-                is_same = gradient._version == seen.version and np.array_equal(found.values, seen.values.values)
+                is_same &= seen.values is not None and np.array_equal(found.values, seen.values.values)
                 self.is_changed |= bool(found.norm) and not is_same

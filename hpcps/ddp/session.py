@@ -24,18 +24,9 @@ from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.assignment_client import AssignmentClient
 from hpcps.ddp.balancer import Balancer
 from hpcps.ddp.balancing_switch import DATA_PARALLEL, BalancingSwitch
-from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.even_steps import EvenSteps, report_even
 from hpcps.ddp.gathers import gather_parts, uneven_lengths
-from hpcps.ddp.guards import DriftGuard
-from hpcps.ddp.inspection import (
-    BatchNorm,
-    first_tensor,
-    is_scaled,
-    leading_length,
-    random_digest,
-    size_dependent_layers,
-)
+from hpcps.ddp.inspection import BatchNorm, first_tensor, is_scaled, leading_length
 from hpcps.ddp.kept_batches import Reuse
 from hpcps.ddp.loaders import Loaders, Match, Status, is_replay
 from hpcps.ddp.local_steps import LocalSteps
@@ -43,14 +34,12 @@ from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.micro_batch_slot import MicroBatchSlot
 from hpcps.ddp.models import Model, Models, ModelState, objection
 from hpcps.ddp.notices import Notices
-from hpcps.ddp.partial_gradients import PartialGradients
 from hpcps.ddp.phases import Event, Phase
 from hpcps.ddp.reduction import Reduction, needs_torch
 from hpcps.ddp.shadows import balanced_copy
-from hpcps.ddp.shared_state import SharedState
+from hpcps.ddp.state_checks import StateChecks
 from hpcps.ddp.streams import Streams
 from hpcps.ddp.timing import Timing
-from hpcps.ddp.update_guard import UpdateGuard
 from hpcps.ddp.weighting import LossWeighting
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
@@ -58,7 +47,6 @@ from hpcps.torch.device.devices import is_capturing
 from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.sharded.model import ShardedModel
-from hpcps.torch.step.first_gradient import FirstGradient
 from hpcps.torch.trace.compiled_calls import keeping_stopped_traces, release_stopped_traces
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.interfaces import LoopHooks
@@ -75,19 +63,16 @@ class Session(LoopHooks):
         job: the worker's job.
         notices: what the user is told.
         has_moved_batches: the workers have run different numbers of micro-batches.
+        checks: the checks of the script's state.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
         self.has_moved_batches = False
-        self._shared_state: SharedState | None = None
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
         self.notices.say_unused_settings()
-        self._compares = worker.config.capacity.compare_batches > 0
         self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_batch_size)
-        self._first_gradient: FirstGradient | None = None
-        self._update_guard: UpdateGuard | None = None
         self._timing = Timing(worker)
         self._even_steps = EvenSteps(self.notices)
         self._feed = AssignmentClient(job.loop)
@@ -100,14 +85,12 @@ class Session(LoopHooks):
         self._switch = BalancingSwitch(worker, self.notices, is_uneven=lambda: self._balancer.is_uneven)
         self._models = Models(worker, self.notices)
         self._local = LocalSteps(job.loop, self.notices, before_regroup=self._balancer.before_regroup)
-        self._partial_gradients = PartialGradients()
+        self.checks = StateChecks(worker, self.notices, balancer=self._balancer, switch=self._switch)
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)
         self._phase = Phase.BETWEEN_BATCHES
         self._draws_at_begin = 0
         self._uses_join = False
-        self._random_before: int | None = None
-        """The generators' digest, during a model's first forward pass."""
         self._is_captured = False
         """The latest forward pass was captured into a graph, which will be replayed without hpcps."""
         self._in_backward: list[ModelState] = []
@@ -144,15 +127,9 @@ class Session(LoopHooks):
 
     def compare_state(self, find: Callable[[], Iterable[Any]]) -> None:
         """Check that the tensors among some objects stay equal on all workers, if they are in the even steps."""
-        if self._balances and self._worker.config.sync_mode == "sync":  # groups differ on purpose
-            self._shared_state = SharedState(self._worker, find)
+        self.checks.compare_state(find)
 
     # --- a batch ---------------------------------------------------------------------------------------
-
-    @property
-    def shared_state(self) -> SharedState | None:
-        """Compares the script's state between the workers, if `compare_state` has asked for that."""
-        return self._shared_state if self._balances else None
 
     @property
     def ddp_models(self) -> list[DistributedDataParallel]:
@@ -197,7 +174,7 @@ class Session(LoopHooks):
             self.loaders.skips.note_forward()
             self._local.on_read()
             if not self._phase.has_open_batch:
-                self._weighting.pause_watches()
+                self._weighting.late.pause()
             return
         if isinstance(model, ShardedModel):
             syncs = model.syncs
@@ -206,7 +183,7 @@ class Session(LoopHooks):
             self._uses_join = model._join_config.enable
             syncs = model.require_backward_grad_sync
             reason = needs_torch(model, is_first=not state.is_started)
-        self._weighting.pause_watches()  # a merge has numbers that differ between groups
+        self._weighting.late.pause()  # a merge has numbers that differ between groups
         self._local.before_training(may_be_last=syncs or self._place is not None)
         if self._uses_join:
             reason = "the script uses Join"
@@ -216,8 +193,7 @@ class Session(LoopHooks):
             with unintercepted(), untraced():
                 self._start(model, state, reason)
         self._local.begin_forward(model, state)
-        if self.shared_state is not None:
-            self.shared_state.begin_forward(state.params.values())
+        self.checks.begin_forward(state)
         if self._place is not None:
             self._place.begin_forward(inputs, syncs=syncs)
         continues = self._phase.has_open_batch and self._is_same_batch()
@@ -244,9 +220,7 @@ class Session(LoopHooks):
             if state.bypasses and isinstance(model, DistributedDataParallel):
                 model.require_backward_grad_sync = model.require_forward_param_sync = True
             state.is_running = state.bypasses = False
-            if self._random_before is not None and self._random_before != random_digest():
-                self.notices.say_differs("random draws in its forward pass")
-            self._random_before = None
+            self.checks.end_forward()
             self._weighting.end_forward(outputs)
             if self._place is not None:
                 self._place.end_forward(outputs)
@@ -254,7 +228,7 @@ class Session(LoopHooks):
     def weigh(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
         release_stopped_traces()
-        self._partial_gradients.begin_backward()
+        self.checks.partial_gradients.begin_backward()
         if self._is_captured:
             return
         waiting = self._models.awaiting(losses)
@@ -267,12 +241,7 @@ class Session(LoopHooks):
             with untraced():
                 if is_scaled(losses):
                     self._models.exchange.note_scaled()
-        if self.shared_state is not None and any(state.syncs for state in waiting):
-            self.shared_state.begin_backward()
-        if self._partial_gradients.is_changed and self._batch.source is not None:
-            self._batch.source.loader.veto = EvenReason.PARTIAL
-        # hpcps compare undoes the updates that `may_cut` waits for, and compares the replicas itself.
-        self._balancer.may_activate = self._compares or self.shared_state is None or self.shared_state.may_cut
+        self.checks.begin_backward(self._batch, syncs=any(state.syncs for state in waiting))
         if self._place is not None:
             self._timing.discount(self._place.begin_backward(losses))
         elif self._balances and self._is_quiet:
@@ -281,6 +250,7 @@ class Session(LoopHooks):
             loss = self._weighting.read(losses, gradients, self._batch)
             self._weights += self._balancer.weigh(loss, self._batch, syncs=any(state.syncs for state in waiting))
             self._batch = self._batch._replace(is_new=False)
+            self._weighting.late.before_backward()
         else:
             self.loaders.take_active()
 
@@ -288,6 +258,7 @@ class Session(LoopHooks):
         """Run when a backward pass has returned to the script."""
         if self._place is not None:
             self._place.after_backward()
+        self._weighting.late.after_backward()
 
     def on_backward(self, model: ShardedModel) -> None:
         """Run inside a backward pass that reaches a sharded model, any number of times."""
@@ -330,7 +301,7 @@ class Session(LoopHooks):
         self._timing.close()
         self._weighting.close()
         self._balancer.close()
-        self._replace_guard(None)
+        self.checks.close()
         self._models.close()
         self.loaders.skips.close()
 
@@ -358,41 +329,19 @@ class Session(LoopHooks):
         state.is_started = True
         self._local.start(model, state, needs_torch=reason)
         self._weighting.note_new_model()
-        if isinstance(model, ShardedModel) or getattr(model, "_comm_hooks", None):
-            self._shared_state = None  # the ranks' states may differ on purpose
         self._balancer.may_move = self._worker.config.partition.micro_batches and not self._models.has_sharded
-        if isinstance(model, ShardedModel):
-            self._replace_guard(UpdateGuard(model))
-        elif not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
-            self._replace_guard(None)
-            self._balancer.replicas.watch(list(state.params.values()))
         if not self._timing.num_batches:
             self.notices.check_frameworks()
             model_bytes = sum(param.nbytes for param in state.params.values())
             event = OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes)
             self._worker.client.report(event)
-            if self._compares and self._models.has_sharded:
-                self.notices.warn("hpcps compare measures only the speed of a sharded model, and not its gradients")
-            elif self._compares:
-                self._first_gradient = FirstGradient(self._worker, self.ddp_models)
-                self._first_gradient.before_fetch()
-                self._balancer.fixed_partition = self._first_gradient.partition
-        if self._balances and (layers := size_dependent_layers(model.module)):
-            self.notices.say_differs(layers)
+            self.checks.start_comparison(self.ddp_models, has_sharded=self._models.has_sharded)
         if self._balances:
             self.streams.follow_latest(
                 group=getattr(model, "process_group", torch.distributed.group.WORLD), device=model.device
             )
         self._models.choose_reduction(model, needs_torch=reason)
-        if self._balances and "dropout" not in size_dependent_layers(model.module):
-            self._random_before = random_digest()
-
-    def _replace_guard(self, guard: UpdateGuard | None) -> None:
-        """Guard the updates of a sharded model from now on, or else compare replicas."""
-        if self._update_guard is not None:
-            self._update_guard.close()
-        self._update_guard = guard
-        self._balancer.replicas = guard or DriftGuard()
+        self.checks.start(model, state)
 
     def _leave_to_graph(self, state: ModelState) -> None:
         """Run in place of a forward pass's own work while it is captured, when the host may not wait for the device."""
@@ -457,9 +406,10 @@ class Session(LoopHooks):
     def _end_compute(self) -> None:
         """Run at the end of backward, before DDP waits for its own all-reduce."""
         synced = [state for state in self._in_backward if state.syncs]
-        if self._balances and self._place is None and not synced:
+        if self._balances and (self._place is None or self.has_moved_batches) and not synced:
             replicated = (state for state in self._in_backward if not self._models.has_sharded)
-            self._partial_gradients.end_backward(param for state in replicated for param in state.params.values())
+            params = (param for state in replicated for param in state.params.values())
+            self.checks.partial_gradients.end_backward(params, by_value=self._place is None)
         for hook in self._weights:
             hook.remove()
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph
@@ -490,10 +440,7 @@ class Session(LoopHooks):
     def _end_step(self) -> None:
         num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
-        if self.shared_state is not None:
-            self.shared_state.end_step(is_uneven=self._is_uneven, has_moved=self.has_moved_batches)
-        if self._update_guard is not None:
-            self._update_guard.note_gradients(self._batch)
+        self.checks.end_step(self._batch, is_uneven=self._is_uneven, has_moved=self.has_moved_batches)
         loader = self._batch.source.loader if self._batch.source is not None else None
         if self._place is not None and self._place.shape is not None:
             self._feed.advance(self._place.shape)
@@ -502,7 +449,5 @@ class Session(LoopHooks):
             report_even(self._worker, self._feed, loader=loader, num_samples=num_samples, num_batches=num_batches)
             if self._balances and self._place is None:
                 self._even_steps.explain(loader, may_move=self._balancer.may_move)
-        if self._first_gradient is not None:
-            self._first_gradient.save()
-            self._balancer.fixed_partition = self._first_gradient.partition
+        self.checks.save_gradient()
         self._local.end_step()

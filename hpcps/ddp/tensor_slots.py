@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -15,7 +16,7 @@ from hpcps.core.instances import instances
 from hpcps.ddp.fingerprints import Fingerprint, fingerprint, is_readable
 from hpcps.torch.trace.op_trace import untraced
 
-__all__ = ["Slot", "evenly_spaced", "process_objects", "slots_of"]
+__all__ = ["Census", "Slot", "evenly_spaced", "process_objects", "slots_of"]
 
 _Item = TypeVar("_Item")
 _Getter: TypeAlias = Callable[[], object]
@@ -23,6 +24,8 @@ _KINDS = (torch.Tensor, torch.nn.Module, torch.optim.Optimizer)
 _MAX_NAMED = 4096
 _MAX_LOOSE = 512
 """Tensors of modules and optimizers, and others, that get a slot. A dataset may hold millions."""
+_SEARCH_COST_FRAC = 0.002
+"""Of the run's time, for finding the objects that the script has made since the last search."""
 
 
 @dataclass(slots=True)
@@ -50,6 +53,59 @@ class Slot:
             return None
         with untraced():
             return fingerprint(tensor)
+
+
+class Census:
+    """Weak references to a script's modules, and to its tensors outside modules and optimizers.
+
+    Attributes:
+        find: returns the tensors, modules and optimizers to look at.
+    """
+
+    def __init__(self) -> None:
+        self.find: Callable[[], Iterable[Any]] = tuple
+        self._modules: list[weakref.ref[torch.nn.Module]] = []
+        self._tensors: list[weakref.ref[torch.Tensor]] = []
+        self._found: list[weakref.ref[torch.Tensor]] | None = None
+        self._batches: list[weakref.ref[torch.Tensor]] = []
+        self._next_s = 0.0
+
+    def search(self) -> list[Any]:
+        """Return the result of `find`, and remember it."""
+        began_s = time.monotonic()
+        objects = list(self.find())
+        self._modules = [weakref.ref(each) for each in objects if issubclass(type(each), torch.nn.Module)]
+        others = {id(get()) for _, get in _named_places(objects)} | {id(each()) for each in self._batches}
+        tensors = (each for each in objects if type(each) in (torch.Tensor, torch.nn.Parameter) and each.is_leaf)
+        # DDP marks its used parameters in such a vector, which a trace has made visible to Python.
+        tensors = (each for each in tensors if (each.dtype, each.dim()) != (torch.int32, 1))
+        loose = heapq.nlargest(_MAX_LOOSE, (each for each in tensors if id(each) not in others), key=_likeness_to_state)
+        self._found = [weakref.ref(each) for each in loose]
+        self._next_s = began_s + (time.monotonic() - began_s) / _SEARCH_COST_FRAC
+        return objects
+
+    def refresh(self) -> None:
+        """Run between two steps. New tensors count from the next call on, when a loop has replaced its variables."""
+        if self._found is not None:
+            self._tensors = self._found
+            self._found = None
+        elif time.monotonic() >= self._next_s:
+            self.search()
+
+    def modules(self) -> list[torch.nn.Module]:
+        """Return those that still exist."""
+        return [found for each in self._modules if (found := each()) is not None]
+
+    def note_batches(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Leave out the tensors of the coming step's batches, of which the last may outlive it."""
+        self._batches = [weakref.ref(each) for each in tensors]
+        ids = {id(each()) for each in self._batches}
+        for known in (self._tensors, self._found or []):
+            known[:] = [each for each in known if id(each()) not in ids]
+
+    def tensors(self) -> list[torch.Tensor]:
+        """Return those that still exist."""
+        return [found for each in self._tensors if (found := each()) is not None]
 
 
 def process_objects() -> list[Any]:

@@ -30,11 +30,14 @@ from hpcps.ddp.notices import Notices
 from hpcps.ddp.prediction import Prediction
 from hpcps.ddp.weights import KEY, NUM_FACTS, Floats, Part, Weight
 from hpcps.errors import DataError
+from hpcps.torch.intercept.patches import watch_exports
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.loss.graph import LossTerm, TermKind, read_terms
 from hpcps.torch.loss.proof import Count
 from hpcps.torch.loss.python_numbers import local_number
 from hpcps.torch.loss.trial import LossTrial, Objection
+from hpcps.torch.trace.blind_spots import BlindSpot
+from hpcps.torch.trace.loss_trace import note_export
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.trace.padding_trial import ObservedBatch
 from hpcps.worker.context import WorkerContext
@@ -43,7 +46,8 @@ __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
 
 _NUM_INLINE = 4
 """Parts whose facts fit into the agreement; more need a second collective."""
-_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_PINNED, _HAS_READ, _NUMBERS, _CHANGED, _NUM_PARTS, _FACTS = range(10)
+_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_PINNED, _HAS_READ, _NUMBERS = range(7)
+_CHANGED, _HAS_NOTICES, _NUM_PARTS, _FACTS = range(7, 11)
 NUM_COLUMNS = _FACTS + _NUM_INLINE * NUM_FACTS
 _OBJECTIONS = (None, *Objection)
 
@@ -76,6 +80,9 @@ class LossWeighting:
         worker: this worker.
         notices: what the user is told.
         discount: receives the time that the analysis has added to a batch.
+
+    Attributes:
+        late: the watches between two trials.
     """
 
     def __init__(self, worker: WorkerContext, *, notices: Notices, discount: Callable[[float], None]) -> None:
@@ -83,7 +90,7 @@ class LossWeighting:
         self._notices = notices
         self._setting = worker.config.loss
         self._trial = LossTrial(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
-        self._late = LateChanges(self._trial)
+        self.late = LateChanges(self._trial, notices)
         self._prediction = Prediction()
         self._matching = PartMatching()
         self._tried_loader: Callable[[], object] = lambda: None
@@ -116,34 +123,32 @@ class LossWeighting:
         """Run before a training forward pass; ``batch`` is None if its loss will not be read."""
         if batch is None:
             self._trial.stop()
-            self._late.begin_forward(inputs, None)
+            self.late.begin_forward(inputs, None)
             return
         loader = batch.source.loader if batch.source is not None else None
         if loader is not None and loader is not self._tried_loader():
             self._tried_loader = weakref.ref(loader)
+            watch_exports(note_export)
             if not batch.is_uneven and loader.status is Status.UNDECIDED:  # the next phase may have another loss
                 self._trial.restart()
-                self._late.clear()
+                self.late.restart()
                 self.note_new_model()
         self._observed = None
         if loader is not None and loader.status is Status.UNDECIDED:
             self._observed = loader.observe(inputs, batch)
         self._trial.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
-        self._late.begin_forward(inputs, batch)
-
-    def pause_watches(self) -> None:
-        """Look for no late change until the next training forward pass."""
-        self._late.pause()
+        self.late.begin_forward(inputs, batch)
+        self._say_unverified(batch)
 
     def expect(self, size: int, share: float) -> None:
         """Run when an uneven batch is drawn."""
         self._trial.expect(size, share)
-        self._late.expect()
+        self.late.expect()
 
     def end_forward(self, outputs: object) -> None:
         """Run after any forward pass."""
         self._trial.end_forward(outputs)
-        self._late.end_forward()
+        self.late.end_forward()
 
     def before_gather(self) -> None:
         """Run before the script's gather."""
@@ -153,14 +158,14 @@ class LossWeighting:
         """Run after a gather of tensors whose lengths differ; see `LossTrial.after_uneven_gather`."""
         self._gather_name = name
         self._trial.after_uneven_gather(parts, has_new_batch=has_new_batch)
-        self._late.after_uneven_gather(parts)
+        self.late.after_uneven_gather(parts)
 
     def read(
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> LossReading:
         """Run before a backward pass from these losses, which starts with these gradients."""
         self._trial.end_gathers(losses, batch)
-        self._late.pause()
+        self.late.pause()
         if self._observed is not None:
             with untraced():
                 self._observed.watch(losses)
@@ -169,12 +174,12 @@ class LossWeighting:
         # After skipped batches, a worker whose size the partition keeps may take a cut batch for an earlier, even one.
         may_be_cut = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
         if reading.is_predicted and not (may_be_cut or self._trial.is_running):
-            self._late.read(losses, (), batch)
+            self.late.read(losses, (), batch)
             return reading  # the gradient is torchrun's as it stands
         self._backward_site = script_site()
         with untraced():
             reading.parts = self._read_parts(losses, gradients, batch)
-            self._late.read(losses, reading.parts, batch)
+            self.late.read(losses, reading.parts, batch)
             if not self._trial.has_passed and self._setting == "auto":
                 self._tried_weights = weights.describe(reading.parts)
             # Only with a single sample can a clamped count pass for one that follows the batch size.
@@ -196,7 +201,8 @@ class LossWeighting:
             trial.has_pinned,
             trial.has_read_statistic,
             trial.numbers_digest,
-            self._late.numbers_digest,
+            self.late.numbers_digest,
+            bool(self._notices.unshared),
             len(loss.parts),
         ]
         return [*head, *loss.facts[: _NUM_INLINE * NUM_FACTS]]
@@ -205,19 +211,25 @@ class LossWeighting:
         """Judge all workers' `columns`. Collective over the workers."""
         objection = _OBJECTIONS[int(columns[:, _OBJECTION].max())]
         digests = columns[:, _NUMBERS]
-        if objection is None and self._late.compare_numbers(columns[:, _CHANGED], self._rows):
+        if columns[:, _HAS_NOTICES].any():
+            self._notices.share()
+        if objection is None and self.late.compare_numbers(columns[:, _CHANGED], self._rows):
             objection = Objection.LATE_NUMBER
         self._has_objected = objection is not None
         if objection is not None:
             return Verdict(False, objection.describe(self._site(objection)))
         may_be_local = columns[:, _HAS_READ].any() and digests.all()
-        if may_be_local and (place := self._local_number()) is not None:
+        if (may_be_local or (digests.all() and np.ptp(digests))) and (place := self._local_number()) is not None:
             site = self._trial.used_numbers.sites.get(place, self._backward_site)
-            return Verdict(False, Objection.NUMBER.describe(site))
+            if may_be_local:
+                return Verdict(False, Objection.NUMBER.describe(site))
+            self._trial.unverified.add(BlindSpot.NUMBER, site)
         # A number that is computed from a statistic differs between workers only if that statistic does.
         statistics = self._rows(self._trial.statistics_digests).T if may_be_local else ()
-        if any(each[0] and not np.ptp(each) for each in statistics) and not self._trial.compare_further():
-            self._late.watch_numbers()
+        equal = [index for index, each in enumerate(statistics) if each[0] and not np.ptp(each)]
+        if equal and not self._trial.compare_further():
+            self._trial.doubt_statistics(equal)
+            self.late.watch_numbers()
         return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
 
     def apply(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> list[RemovableHandle]:
@@ -261,19 +273,19 @@ class LossWeighting:
     def close(self) -> None:
         """End a running trial."""
         self._trial.stop()
-        self._late.pause()
+        self.late.close()
 
     @property
     def last_column(self) -> float:
         """This worker's number for `last_verdict`."""
-        return self._late.numbers_digest
+        return self.late.numbers_digest
 
     def last_verdict(self, column: Floats) -> None:
         """Report a change after the latest `verdict`, which several groups ask for only now and then.
 
         Collective over the workers, whose scripts have all ended.
         """
-        self._late.compare_numbers(column, self._rows)
+        self.late.compare_numbers(column, self._rows)
         objection = self._trial.objection
         if objection in (Objection.LATE_GATHER, Objection.LATE_NUMBER) and not self._has_objected:
             self._notices.warn(objection.describe(self._site(objection)), is_local=True)
@@ -311,7 +323,11 @@ class LossWeighting:
             if part.count is Count.NOTHING and weight.is_by_count and weight.is_known:
                 self._counted.add(part.key)
             found.append((part, weight))
-        if np.ptp(table[:, :, KEY], axis=0).any():
+        have_other_parts = np.ptp(table[:, :, KEY], axis=0).any()
+        if have_other_parts or self._own_multipliers:
+            self._trial.unverified.note_other_loss()
+        self._say_unverified(loss.batch)
+        if have_other_parts:
             self._prediction.has_failed = True
         else:
             self._prediction.note(found, samples=samples, shares=shares, is_uneven=loss.batch.is_uneven)
@@ -324,6 +340,11 @@ class LossWeighting:
             return []
         self._explain(found)
         return found
+
+    def _say_unverified(self, batch: Match) -> None:
+        if batch.is_uneven and self._setting == "auto":
+            for claim in self._trial.unverified.take(self._worker.metrics.num_steps):
+                self._notices.say_unverified(claim)
 
     def _local_number(self) -> int | None:
         """Return the place of a Python number that comes from a local batch. Collective over the workers."""

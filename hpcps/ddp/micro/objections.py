@@ -13,6 +13,7 @@ _ONCE = "do that once per optimizer step, after its last backward pass (in Light
 class Objection(enum.Enum):
     """A cause, with a place for the script's file and line, and its remedy. Where several hold, the last is given."""
 
+    CHANGES = "a micro-batch updates {what}, which outlives it", _ONCE
     TOTAL = (
         "a micro-batch adds a value to a tensor that outlives it{at}, such as a total of the losses",
         "if only its sum over all ranks is used, pass micro_batches=True to the adapter's Accelerator or Trainer; in"

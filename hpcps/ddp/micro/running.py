@@ -26,6 +26,7 @@ from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.leftovers import Leftovers
 from hpcps.ddp.micro.loop_watch import LoopWatch
 from hpcps.ddp.micro.objections import Finding, Objection
+from hpcps.ddp.micro.state_watch import StateWatch
 from hpcps.ddp.micro.trial import Trial, late_objection
 from hpcps.errors import DataError
 from hpcps.torch.intercept.sites import script_site
@@ -49,6 +50,7 @@ class Step:
         traced: their places in the step.
         leftovers: observes what they leave behind.
         watch: lists the operators of the first micro-batch, if none is traced.
+        state: compares the long-lived state.
         sites: None if the workers run in lockstep; else where collectives are known to allow a local result.
         all_call: returns whether all workers call a further collective in a micro-batch that they run together,
             given whether this one does. None where they need not ask.
@@ -67,6 +69,7 @@ class Step:
     traced: range = range(0)
     leftovers: Leftovers | None = None
     watch: LoopWatch | None = None
+    state: StateWatch | None = None
     sites: set[str] | None = None
     all_call: Callable[[bool], bool] | None = None
     batches: list[MicroBatch] = field(default_factory=list)
@@ -119,6 +122,8 @@ class MicroBatch:
     def begin(self, batch: object) -> None:
         """Run before the script gets the batch."""
         step = self._step
+        if step.state is not None and self.is_last:
+            step.state.compare()
         if step.trial is not None:
             self._num_collectives = num_collectives(step.group)
         if self._flow is not None and step.leftovers is not None:
@@ -174,6 +179,8 @@ class MicroBatch:
             if self._step.leftovers is not None and self._index:
                 self._step.leftovers.end_forward(script_site())
         self._inputs = None
+        if self._step.state is not None:
+            self._step.state.end_forward()
         if self._loop_watch is not None:
             self._loop_watch.enter_body(is_after_backward=bool(self.work))
 

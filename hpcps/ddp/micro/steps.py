@@ -23,11 +23,8 @@ from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard
 from hpcps.ddp.inspection import leading_length
 from hpcps.ddp.micro import constants
 from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
-from hpcps.ddp.micro.flow import BatchFlow
-from hpcps.ddp.micro.leftovers import Leftovers
-from hpcps.ddp.micro.loop_watch import LoopWatch
+from hpcps.ddp.micro.late_effects import LATE, LateEffects
 from hpcps.ddp.micro.objections import Finding, Objection
-from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.running import MicroBatch, Step
 from hpcps.ddp.micro.trial import Trial
 from hpcps.ddp.packing import snapshot
@@ -44,10 +41,7 @@ _FINE_STEPS = 4
 """Accumulation steps from which whole batches balance about as well as batch sizes do."""
 _TRIAL_INTERVAL = 512
 """Steps after which the trial is repeated."""
-_AFTER_CHANGE = range(1, 3)
-"""The micro-batches that are probed when the first has run new operators. Only two show a tensor that is rebound."""
-_LATE = "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
-_OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _NUM_STEPS, _SAMPLED = range(5)
+_OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _HAS_NOTICES, _NUM_STEPS, _SAMPLED = range(6)
 _OBJECTIONS = (None, *Objection)
 
 
@@ -76,6 +70,7 @@ class WholeSteps:
         allows_totals: the script has asked for moving, so it may add up its losses.
         prefers_cutting: the steps have so few micro-batches that these move only if they cannot be cut.
         is_open_ended: any step may be the last, so each is watched for a side effect that begins in it.
+        owners: objects besides the modules in whose attributes a micro-batch may count.
 
     Attributes:
         is_active: False once the loop is left to the session.
@@ -92,6 +87,7 @@ class WholeSteps:
         allows_totals: bool = False,
         prefers_cutting: bool = False,
         is_open_ended: bool = False,
+        owners: Sequence[Any] = (),
     ) -> None:
         self.is_active = True
         self.is_uneven = False
@@ -100,21 +96,17 @@ class WholeSteps:
         self._worker = session.job.loop.worker
         self._num_steps = num_steps
         self._may_cut = may_cut
-        self._allows_totals = allows_totals
         self._prefers_cutting = prefers_cutting
         self._dealer = Dealer(self._worker)
         self._hand: Hand | None = None
         self._replicas = DriftGuard()
         self._trial: Trial | None = Trial(self._worker.num_workers, is_first=True)
-        self._probes = Probes()
-        self._watch = LoopWatch() if is_open_ended else None
-        self._wants_trial = False
+        self._effects = LateEffects(session, allows_totals=allows_totals, is_open_ended=is_open_ended, owners=owners)
         self._total_site = ""
         self._has_begun = False
         self._shape: LoaderSize | None = None
         """Known once it is decided that the batches stay whole."""
         self._sites: set[str] = set()
-        self._cache_sites: set[str] = set()
         self._num_dealt = 0
         self._num_draws = 0
         self._may_move = True
@@ -167,7 +159,7 @@ class WholeSteps:
         Returns:
             The context, whose value yields each batch and whether it is the last.
         """
-        self._probes.is_last_step = ends
+        self._effects.probes.is_last_step = ends
         return closing(self._step(drawn, model, count))
 
     def _step(
@@ -183,12 +175,12 @@ class WholeSteps:
             if not getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
                 self._replicas.watch([each for each in model.parameters() if each.requires_grad])
             step = Step(group=model.process_group, num_drawn=count, num_samples=0, trial=self._trial)
-            yield from self._run(step, drawn, model)
+            yield from self._run(step, drawn, model, own=())
         elif batches := [batch for batch, _ in drawn]:
             step = self._deal(batches, model)
             hand = self._hand
             placed = with_last(batches, len(batches)) if hand is None else with_last(hand.batches, len(hand.sizes))
-            yield from self._run(step, placed, model) if self.is_active else placed
+            yield from self._run(step, placed, model, own=batches) if self.is_active else placed
 
     @uncompiled
     def _deal(self, batches: list[_Batch], model: DistributedDataParallel) -> Step:
@@ -196,14 +188,16 @@ class WholeSteps:
             self.object(Objection.UNEVEN)
         offers = self._dealer.offer(batches, self._extras(), device=model.device)
         self._check_replicas(offers)
+        if offers.extras[:, _HAS_NOTICES].any():
+            self._session.notices.share()
         self._num_steps = self._num_steps or int(offers.extras[:, _NUM_STEPS].min())
-        state = self._session.shared_state
+        state = self._session.checks.shared_state
         if self._may_move and self.has_moved and state is not None and state.drifted:
             self._stop(Finding(Objection.DRIFTS, state.drifted), offers)
         elif self._trial is not None:
             self._judge(self._trial, offers)
         elif self._may_move and (not self._num_dealt % _TRIAL_INTERVAL or offers.extras[:, _WANTS_TRIAL].any()):
-            self._wants_trial = False
+            self._effects.wants_trial = False
             self._trial = Trial(self._worker.num_workers)
         if self._shape is not None:
             self._session.loaders.forget_passes()
@@ -231,7 +225,8 @@ class WholeSteps:
         trial = self._trial
         head = [0, 0] if trial is None else [_OBJECTIONS.index(trial.objection), trial.is_complete]
         sampled = self._replicas.sample(is_uneven=self.has_moved)
-        return [*head, self._wants_trial, self._steps_per_epoch(), *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
+        head += [self._effects.wants_trial, bool(self._session.notices.unshared), self._steps_per_epoch()]
+        return [*head, *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
 
     def _steps_per_epoch(self) -> int:
         """Estimate them, for the progress line, from the batches drawn since the previous step; 0 if unknown."""
@@ -263,7 +258,9 @@ class WholeSteps:
         self._total_site = trial.total_site
         if finding is not None:
             self._stop(finding, offers)
-        elif self._shape is None:
+            return
+        self._effects.pass_trial()
+        if self._shape is None:
             self._shape = LoaderSize(offers.num_samples, self._num_steps, True)
             self._session.notices.say(
                 f"balancing whole micro-batches: {len(offers.owners)} per step; a faster worker runs more micro-batches"
@@ -273,7 +270,7 @@ class WholeSteps:
     def _stop(self, finding: Finding, offers: Offers) -> None:
         self._trial = None
         self._session.notices.at_close = ""
-        late = _LATE if self.has_moved else ""
+        late = LATE if self.has_moved else ""
         self._may_move = False
         if self._shape is None and not self._may_cut:
             self._shape = LoaderSize(offers.num_samples, self._num_steps)
@@ -320,29 +317,16 @@ class WholeSteps:
                 " they log cover this worker's micro-batches, and a sum over the ranks, such as num_tokens, is this"
                 " worker's times their number, so it is too high on a fast worker"
             )
-
-    def _observe(self, step: Step) -> None:
-        num_batches = len(self._hand.sizes) if self.is_uneven and self._hand is not None else 0
-        if step.trial is not None:
-            self._trace(step, step.trial.flow, range(step.trial.num_traced))
-        elif num_batches > 1 and self._probes.take(self._num_dealt):
-            self._trace(step, BatchFlow(notes_values=False), range(1))
-        elif num_batches >= _AFTER_CHANGE.stop:
-            step.watch = self._watch
-
-    def _trace(self, step: Step, flow: BatchFlow, traced: range) -> None:
-        step.flow = flow
-        step.traced = traced
-        models = self._session.ddp_models
-        step.leftovers = Leftovers(
-            models, is_alive=flow.is_alive, allows_totals=self._allows_totals, cache_sites=self._cache_sites
-        )
+            self._session.notices.say_unverified(
+                f"that the script does not branch on the results of the collectives at {', '.join(sorted(self._sites))}"
+            )
 
     def _run(
-        self, step: Step, placed: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel
+        self, step: Step, placed: Iterator[tuple[_Batch, bool]], model: DistributedDataParallel, *, own: Sequence[Any]
     ) -> Iterator[tuple[_Batch, bool]]:
         features = []
-        self._observe(step)
+        num_batches = len(self._hand.sizes) if self.is_uneven and self._hand is not None else 0
+        self._effects.begin_step(step, own, num_batches=num_batches, number=self._num_dealt)
         try:
             for drawn, is_last in placed:
                 # Only the script refers to a copy, so a part of it that survives is one that the script has kept.
@@ -359,8 +343,7 @@ class WholeSteps:
                     place.end()
                     self._session.set_place(None)
                 place.leave()
-                if step.watch is not None and len(step.batches) == 1 and step.watch.take_change():
-                    self._trace(step, BatchFlow(notes_values=False), _AFTER_CHANGE)
+                self._effects.end_batch(step)
         finally:
             self._end(step, features, model)
 
@@ -374,17 +357,7 @@ class WholeSteps:
             step.trial.end_step([each.calls for each in step.batches])
             if not step.has_synced:
                 step.trial.object(Objection.SYNCS, script_site())
-        if step.trial is not None and step.leftovers is not None:
-            step.trial.total_site = step.trial.total_site or step.leftovers.total_site
-            for finding in step.leftovers.findings:
-                step.trial.object(*finding)
-        elif step.leftovers is not None:
-            self._probes.note_cost(sum(each.overhead_s for each in step.batches) + step.overhead_s)
-            if step.leftovers.findings:
-                finding = step.leftovers.findings[0]
-                self._wants_trial = True
-                self._session.notices.at_close = f"whole micro-batches have moved, but {finding}{_LATE}"
-        self._wants_trial |= step.has_new_site
+        self._effects.end_step(step)
         if step.has_synced:  # so the device has finished, and reading the times does not wait
             seconds = np.array([sum(span.seconds() for span in each.work) - each.overhead_s for each in step.batches])
             seconds[[each.is_traced for each in step.batches]] = 0.0  # among them is the first, which loads kernels

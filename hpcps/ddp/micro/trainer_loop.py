@@ -122,6 +122,7 @@ class _DeferredStep:
             may_cut=not is_asked,
             allows_totals=is_asked,
             prefers_cutting=not is_fine,
+            owners=[self._trainer],
         )
         self._is_inside_step = False
         self._calls = []

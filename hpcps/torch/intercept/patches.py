@@ -16,6 +16,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from hpcps.core.patching import is_patched, patch
 from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.sites import is_own_call
 
 __all__ = [
     "DIFFERENTIABLE_GATHER",
@@ -26,6 +27,7 @@ __all__ = [
     "watch_clipping",
     "watch_ddp",
     "watch_exhaustion",
+    "watch_exports",
     "watch_fetches",
     "watch_gathers",
     "watch_streams",
@@ -103,6 +105,25 @@ def watch_clipping(watcher: ClipWatcher | None) -> None:
         return original(lists, *args, **kwargs)
 
     patch(module, "_group_tensors_by_device_and_dtype", lambda _: group)
+
+
+@functools.cache
+def watch_exports(watcher: Callable[[torch.Tensor], None]) -> None:
+    """Call ``watcher(tensor)`` when Python reads a tensor under a dispatch mode, which sees no operator for that."""
+
+    def watched(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def export(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+            if torch._C._len_torch_dispatch_stack() and not is_own_call():
+                watcher(tensor)
+            return original(tensor, *args, **kwargs)
+
+        export.__module__ = "torch"  # for pickle, which finds a function by its name
+        export.__qualname__ = f"Tensor.{original.__name__}"
+        return uncompiled(export)
+
+    for name in ("tolist", "numpy"):
+        patch(torch.Tensor, name, watched)
 
 
 def watch_batch_samplers(replace: Callable[[DataLoader[Any]], object]) -> None:

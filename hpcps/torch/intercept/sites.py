@@ -12,10 +12,11 @@ from types import FrameType
 
 import torch
 
-__all__ = ["definition_site", "script_site"]
+__all__ = ["definition_site", "is_in_library", "is_own_call", "script_site"]
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _PLUMBING = tuple(each + os.sep for each in (_PACKAGE, os.path.dirname(torch.__file__)))
+_PATHS = sysconfig.get_paths()
 _INSTALLED = tuple(f"{os.sep}{name}{os.sep}" for name in ("site-packages", "dist-packages"))
 
 
@@ -36,6 +37,22 @@ def script_site() -> str:
     return in_library
 
 
+def is_in_library() -> bool:
+    """Return whether the innermost call outside torch and hpcps is that of an installed package."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and _is_plumbing(frame.f_code.co_filename):
+        frame = frame.f_back
+    return not _is_script_file(frame.f_code.co_filename)
+
+
+def is_own_call() -> bool:
+    """Return whether hpcps itself has called the patch that asks this."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PLUMBING[1]):
+        frame = frame.f_back
+    return frame.f_code.co_filename.startswith(_PLUMBING[0])
+
+
 def definition_site(function: Callable[..., object]) -> str:
     """Return ``file:line`` of a function or method, or its ``repr`` if it has no source."""
     code = getattr(inspect.unwrap(function), "__code__", None)
@@ -45,12 +62,12 @@ def definition_site(function: Callable[..., object]) -> str:
 @functools.cache
 def _is_script_file(path: str) -> bool:
     """Return whether a source file is the user's, as opposed to Python's or an installed package's."""
-    is_entry_point = os.path.dirname(path) == sysconfig.get_path("scripts")
+    is_entry_point = os.path.dirname(path) == _PATHS["scripts"]
     return not (_is_plumbing(path) or is_entry_point or any(part in path for part in _INSTALLED))
 
 
 @functools.cache
 def _is_plumbing(path: str) -> bool:
     is_installed = any(part in path for part in _INSTALLED)
-    is_standard = path.startswith(sysconfig.get_path("stdlib") + os.sep) and not is_installed
+    is_standard = path.startswith(_PATHS["stdlib"] + os.sep) and not is_installed
     return is_standard or path.startswith(("<", *_PLUMBING))

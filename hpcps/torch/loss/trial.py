@@ -25,6 +25,8 @@ from hpcps.torch.loss.objections import BY_CAUSE, Objection
 from hpcps.torch.loss.proof import Count, Rule, assumed_rule, mixes_samples, prove, term_key
 from hpcps.torch.loss.python_numbers import UsedNumbers
 from hpcps.torch.loss.size_watch import SizeWatch
+from hpcps.torch.loss.unverified import Unverified
+from hpcps.torch.trace.blind_spots import BlindSpot
 from hpcps.torch.trace.gather_watch import GatherWatch
 from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GATHERED, OUTPUTS, LossTrace
 from hpcps.torch.trace.nested import tensors_in
@@ -89,6 +91,7 @@ class LossTrial:
         numbers_digest: a digest of the Python numbers behind the loss in that trial's last batch; 0 outside that batch.
         used_numbers: those numbers, and those of its first batch.
         num_items: the ``num_items_in_batch`` that transformers has passed to the last forward pass.
+        unverified: what the trials had to trust.
     """
 
     def __init__(
@@ -106,6 +109,7 @@ class LossTrial:
         self.numbers_digest = 0
         self.used_numbers = UsedNumbers()
         self.num_items: torch.Tensor | int | None = None
+        self.unverified = Unverified()
         self._num_workers = num_workers
         self._checks_terms = checks_terms
         self._discount = discount
@@ -158,6 +162,11 @@ class LossTrial:
         self.numbers_digest = 0
         self.used_numbers = UsedNumbers()
         return True
+
+    def doubt_statistics(self, indices: Iterable[int]) -> None:
+        """Record that these of the `statistics_digests` were equal on all workers, so their use could not show."""
+        for index in indices:
+            self.unverified.add(BlindSpot.READ, self._flow.total_sites[index])
 
     def number_watch(self) -> NumberWatch | None:
         """Return a watch that continues that comparison; None if the loss has no numbers."""
@@ -327,6 +336,7 @@ class LossTrial:
     def _finish(self, trace: OpTrace) -> None:
         with self._doubting():
             self._flow.follow(trace.take(), size=self._size)
+            self.unverified.end_trial(self._flow.blind_spots, trace)
         self.stop()
         if not self.has_passed:
             self._watch.learn(self._flow, size=self._size)
@@ -384,6 +394,7 @@ class LossTrial:
             if not self.has_passed:
                 self._first_causes |= {keys[term]: rule for term, rule in rules.items() if rule.cause}
             return
+        self.unverified.note_graph(losses)
         if flow.carried.is_found and not self.has_passed:
             self.add_objection(Objection.CARRIED, flow.carried.site)
         self.mixes_samples |= any(mixes_samples(term, flow) for term in keys)
@@ -409,6 +420,7 @@ class LossTrial:
     def _assume(self, key: int, count: Count) -> None:
         if self.objection is None:
             self._assumed.setdefault(key, (count, 0))
+            self.unverified.note_other_loss()
 
     def _check_size(self, numbers: frozenset[Number]) -> None:
         watch = self._watch

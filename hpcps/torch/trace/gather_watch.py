@@ -1,7 +1,7 @@
 """Follows the results of uneven gathers to the next loss, in the steps that no trial traces.
 
 A gather that has served a log may later feed the loss, which then assumes equal batch sizes. `GatherWatch` follows it
-to the loss of its own batch, and `KeptGathers` to that of the next. Only the operators from a gather on are watched.
+to the loss of its own batch, and `KeptGathers` to all later ones. Only the operators from a gather on are watched.
 """
 
 from __future__ import annotations
@@ -50,11 +50,9 @@ class GatherWatch(OpTrace):  # type: ignore[no-untyped-call]
 
 
 class KeptGathers(GatherWatch):  # type: ignore[no-untyped-call]
-    """Follows gathered rows to the losses of the next batch too, also through the model, if the script keeps any."""
+    """Follows gathered rows to later losses, also through the model, for as long as the script keeps any."""
 
     def __init__(self) -> None:
-        self._has_gathered = False
-        self._follows_batch = False
         self._input_site: str | None = None
         self._num_alive = 0
         self._concatenated = 0
@@ -63,21 +61,25 @@ class KeptGathers(GatherWatch):  # type: ignore[no-untyped-call]
 
     def note_gather(self, parts: object, site: str) -> None:
         """Record the result of a gather, and watch from here on."""
-        self._has_gathered = True
         self.resume()
         self.add(parts, site)
 
-    def begin_forward(self, inputs: object, *, is_new: bool) -> None:
-        """Run before a training forward pass, which may be the first on its batch."""
-        if is_new:
-            self._follows_batch = self._has_gathered
-            self._has_gathered = False
-        if self._follows_batch:
-            self._forget_freed()
-        if self._sites and (self._follows_batch or self._has_gathered):
-            self.resume()
-        else:
+    @property
+    def kept_site(self) -> str | None:
+        """The site of a gather whose rows, or tensors that are computed from them, still exist; else None."""
+        self._forget_freed()
+        return next(iter(self._sites.values()), None)
+
+    def follow_kept(self) -> None:
+        """Watch from here on if there are such rows."""
+        if self.kept_site is None:
             self.stop()
+        else:
+            self.resume()
+
+    def begin_forward(self, inputs: object) -> None:
+        """Run before a training forward pass."""
+        self.follow_kept()
         self._input_site = self._input_site or self.site_of(inputs)  # a compiled model hides their way on
 
     def site_behind(self, losses: object) -> str | None:
@@ -100,7 +102,8 @@ class KeptGathers(GatherWatch):  # type: ignore[no-untyped-call]
 
     def _forget_freed(self) -> None:
         """A script may keep the rows of a whole epoch, so many storages are checked only when they have doubled."""
-        if self._num_alive > _MANY_STORAGES and len(self._storages) < 2 * self._num_alive:
+        is_costly = self._num_alive > _MANY_STORAGES and len(self._storages) < 2 * self._num_alive
+        if is_costly and not all(self.expiry_of(each)() for each in self._storages):
             return
         for storage, reference in list(self._storages.items()):
             if reference.expired():  # type: ignore[no-untyped-call]

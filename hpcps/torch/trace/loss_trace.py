@@ -12,11 +12,25 @@ from collections import Counter
 from typing import Any
 
 import torch
+from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
+from hpcps.torch.intercept.patches import is_fetching
+from hpcps.torch.intercept.sites import is_in_library, script_site
 from hpcps.torch.trace.op_trace import Op, OpTrace, View, views_in
 from hpcps.torch.trace.pins import Pins, is_pinnable
 
-__all__ = ["BACKWARD", "FORWARD", "GATHERED", "GRADIENTS", "OUTPUTS", "REFILLED", "LossTrace", "takes_numbers"]
+__all__ = [
+    "BACKWARD",
+    "EXPORTED",
+    "FORWARD",
+    "GATHERED",
+    "GRADIENTS",
+    "OUTPUTS",
+    "REFILLED",
+    "LossTrace",
+    "note_export",
+    "takes_numbers",
+]
 
 FORWARD = "<forward>"
 """Marks a model's inputs. Its argument ``is_new`` says whether a new batch begins, and ``site`` where."""
@@ -26,6 +40,8 @@ BACKWARD = "<backward>"
 """Marks the start of a backward pass that is weighted."""
 GATHERED = "<gathered>"
 """Marks the result of a gather, at the script's line ``site``."""
+EXPORTED = "<exported>"
+"""Marks a tensor that ``tolist`` or ``numpy`` reads, at the script's line ``site``."""
 GRADIENTS = "<gradients>"
 """Marks the gradients that a backward pass has left in parameters."""
 REFILLED = "<refilled>"
@@ -112,6 +128,8 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
         self._written.update(view.storage for view in op.outputs)
         if op.is_backward:
             return
+        if op.name == "_local_scalar_dense":
+            op.args["is_in_library"] = is_in_library()
         name = op.name
         if name in _COPIES:  # they come and go with the device, the precision and the layout
             name = next((self._producers.get(view.storage, "") for view in views_in(op.args.values())), "")
@@ -126,6 +144,14 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
             params = self._trained
             self._trained = {}
             self.mark(GRADIENTS, [each.grad for each in params.values() if type(each.grad) is torch.Tensor])
+
+
+def note_export(tensor: torch.Tensor) -> None:
+    """Mark a tensor that Python reads without an operator, in this thread's running traces."""
+    if type(tensor) is torch.Tensor and not is_fetching() and torch._C._current_graph_task_id() == -1:
+        for mode in _get_current_dispatch_mode_stack():
+            if isinstance(mode, LossTrace) and not mode._is_stopped and mode.is_complete:
+                mode.mark(EXPORTED, tensor, site=script_site())
 
 
 def _some_bytes(tensor: torch.Tensor) -> bytes:

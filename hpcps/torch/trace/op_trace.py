@@ -10,7 +10,7 @@ import functools
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -137,6 +137,10 @@ class OpTrace(TorchDispatchMode):
         ops = self._ops
         self._ops = []
         return ops
+
+    def expiry_of(self, storage: int) -> Callable[[], bool]:
+        """Return a function that tells whether a storage of the trace has been freed."""
+        return self._storages[storage].expired
 
     def describe(self, value: Any) -> Any:
         """Replace the tensors in nested lists by their `View`, or by None if they have no plain storage."""

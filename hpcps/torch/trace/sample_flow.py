@@ -11,9 +11,10 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
+from hpcps.torch.trace.blind_spots import BlindSpot, BlindSpots
 from hpcps.torch.trace.carried_rows import CarriedRows
 from hpcps.torch.trace.constants import Constants
-from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GRADIENTS, OUTPUTS, REFILLED
+from hpcps.torch.trace.loss_trace import BACKWARD, EXPORTED, FORWARD, GRADIENTS, OUTPUTS, REFILLED
 from hpcps.torch.trace.number_flow import Number, NumberFlow, numbers_in
 from hpcps.torch.trace.op_trace import Op, View, views_in
 from hpcps.torch.trace.read_numbers import ReadNumbers
@@ -52,6 +53,8 @@ class SampleFlow:
         has_read_statistic: the script has read a statistic of its batch, other than a loss, into Python.
         totals: the values of those that are sums or means, by the number of such reads since a batch began. Extremes
             are left out, because torch reads them itself on a CPU, as in ``one_hot``.
+        total_sites: the script's line of each.
+        blind_spots: what the labels take on trust.
         reads_in_model: one of the totals was read inside a model.
         has_batch_norm: batch statistics have normalized a layer.
         reorders_inputs: the script mixes its input with a reordered copy, as mixup does.
@@ -71,6 +74,8 @@ class SampleFlow:
         self.carried = CarriedRows()
         self.has_read_statistic = False
         self.totals: dict[int, list[object]] = {}
+        self.total_sites: dict[int, str] = {}
+        self.blind_spots = BlindSpots()
         self.reads_in_model = False
         self.has_batch_norm = False
         self.reorders_inputs = False
@@ -154,7 +159,9 @@ class SampleFlow:
                 self._begin_batch()
             for view in op.outputs:
                 self._check_input(view)
-            if not any(self.label(view).kind is Kind.ROWS for view in op.outputs):
+            rows = [view for view in op.outputs if self.label(view).kind is Kind.ROWS]
+            self.blind_spots.begin_forward(rows, site=op.args["site"], is_new=op.args["is_new"])
+            if not rows:
                 self._note_input(mixed(Cause.UNTRACKED)._replace(site=op.args["site"]))
             self.in_models |= self.numbers.numbers_of(op.outputs)
             self._depth += 1
@@ -169,12 +176,17 @@ class SampleFlow:
                     or (op.args["is_opaque"] and not label.is_certain)
                 ):
                     found = self._by_shape(view)
+                    if is_lost and found.kind is Kind.ROWS and view.requires_grad and label.site:
+                        self.blind_spots.add(BlindSpot.LAYER, label.site)
                     self._store(view, found._replace(is_guess=False) if found.kind is Kind.ROWS else label)
         elif op.name == BACKWARD:
             self.unweighted.begin_backward()
             self._is_in_batch = False
             self.carried.begin_backward()
             self.read.begin_backward()
+            self.blind_spots.begin_backward()
+        elif op.name == EXPORTED:
+            self._on_export(op)
         elif op.name == REFILLED:
             for view in op.outputs:
                 self._constants.forget(view.storage)
@@ -220,8 +232,10 @@ class SampleFlow:
         operands = [Operand(name, view, self.label(view)) for name, arg in op.args.items() for view in views_in([arg])]
         self._constants.follow(op, operands, is_in_batch=self._is_in_batch, has_new=len(self._labels) > known)
         if op.name == "_local_scalar_dense":
-            self._on_read(op.value, operands)
+            self._on_read(op, operands)
             return
+        is_in_loss = op.node >= 0 and self._is_in_batch
+        self.blind_spots.follow(op, operands, is_in_loss=is_in_loss, is_factor=op.node in self._visible)
         if "batch_norm" in op.name:  # its statistics are the layer's own affair, which the user is told about
             self.has_batch_norm |= bool(op.args.get("training")) and operands[0].label.kind is Kind.ROWS
             self._store(op.outputs[0], operands[0].label if op.outputs[0].shape == operands[0].view.shape else SHARED)
@@ -247,14 +261,25 @@ class SampleFlow:
                 self.sites[op.node] = op.site
                 self._constants.of_this_batch.add(output.storage)
 
-    def _on_read(self, value: object, operands: Sequence[Operand]) -> None:
+    def _on_export(self, op: Op) -> None:
+        op.site = op.args["site"]
+        for view in op.outputs:
+            if _is_of_samples(self.label(view) if view.storage in self._labels else self._by_shape(view)):
+                self.blind_spots.note_read(op, view)
+                self.has_read_statistic |= bool(view.shape) or view.storage not in self._differentiable
+
+    def _on_read(self, op: Op, operands: Sequence[Operand]) -> None:
+        value = op.value
         for _, view, label in operands:
+            if _is_of_samples(label):
+                self.blind_spots.note_read(op, view)
             self.read.add(value, label)
             is_local = label.kind is not Kind.SHARED and not label.is_guess and not isinstance(value, bool)
             if is_local and view.storage not in self._differentiable:
                 self.has_read_statistic = True
                 if label.kind is not Kind.MIXED:
                     self.totals.setdefault(self._num_totals, []).append(value)
+                    self.total_sites[self._num_totals] = op.site
                     self._num_totals += 1
                     self.reads_in_model |= self._depth > 0
 
@@ -284,6 +309,8 @@ class SampleFlow:
         if label.cause is Cause.REORDERED and self.reorders_inputs and op.node < 0:
             return None  # the targets of mixup
         if self._depth and label.kind is Kind.MIXED and not label.is_certain and op.name in _LAYERS:
+            if any(each.label.kind is Kind.MIXED and each.view.dtype.is_floating_point for each in operands):
+                self.blind_spots.add(BlindSpot.LAYER, label.site or op.site)
             length = output.shape[0] if output.shape else 0
             if length and not length % self._size and length not in self.node_counts:
                 return Label(Kind.ROWS, inner=length // self._size, num_rows=self._size)

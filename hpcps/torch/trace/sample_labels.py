@@ -17,7 +17,17 @@ import torch
 
 from hpcps.torch.trace.op_trace import Op, View, views_in
 
-__all__ = ["SHARED", "Cause", "Kind", "Label", "Operand", "label_of_rows", "label_of_totals", "mixed"]
+__all__ = [
+    "SHARED",
+    "Cause",
+    "Kind",
+    "Label",
+    "Operand",
+    "label_of_rows",
+    "label_of_totals",
+    "may_be_sequence",
+    "mixed",
+]
 
 
 class Kind(enum.Enum):
@@ -160,7 +170,8 @@ def label_of_rows(op: Op, operands: Sequence[Operand], output: View) -> Label:
         return Label(Kind.ROWS, is_ragged=True, is_index=op.name == "nonzero")
     if "dist" in op.name and (len(rows) > 1 or "pdist" in op.name) and first.label.dim >= len(first.view.shape) - 2:
         return mixed(Cause.PAIRS)
-    if any(_is_sequence(op, each) for each in rows):
+    # A sequence that happens to be as long as the batch may have been taken for it.
+    if any(may_be_sequence(op, each) and each.view.shape.count(each.label.num_rows) == 1 for each in rows):
         return mixed(Cause.PAIRS)
     if isinstance(op.args.get("reduction"), int):
         return _loss_function(op, operands, output)
@@ -187,8 +198,8 @@ def _rows(operands: Sequence[Operand]) -> list[Operand]:
     return [each for each in rows if not each.label.is_guess] or rows
 
 
-def _is_sequence(op: Op, operand: Operand) -> bool:
-    """Whether fused attention or a fused RNN takes the samples for a sequence, as with a wrong ``batch_first``."""
+def may_be_sequence(op: Op, operand: Operand) -> bool:
+    """Whether fused attention or a fused RNN may take the samples for a sequence, as with a wrong ``batch_first``."""
     label = operand.label
     shape = operand.view.shape
     if "scaled_dot_product" in op.name and operand.name == "key":
@@ -197,8 +208,7 @@ def _is_sequence(op: Op, operand: Operand) -> bool:
         dim = int(bool(op.args.get("batch_first")) and "mkldnn" not in op.name)  # oneDNN's input is always time-major
     else:
         return False
-    # A sequence that happens to be as long as the batch may have been taken for it.
-    is_clear = not (label.is_guess or label.is_ragged) and label.num_rows > 1 and shape.count(label.num_rows) == 1
+    is_clear = not (label.is_guess or label.is_ragged) and label.num_rows > 1
     return is_clear and label.dim == dim and shape[dim] == label.num_rows
 
 

@@ -370,7 +370,8 @@ def test_a_gather_for_a_log_is_balanced_and_returns_the_global_batch(first_step)
             if step >= first_step:
                 logged.append(rank.gather(losses.detach()).mean())
             rank.backward(losses.mean())
-            assert torch._C._len_torch_dispatch_stack() <= 1
+            follows_rows = rank.session is not None and rank.session._weighting.late.follows_rows
+            assert torch._C._len_torch_dispatch_stack() <= 1 + follows_rows
         return torch.cat([model.module[0].weight.grad.flatten(), torch.stack(logged)])
 
     assert not like_torchrun(script).warnings

@@ -1,0 +1,81 @@
+"""Collects what the trials of a loss had to trust (``trace/blind_spots.py``), until uneven batches make it matter."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from hpcps.torch.intercept.sites import definition_site, script_site
+from hpcps.torch.trace.blind_spots import BlindSpot, BlindSpots
+from hpcps.torch.trace.op_trace import OpTrace
+
+__all__ = ["Unverified"]
+
+_MAX_SITES = 4
+"""Lines that are named for each kind."""
+_KEPT_STEPS = 2
+"""Steps after a trial from which a loop's variables no longer hold its batches."""
+
+
+class Unverified:
+    """One worker's list."""
+
+    def __init__(self) -> None:
+        self._seen: set[tuple[BlindSpot, str]] = set()
+        self._counts: Counter[BlindSpot] = Counter()
+        self._new: list[str] = []
+        self._read_sites: dict[str, None] = {}
+        self._have_losses_differed = False
+        self._inputs: list[tuple[Callable[[], bool], str]] = []
+        """For each input of the latest trial: whether it has been freed, and the script's line."""
+        self._step: int | None = None
+
+    def add(self, spot: BlindSpot, site: str) -> None:
+        """Record a blind spot."""
+        if (spot, site) not in self._seen and self._counts[spot] < _MAX_SITES:
+            self._seen.add((spot, site))
+            self._counts[spot] += 1
+            self._new.append(spot.value.format(site))
+
+    def end_trial(self, spots: BlindSpots, trace: OpTrace) -> None:
+        """Record those of a trace."""
+        for spot, site in spots.found:
+            self.add(spot, site)
+        self._read_sites |= spots.read_sites
+        self._inputs += [(trace.expiry_of(storage), site) for storage, site in spots.inputs.items()]
+        self._step = None
+
+    def note_graph(self, losses: Sequence[torch.Tensor]) -> None:
+        """Record the compiled code and the custom functions behind some losses. torch's own are known."""
+        stack: list[Any] = [loss.grad_fn for loss in losses if loss.grad_fn is not None]
+        seen = set(stack)
+        while stack:
+            node = stack.pop()
+            kind = getattr(node, "_forward_cls", None)
+            if kind is not None and hasattr(kind, "_aot_id"):
+                self.add(BlindSpot.HIDDEN, f"the compiled code behind the loss at {script_site()}")
+            elif kind is not None and not kind.__module__.startswith(("torch.", "hpcps.")):
+                self.add(BlindSpot.HIDDEN, f"{kind.__name__} at {definition_site(kind.forward)}")
+            inputs = {each for each, _ in node.next_functions if each is not None} - seen
+            seen |= inputs
+            stack += inputs
+
+    def note_other_loss(self) -> None:
+        """Run when a loss has other terms or factors than before, or than another worker's: a read may be the cause."""
+        self._have_losses_differed = True
+
+    def take(self, step: int) -> list[str]:
+        """Return what is new in a step with uneven batches."""
+        self._step = step if self._step is None else self._step
+        if self._inputs and step >= self._step + _KEPT_STEPS:
+            for site in [site for is_freed, site in self._inputs if not is_freed()][:1]:
+                self.add(BlindSpot.KEPT, site)
+            self._inputs = []
+        for site in self._read_sites if self._have_losses_differed else ():
+            self.add(BlindSpot.READ, site)
+        new = self._new
+        self._new = []
+        return new
