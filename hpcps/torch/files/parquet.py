@@ -59,7 +59,8 @@ class ParquetSource(Source):
 
     def pieces(self, block: Block, fields: Fields, *, start: int, max_rows: int) -> Generator[Piece]:
         assert block.span is not None
-        names = {name: self.header[self.position(name)] for name in stored_names(fields)}
+        exact = set(self.header)
+        names = {name: name if name in exact else self.header[self.position(name)] for name in stored_names(fields)}
         groups = range(bisect_right(self._starts, start) - 1, block.span.stop)
         row = self._starts[groups.start]
         stop = self._starts[groups.stop]
