@@ -49,3 +49,11 @@ def both_places(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 def pytest_collection_finish() -> None:
     """All that is loaded by now stays, and need not be scanned repeatedly by the garbage collector."""
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _own_opened_files() -> None:
+    """Keep the files of earlier tests out of this one's checkpoints."""
+    from hpcps.core.opened_files import OPENED
+
+    OPENED.clear()

@@ -128,6 +128,7 @@ class Inputs:
         """Hash the new files."""
         paths = (OPENED.read | {os.path.abspath(word) for word in _values() if word.endswith(_NATIVE)}) - self._seen
         self._seen |= paths
+        paths -= OPENED.rewritten
         stamps = [(_stamp(path), path) for path in paths if not f"{path}/".startswith(self._ignored)]
         inputs = [(stamp, path) for stamp, path in stamps if stamp[0] and stamp[1] <= self._setup_ns[1]]
         inputs.sort(key=lambda each: (-each[0][0], each[1]))

@@ -19,7 +19,8 @@ __all__ = ["OPENED", "OpenedFiles", "digest_file"]
 
 _MAX_PATHS = 4096
 _CODE = (".py", ".pyc", ".so")
-_SYSTEM = ("/proc/", "/sys/", "/etc/", "/usr/share/", f"{sys.prefix}/lib", f"{sys.base_prefix}/lib")
+_PACKAGE = os.path.dirname(os.path.dirname(__file__)) + "/"
+_SYSTEM = (_PACKAGE, "/proc/", "/sys/", "/etc/", "/usr/share/", f"{sys.prefix}/lib", f"{sys.base_prefix}/lib")
 _NUM_PARTS = 16
 _PART_BYTES = 1 << 16
 
@@ -29,6 +30,7 @@ class OpenedFiles:
 
     Attributes:
         read: the files that were opened only for reading.
+        rewritten: those of them that the process has then written, which hold its state rather than data.
         listed: the directories that were listed.
         since_ns: when the record began.
     """
@@ -42,7 +44,7 @@ class OpenedFiles:
         """Begin to record. Python cannot remove the hook."""
 
         def hook(event: str, arguments: tuple[Any, ...]) -> None:  # it runs for every id(), so it must be short
-            if event in {"open", "os.listdir", "os.scandir"}:
+            if event in {"open", "os.listdir", "os.scandir", "os.rename"}:
                 with suppress(Exception):  # it would fail the script's call
                     self._note(event, arguments)
 
@@ -53,6 +55,7 @@ class OpenedFiles:
     def clear(self) -> None:
         """Begin anew, for the next job of this process."""
         self.read: set[str] = set()
+        self.rewritten: set[str] = set()
         self.listed: set[str] = set()
         self.since_ns = time.time_ns()
 
@@ -66,9 +69,12 @@ class OpenedFiles:
             self._captures.pop(threading.get_ident(), None)
 
     def _note(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if isinstance(arguments[0], int) or (event == "open" and arguments[2] & os.O_ACCMODE != os.O_RDONLY):
+        if isinstance(arguments[0], int):
             return
-        path = os.path.abspath(os.fsdecode(arguments[0]))
+        path = os.path.abspath(os.fsdecode(arguments[1 if event == "os.rename" else 0]))
+        if event == "os.rename" or (event == "open" and arguments[2] & os.O_ACCMODE != os.O_RDONLY):
+            self.rewritten |= {path} & self.read
+            return
         if path.endswith(_CODE) or path.startswith(_SYSTEM) or "-packages/" in path:
             return
         paths = self.read if event == "open" else self.listed

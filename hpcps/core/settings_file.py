@@ -9,6 +9,7 @@ import re
 import sys
 from pathlib import Path
 
+from hpcps.core.opened_files import OPENED
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
 
@@ -47,7 +48,7 @@ def read_toml(path: str | Path) -> dict[str, object]:
     """
     where = f"cannot read settings file {str(path)!r}"
     try:
-        with open(os.path.expanduser(path), "rb") as stream:
+        with OPENED.capture(), open(os.path.expanduser(path), "rb") as stream:  # it is no training data
             data = stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"{where}: {error.strerror or error}; correct its path") from error

@@ -18,7 +18,6 @@ from ranks import run_ranks
 from torch.utils import data
 
 import hpcps.torch as ht
-from hpcps.core.opened_files import OPENED
 from hpcps.errors import DataError
 from hpcps.torch.data import stream_probe
 
@@ -214,7 +213,6 @@ def test_the_files_decide_where_the_samples_cannot(
         monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
         return run(tmp_path / "saved", script)
 
-    OPENED.clear()
     monkeypatch.chdir(tmp_path)
     write_day(Path("mon/0.txt"), 0)
     assert attempt("mon")
