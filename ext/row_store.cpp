@@ -139,27 +139,25 @@ void RowStore::remove(int64_t id) {
 }
 
 std::vector<int64_t> RowStore::ids() const {
+    if (direct_ != nullptr) return ids_of(0, NUM_PARTS);
     std::vector<int64_t> found;
-    if (direct_ != nullptr) {
-        for (uint32_t id = 0; id < num_ids_; ++id)
-            if (direct_[id] != 0) found.push_back(id);
-        return found;
-    }
     for (uint32_t number = 1; number <= num_used_; ++number)
         if (id_of(number) >= 0) found.push_back(id_of(number));
     return found;
 }
 
-std::vector<int64_t> RowStore::ids_of(size_t part) const {
+std::vector<int64_t> RowStore::ids_of(size_t first_part, size_t num_parts) const {
     std::vector<int64_t> found;
     if (direct_ != nullptr) {
         for (uint32_t id = 0; id < num_ids_; ++id)
-            if (part_of(id) == part && direct_[id] != 0) found.push_back(id);
+            if (part_of(id) - first_part < num_parts && direct_[id] != 0) found.push_back(id);
         return found;
     }
-    const Slots& slots = parts_[part].slots;
-    for (const Slot* slot = slots.first; slot < slots.first + slots.capacity; ++slot)
-        if (slot->number != 0) found.push_back(id_of(slot->number));
+    for (size_t part = first_part; part < first_part + num_parts; ++part) {
+        const Slots& slots = parts_[part].slots;
+        for (const Slot* slot = slots.first; slot < slots.first + slots.capacity; ++slot)
+            if (slot->number != 0) found.push_back(id_of(slot->number));
+    }
     return found;
 }
 

@@ -130,7 +130,7 @@ public:
     float* add(int64_t id);   // returns the new or existing row; reserve first. Thread-safe for different parts
     void remove(int64_t id);  // no effect if the id is not stored; the row's memory is reused
     std::vector<int64_t> ids() const;
-    std::vector<int64_t> ids_of(size_t part) const;  // with a direct index, this visits all possible ids
+    std::vector<int64_t> ids_of(size_t first_part, size_t num_parts) const;  // scans all of a direct index
 
     float* row_of(uint32_t number) const { return rows_.at(int64_t{number} - 1); }
 

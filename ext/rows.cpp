@@ -319,11 +319,12 @@ void RowTable::forget(const int64_t* ids, int64_t num_ids) {
     for (int64_t i = 0; i < num_ids; ++i) rows_.remove(ids[i]);
 }
 
-std::vector<int64_t> RowTable::touched(int part) const {
+std::vector<int64_t> RowTable::touched(int part, int num_parts) const {
     std::shared_lock<std::shared_mutex> lock(mutex_);
-    std::vector<int64_t> ids = part < 0 ? rows_.ids() : rows_.ids_of(static_cast<size_t>(part));
+    std::vector<int64_t> ids =
+        part < 0 ? rows_.ids() : rows_.ids_of(static_cast<size_t>(part), static_cast<size_t>(num_parts));
     lock.unlock();
-    std::sort(ids.begin(), ids.end());
+    if (!std::is_sorted(ids.begin(), ids.end())) std::sort(ids.begin(), ids.end());
     return ids;
 }
 

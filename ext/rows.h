@@ -48,8 +48,9 @@ public:
     // Stored rows keep their optimizer state; the state of new rows is filled with first_state.
     void write(const int64_t* ids, int64_t num_ids, const float* values, float first_state);
 
-    void forget(const int64_t* ids, int64_t num_ids);   // resets rows to their initial values
-    std::vector<int64_t> touched(int part = -1) const;  // stored ids, ascending; of one index part, or -1 for all
+    void forget(const int64_t* ids, int64_t num_ids);  // resets rows to their initial values
+    // Stored ids, ascending: of consecutive index parts, or with part -1 of all.
+    std::vector<int64_t> touched(int part, int num_parts) const;
 
     // Takes a snapshot while updates continue. Each copy call writes the next rows, unordered, and returns their count,
     // which is 0 at the end.

@@ -192,13 +192,15 @@ void forget(RowTable& self, const Input& ids) {
     self.forget(readable<int64_t>(rows), rows.numel);
 }
 
-nb::ndarray<nb::numpy, int64_t, nb::ndim<1>> touched(const RowTable& self, int part) {
+nb::ndarray<nb::numpy, int64_t, nb::ndim<1>> touched(const RowTable& self, int part, int num_parts) {
     if (part < -1 || part >= NUM_PARTS) refuse("list stored rows", "part " + std::to_string(part) + ", need 0 to 255");
+    if (num_parts < 1 || num_parts > NUM_PARTS - part)
+        refuse("list stored rows", std::to_string(num_parts) + " parts, need 1 to " + std::to_string(NUM_PARTS - part));
     auto* const ids = new std::vector<int64_t>;
     const nb::capsule owner(ids, [](void* data) noexcept { delete static_cast<std::vector<int64_t>*>(data); });
     {
         nb::gil_scoped_release released;
-        *ids = self.touched(part);
+        *ids = self.touched(part, num_parts);
     }
     return {ids->data(), {ids->size()}, owner};
 }
@@ -273,7 +275,7 @@ void add_row_table(nb::module_& module) {
         .def("restore", &restore, "ids"_a.noconvert(), "values"_a.noconvert(), "state"_a.noconvert())
         .def("write", &write, "ids"_a.noconvert(), "values"_a.noconvert(), "first_state"_a)
         .def("forget", &forget, "ids"_a.noconvert())
-        .def("touched", &touched, "part"_a = -1)
+        .def("touched", &touched, "part"_a = -1, "num_parts"_a = 1)
         .def("begin_copy", &RowTable::begin_copy, nb::call_guard<nb::gil_scoped_release>())
         .def("copy", &copy, "ids"_a.noconvert(), "values"_a.noconvert(), "state"_a.noconvert())
         .def_prop_ro("num_touched", &RowTable::num_touched)

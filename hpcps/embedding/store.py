@@ -87,8 +87,8 @@ class TableStore:
         if initial is not None and not saved.is_seeded:  # std matters only for new ids, so the script decides
             initial = initial[0], spec.scale
         previous = self._reset(index, initial)
-        for part in range(NUM_PARTS) if spec.num_rows > saved.num_rows else ():
-            ids = previous.touched(part)
+        for parts in self._part_ranges() if spec.num_rows > saved.num_rows else ():
+            ids = previous.touched(*parts)
             self._copy_rows(index, previous, ids[ids >= saved.num_rows])
         self._fill(index, saved, with_state=saved.rule == spec.rule)
         return _describe_start(spec, saved)
@@ -102,14 +102,19 @@ class TableStore:
         previous = self._replaced.pop(index)
         table = self._tables[index]
         spec = self._specs[index]
-        for part in range(NUM_PARTS) if previous.num_touched or spec.tracks_accesses else ():
-            ids = table.touched(part)
+        for parts in self._part_ranges() if previous.num_touched or spec.tracks_accesses else ():
+            ids = table.touched(*parts)
             self._admit_loaded(index, ids)
-            ids = np.intersect1d(ids, previous.touched(part), assume_unique=True)
+            ids = np.intersect1d(ids, previous.touched(*parts), assume_unique=True)
             values = np.empty(ids.size * spec.dim, np.float32)
             table.look_up(ids, values)
             self._copy_rows(index, previous, ids)
             table.write(ids, values, spec.initial_state)
+
+    def _part_ranges(self) -> list[tuple[int, int]]:
+        """Split a table for `touched`: finely if memory is bounded, else coarsely, as each call may scan all ids."""
+        num_parts = 1 if self._memory is not None else 16
+        return [(first, num_parts) for first in range(0, NUM_PARTS, num_parts)]
 
     def _make_table(self, index: int) -> kernels.RowTable:
         spec = self._specs[index]

@@ -279,6 +279,16 @@ def test_a_table_that_fills_up_keeps_its_rows_and_needs_4_bytes_per_id(is_copyin
     assert table.num_bytes == 4 * table.num_touched + 4 * num_ids < hashed.num_bytes
 
 
+@pytest.mark.parametrize("num_ids", [2000, 2**40])
+def test_consecutive_parts_are_listed_together(make, num_ids):
+    table = make(num_ids, 1, rule="sgd")
+    table.write(np.arange(0, 2000, 2), np.zeros(1000, np.float32), 0.0)
+    assert table.touched(240, 16).tolist() == sorted(each for part in range(240, 256) for each in table.touched(part))
+    assert table.touched(0, 256).tolist() == list(range(0, 2000, 2))
+    with pytest.raises(ValueError, match="17 parts, need 1 to 16"):
+        table.touched(240, 17)
+
+
 def resident_bytes() -> int:
     """Of the file that rows lie in."""
     found = re.search(

@@ -141,12 +141,14 @@ class RowTable:
         for each in ids.tolist():
             self._rows.pop(each, None)
 
-    def touched(self, part: int = -1) -> Ids:
-        """The sorted ids of all stored rows, or of those in one of the 256 parts that ids hash to."""
+    def touched(self, part: int = -1, num_parts: int = 1) -> Ids:
+        """The sorted ids of all stored rows, or of those in consecutive ones of the 256 parts that ids hash to."""
         if not -1 <= part < 256:
             raise ValueError(f"cannot list stored rows: part {part}, need 0 to 255")
+        if not 1 <= num_parts <= 256 - part:
+            raise ValueError(f"cannot list stored rows: {num_parts} parts, need 1 to {256 - part}")
         ids = np.array(sorted(self._rows), np.int64)
-        return ids if part < 0 else ids[_part_of(ids) == part]
+        return ids if part < 0 else ids[np.isin(_part_of(ids), range(part, part + num_parts))]
 
     def read(self, ids: Ids, values: Floats, state: Floats) -> None:
         """Write stored rows to ``values`` and their optimizer state to ``state``. All ids must be stored."""
