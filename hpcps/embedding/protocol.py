@@ -96,7 +96,8 @@ class RowGradients:
         share_frac: the group's fraction of the global batch.
         counts: number of ids per table, in the order of ``banks.py``; the ids and then the gradients follow.
         touched: per table, whether this member has any gradients, on this or another server.
-        num_steps: steps that the member's script has made; the server uses the options of the member with the most.
+        num_steps: steps that the member's script has made. Of the members with gradients, the one with the most
+            decides the options.
         options: the numeric optimizer options of each table, by name.
         is_continuation: these are more rows of the previous step, whose urgent rows were sent first.
     """
@@ -135,7 +136,7 @@ class Repartition:
     Args:
         number: identifies the request in its response.
         ends: the end of each server's range, see `hpcps.embedding.partition.RowPartition`.
-        parts: the parts of each table that migrate now; further requests cover the others.
+        parts: the consecutive parts of each table that migrate now; further requests cover the others.
     """
 
     number: int

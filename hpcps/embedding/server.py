@@ -162,7 +162,8 @@ class RowServer(TableStore):
 
     def _step(self, parts: Sequence[_Parsed]) -> None:
         """Apply one step of a group, given the gradients of all its members."""
-        header: RowGradients = max((part.header for part in parts), key=lambda header: header.num_steps)
+        # A member that skips a batch neither steps its scheduler nor sets this step's learning rate.
+        header: RowGradients = max((part.header for part in parts), key=lambda own: (any(own.touched), own.num_steps))
         has_gradients = [any(flags) for flags in zip(*(part.header.touched for part in parts), strict=True)]
         for index, bank in enumerate(self._banks):
             touched = [part.ids[index] for part in parts]
@@ -219,7 +220,7 @@ class RowServer(TableStore):
     def _migrate(self, partition: RowPartition, parts: Sequence[int]) -> None:
         """Switch to a new partition, and send the rows in some parts of each table to their new owners."""
         self._partition = partition
-        all_ids = [np.concatenate([table.touched(part) for part in parts]) for table in self._tables]
+        all_ids = [table.touched(parts[0], len(parts)) for table in self._tables]
         owners = [partition.owners(ids) for ids in all_ids]
         for server, rank in enumerate(self._channel.servers):
             if server == self._server:

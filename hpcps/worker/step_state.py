@@ -107,7 +107,7 @@ class GroupSum:
             gradients that the script has added it to; 0 if ``total_weight`` is.
         present: per parameter, whether any member had a gradient.
         computed: per member, whether it contributed.
-        rows: per member, the extra numbers that it put into the summary.
+        rows: per member, the extra numbers that it put into the summary; the first counts its steps.
         divisor: turns the sum into the mean.
         bucket_divisors: (first bucket, divisor) pairs from bucket 0 on; a failed backward pass changes the divisor of
             the buckets that it did not send.
@@ -134,6 +134,14 @@ class GroupSum:
     def is_partial(self) -> bool:
         """True if some members contributed and others did not."""
         return any(self.computed) and not all(self.computed)
+
+    @property
+    def lead(self) -> int:
+        """The member whose hyperparameters count: of those with a gradient, the one with the most steps.
+
+        A script that skips a batch neither steps its scheduler nor sets this step's learning rate.
+        """
+        return max(range(len(self.computed)), key=lambda member: (self.computed[member], self.rows[member, 0]))
 
     def divisor_of(self, bucket: int) -> float:
         """Return the divisor that turns the sum of one bucket into the mean."""

@@ -5,7 +5,6 @@ The parameters live in flat buffers that pull responses are written to. The scri
 
 from __future__ import annotations
 
-import itertools
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -106,7 +105,7 @@ class ServerUpdate:
         self._edits.note(self._watched())
 
     def facts(self) -> list[float]:
-        return [*itertools.chain(*self._options()), *self._comparison.facts]
+        return list(self._comparison.facts)
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -129,15 +128,15 @@ class ServerUpdate:
         present = self._gather(summed.present, computed=computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)
+        reducer.decisions.end(commits=True)
+        self._send_to_idle(computed=computed)
         contribution = Contribution(
             weight=summed.step_weight,
             share_frac=self._worker.batch_frac,
-            options=self._group_options(optimizer_index, num_steps),
+            options=self._group_options(optimizer_index),
             present=present,
             sample_cost=metrics.sample_cost,
         )
-        reducer.decisions.end(commits=True)
-        self._send_to_idle(computed=computed)
         number = gradients.state.num_reduced
         wait = reducer.decisions.wait
         pushes = self._client.push(
@@ -318,8 +317,7 @@ class ServerUpdate:
         return changed
 
     def _compare_edits(self, *, is_written: bool, is_found: bool) -> None:
-        begin = 1 + sum(len(model.rule.option_names) * len(model.param_groups) for model in self._models)
-        if self._comparison.differ(self._last.rows[:, begin : begin + 2]) and self._worker.worker_index == 0:
+        if self._comparison.differ(self._last.rows[:, 1:3]) and self._worker.worker_index == 0:
             logger.warning(
                 "the script changes weights differently on each worker, so the servers get a mix of their changes; make"
                 " the same change on all workers, from values that they share, such as those of job.mean"
@@ -339,18 +337,17 @@ class ServerUpdate:
         params = {first + index: param for index, param in enumerate(model.params)}
         return split_optimizer_state(by_tensor, self._client.route.shards, params)
 
-    def _group_options(self, optimizer_index: int, num_steps: int) -> tuple[float, ...]:
-        """Return the hyperparameters of the member with the most steps, if it has more than this worker.
+    def _group_options(self, optimizer_index: int) -> tuple[float, ...]:
+        """Return the hyperparameters of `GroupSum.lead`. Collective over the group once a member has skipped a batch.
 
-        A script that skipped a batch did not step its scheduler.
+        They cannot travel with the gradient, because a script may set them between backward and step.
         """
-        rows = self._last.rows
-        own = self._options()
-        lead = int(rows[:, 0].argmax())
-        if rows[lead, 0] <= num_steps:
-            return own[optimizer_index]
-        begin = 1 + sum(map(len, own[:optimizer_index]))
-        return tuple(rows[lead, begin : begin + len(own[optimizer_index])].tolist())
+        summed = self._last
+        own = self._models[optimizer_index].options
+        if not (summed.is_partial or np.ptp(summed.rows[:, 0])):
+            return own
+        rows = self._client.gather(own, "the other members' hyperparameters", everyone=False)
+        return tuple(rows[summed.lead].tolist())
 
     def _options(self) -> list[tuple[float, ...]]:
         """Return the hyperparameters of each optimizer."""

@@ -115,10 +115,10 @@ class WorkerUpdate:
         self.reducer.decisions.end(commits=True)
         if summed.total_weight <= 0:
             return time.monotonic() - began_s
-        steps, digests, edits = summed.rows[:, :3].T
+        digests, edits = summed.rows[:, 1:3].T
         source = list(summed.computed).index(True)
         replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self.source is not None)
-        with self._options_of(int(steps.argmax())) if np.ptp(digests) else contextlib.nullcontext():
+        with self._options_of(summed.lead) if np.ptp(digests) else contextlib.nullcontext():
             waited_s = time.monotonic() - began_s
             before = self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:
