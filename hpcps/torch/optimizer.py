@@ -37,7 +37,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     Construction is collective over all ranks, and needs the same model on every worker. While the workers form one
     group, or groups make local steps, each steps the wrapped optimizer itself. With groups that push gradients,
-    embedding tables, sharded gradients or ``optimizer_on=servers``, the servers run it. The log says where, and why.
+    sharded gradients or ``optimizer_on=servers``, the servers run it. The log says where, and why. The servers always
+    update the rows of embedding tables.
 
     A scheduler can be attached to this optimizer or to the wrapped one: they share their parameter groups. A job may
     have several optimizers, e.g. one per model of a GAN or per part of a model. Create all before the first backward

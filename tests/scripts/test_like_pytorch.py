@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.core.config import CapacityConfig, CheckpointConfig, CommConfig, RunConfig
 from hpcps.errors import ConfigError, DataError
+from hpcps.policy.optimizer_place import place_optimizer
 from hpcps.runtime.job import Job
 from hpcps.torch.model.optimizer_trial import try_on_servers
 from hpcps.torch.update import site as update_site
@@ -255,7 +257,7 @@ def test_an_optimizer_that_fails_the_trial_stays_on_the_workers(monkeypatch: pyt
         run(with_optimizer("normalized"), sync_mode="async")
 
 
-def test_a_custom_optimizer_may_precede_one_that_needs_the_servers() -> None:
+def test_a_custom_optimizer_may_precede_one_that_needs_the_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     def script(job: Job | None) -> list[torch.Tensor]:
         model = make_model()
         model[0] = (ht.ServerEmbedding if job else nn.Embedding).from_pretrained(
@@ -264,6 +266,7 @@ def test_a_custom_optimizer_may_precede_one_that_needs_the_servers() -> None:
         model.float()
         dense = wrap(Factored(model[1:].parameters()), model[1:], job)
         rows = wrap(torch.optim.SGD(model[0].parameters(), lr=0.1), model[0], job)
+        assert job is None or job.loop.stepper.site.on_servers
         for x, y in batches(job):
             (model(x) - y.float()).square().mean().backward()
             for optimizer in (dense, rows):
@@ -271,6 +274,11 @@ def test_a_custom_optimizer_may_precede_one_that_needs_the_servers() -> None:
                 optimizer.zero_grad()
         return list(model.state_dict().values())
 
+    def place(config: RunConfig, facts: Any) -> Any:
+        return place_optimizer(replace(config, optimizer_on="servers") if facts.num_optimizers > 1 else config, facts)
+
+    monkeypatch.setattr("hpcps.runtime.models.place_optimizer", place)
+    monkeypatch.setattr(update_site, "place_optimizer", place)
     torch.testing.assert_close(run(script), [script(None)] * 3)
 
 
