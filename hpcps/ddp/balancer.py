@@ -16,12 +16,14 @@ import zlib
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from torch.utils.hooks import RemovableHandle
 
 from hpcps.ddp.agreement_rows import Column, is_unpooled, lacks_rows, mixes_cuts
 from hpcps.ddp.assignment_client import AssignmentClient, LoaderSize
+from hpcps.ddp.collation import Collation, check_collation
 from hpcps.ddp.datasets import digest_dataset
 from hpcps.ddp.even_reasons import EvenReason
 from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
@@ -395,6 +397,8 @@ class Balancer:
         loader.by_length = padding.cut
         if not (padding.is_uniform or padding.cut) and len(set(map(len, source.first.parts or ()))) > 1:
             return EvenReason.VARIES
+        if self._combines_samples(loader, source.first.parts or []):
+            return EvenReason.COLLATES
         loader.status = Status.BALANCED
         self.weighs = True
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
@@ -404,6 +408,19 @@ class Balancer:
         elif padding.reason:
             self._notices.say(f"the batches are padded, but are not cut by length: {padding.reason}")
         return None
+
+    def _combines_samples(self, loader: ScriptLoader, parts: list[list[Any]]) -> bool:
+        """Check the ``collate_fn``, each worker from its own samples on. Collective over the workers."""
+        found = Collation.SEPARATE
+        if (collate := loader.collate()) is not None:
+            own = self._worker.worker_index
+            indices = [index for part in parts[own:] + parts[:own] for index in part]
+            with self._worker.metrics.waiting():
+                found = check_collation(collate, loader.dataset, indices=indices, context=loader.child_context)
+        found = Collation(int(self._exchange([found]).max()))
+        if found is Collation.UNKNOWN:
+            self._weighting.note_hidden(f"the collate_fn of the loader at {loader.site}")
+        return found is Collation.COMBINED
 
     def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
         self._has_gathered = True

@@ -21,7 +21,7 @@ from hpcps.torch.data.samples import digest_samples
 from hpcps.torch.device.devices import cpu_default_device
 from hpcps.torch.device.rng import SharedRng, read_random
 
-__all__ = ["LengthProbe", "digest_dataset", "probe_lengths", "sample_length"]
+__all__ = ["LengthProbe", "digest_dataset", "in_child", "probe_lengths", "random_digest", "sample_length"]
 
 _Result = TypeVar("_Result")
 _NUM_SAMPLES = 4
@@ -43,12 +43,12 @@ def digest_dataset(dataset: Any, indices: Sequence[Any], context: Any = "fork") 
     if known := digest_samples(dataset):
         return zlib.crc32(known.encode())
     chosen = list(indices[:: max(1, len(indices) // _NUM_SAMPLES)])
-    return _in_child(partial(_digest_twice, dataset, chosen), context) or 0
+    return in_child(partial(_digest_twice, dataset, chosen), context) or 0
 
 
 def probe_lengths(dataset: Any, indices: Sequence[Any], context: Any = "fork") -> LengthProbe | None:
     """Read some samples; None if that draws random numbers, changes the dataset, or gives another result next time."""
-    return _in_child(partial(_probe_lengths, dataset, indices), context)
+    return in_child(partial(_probe_lengths, dataset, indices), context)
 
 
 def sample_length(sample: object) -> int:
@@ -66,19 +66,20 @@ def sample_length(sample: object) -> int:
 
 def _probe_lengths(dataset: Any, indices: Sequence[Any]) -> LengthProbe | None:
     torch.utils.data._utils.worker._worker_info = None  # the lengths will be read in the main process
-    before = _random_digest(), list(_state(dataset, _STATE_DEPTH))
+    before = random_digest(), list(_state(dataset, _STATE_DEPTH))
     rounds = []
     for _ in range(2):
         began_s = time.thread_time()
         samples = [dataset[index] for index in indices]
         lengths = list(map(sample_length, samples))
         rounds.append((time.thread_time() - began_s, lengths, _digest(samples)))
-    if rounds[0][1:] != rounds[1][1:] or before != (_random_digest(), list(_state(dataset, _STATE_DEPTH))):
+    if rounds[0][1:] != rounds[1][1:] or before != (random_digest(), list(_state(dataset, _STATE_DEPTH))):
         return None
     return LengthProbe(lengths, min(rounds)[0] / len(indices))
 
 
-def _random_digest() -> int:
+def random_digest() -> int:
+    """Return a digest of the host's global generators."""
     of_torch, of_numpy, of_python, _ = read_random()
     return hash((of_torch.numpy().tobytes(), of_numpy[1].tobytes(), of_numpy[2], of_python))
 
@@ -127,7 +128,7 @@ def _digest(value: object) -> int:
     return zlib.crc32(b"".join(map(_content, tree_leaves(value))))
 
 
-def _in_child(read: Callable[[], _Result], context: Any) -> _Result | None:
+def in_child(read: Callable[[], _Result], context: Any) -> _Result | None:
     """Return the result of a function that has run in a DataLoader worker; None if it has failed."""
     with cpu_default_device(), warnings.catch_warnings():
         warnings.simplefilter("ignore")

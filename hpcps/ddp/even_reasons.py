@@ -31,6 +31,10 @@ class EvenReason(enum.Enum):
         "its batches differ in their number of samples and the samples in their size, so another cut might not fit in"
         " memory; give all batches the same number of samples"
     )
+    COLLATES = (
+        "its collate_fn combines samples, as by a statistic of the batch or in-batch negatives; do that work for each"
+        " sample in the dataset"
+    )
     SMALL = "its batches are too small to be cut; raise the batch size, and lower any accumulation by the same factor"
     NO_ROWS = (
         "it has no sampler, and its batches are not tensors with one row per sample, so no rows can move; return only"
@@ -76,5 +80,12 @@ class EvenReason(enum.Enum):
         return f"{self.value}; or let a step's micro-batches move as a whole: a hand-written loop needs {MICRO_BATCHES}"
 
 
-_BY_ACCUMULATION = (EvenReason.LOADERS, EvenReason.VARIES, EvenReason.SMALL, EvenReason.NO_ROWS, EvenReason.SHAPES)
+_BY_ACCUMULATION = (
+    EvenReason.LOADERS,
+    EvenReason.COLLATES,
+    EvenReason.VARIES,
+    EvenReason.SMALL,
+    EvenReason.NO_ROWS,
+    EvenReason.SHAPES,
+)
 """Whole micro-batches can be balanced in spite of these."""

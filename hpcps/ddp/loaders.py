@@ -78,6 +78,7 @@ class ScriptLoader:
         loaders: all of this worker.
         dataset: the loader's.
         child_context: how a child process that reads the dataset is started.
+        collate: returns its ``collate_fn``; None if rows move after that has run.
         num_batches: batches per epoch; 0 if unknown.
         global_batch: samples of its first global batch, once the workers have compared their loaders; 0 before.
         partition: the local batch sizes for the passes that begin from now on; empty: even.
@@ -100,6 +101,7 @@ class ScriptLoader:
     def __init__(self, loaders: Loaders, dataset: Any, *, num_batches: int, child_context: Any = "fork") -> None:
         self.dataset = dataset
         self.child_context = child_context
+        self.collate: Callable[[], Any] = lambda: None
         self.num_batches = num_batches
         self.status = Status.UNDECIDED
         self.global_batch = 0

@@ -409,7 +409,8 @@ class Session(LoopHooks):
         if self._balances and (self._place is None or self.has_moved_batches) and not synced:
             replicated = (state for state in self._in_backward if not self._models.has_sharded)
             params = (param for state in replicated for param in state.params.values())
-            self.checks.partial_gradients.end_backward(params, by_value=self._place is None)
+            is_uneven = self._batch.is_uneven or self._place is not None
+            self.checks.partial_gradients.end_backward(params, by_value=self._place is None, is_uneven=is_uneven)
         for hook in self._weights:
             hook.remove()
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph

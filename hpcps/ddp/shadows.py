@@ -57,6 +57,9 @@ def _balanced_batches(loader: DataLoader[Any], loaders: Loaders, *, num_workers:
     global_batches: Any = RankBatches(batches, loader.dataset)
     context = loader.multiprocessing_context if loader.num_workers else "fork"  # the script may avoid forks
     splitter = ScriptLoader(loaders, loader.dataset, num_batches=num_batches, child_context=context)
+    collate = loader.collate_fn
+    # It may be a method of the loader's owner, which would keep the loader and its processes alive.
+    splitter.collate = weakref.ref(collate) if type(collate).__weakrefoffset__ else lambda: collate
     balanced = BalancedBatchSampler(global_batches, splitter)
     for name in ("state_dict", "load_state_dict"):  # from Python 3.12 on, torchdata's protocol ignores __getattr__
         if hasattr(batches, name):

@@ -109,6 +109,9 @@ class StateChecks:
 
     def end_step(self, batch: Match, *, is_uneven: bool, has_moved: bool) -> None:
         """Run when the gradient has been reduced. Collective over the workers."""
+        if self.partial_gradients.end_step() and not has_moved:  # the script may end before the next agreement
+            text = f"the latest gradient may differ from torchrun's: {EvenReason.PARTIAL.value}"
+            self._notices.warn(text, is_local=True)
         if self.shared_state is not None:
             self.shared_state.end_step(is_uneven=is_uneven, has_moved=has_moved)
         if self._update_guard is not None:

@@ -77,8 +77,6 @@ class Census:
         self._modules = [weakref.ref(each) for each in objects if issubclass(type(each), torch.nn.Module)]
         others = {id(get()) for _, get in _named_places(objects)} | {id(each()) for each in self._batches}
         tensors = (each for each in objects if type(each) in (torch.Tensor, torch.nn.Parameter) and each.is_leaf)
-        # DDP marks its used parameters in such a vector, which a trace has made visible to Python.
-        tensors = (each for each in tensors if (each.dtype, each.dim()) != (torch.int32, 1))
         loose = heapq.nlargest(_MAX_LOOSE, (each for each in tensors if id(each) not in others), key=_likeness_to_state)
         self._found = [weakref.ref(each) for each in loose]
         self._next_s = began_s + (time.monotonic() - began_s) / _SEARCH_COST_FRAC

@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.events import BY_COUNT
 from hpcps.ddp import weights
 from hpcps.ddp.gathers import refusal
+from hpcps.ddp.inspection import first_tensor
 from hpcps.ddp.late_changes import LateChanges
 from hpcps.ddp.loaders import Match, Status
 from hpcps.ddp.matching import PartMatching
@@ -138,7 +139,13 @@ class LossWeighting:
             self._observed = loader.observe(inputs, batch)
         self._trial.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
         self.late.begin_forward(inputs, batch)
+        if batch.is_uneven and batch.is_new:
+            self._trial.unverified.note_input(first_tensor(inputs), self._worker.metrics.num_steps)
         self._say_unverified(batch)
+
+    def note_hidden(self, code: str) -> None:
+        """Name some code that may combine samples, once batches are uneven."""
+        self._trial.unverified.add(BlindSpot.HIDDEN, code)
 
     def expect(self, size: int, share: float) -> None:
         """Run when an uneven batch is drawn."""

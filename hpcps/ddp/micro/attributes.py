@@ -7,13 +7,14 @@ import operator
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, chain, compress, count
+from types import FunctionType, MethodType
 from typing import Any
 
 import torch
 
 __all__ = ["Attributes"]
 
-_TABLES = ("_parameters", "_buffers")
+_TABLES = ("_parameters", "_buffers", "_forward_hooks", "_forward_pre_hooks")
 
 
 class Attributes:
@@ -21,6 +22,7 @@ class Attributes:
 
     Attributes:
         tensors: those that are tensors, with their names.
+        code: the objects' classes, and the functions among their attributes and hooks.
     """
 
     def __init__(self, owners: Sequence[Any]) -> None:
@@ -30,12 +32,13 @@ class Attributes:
         self._tables: list[dict[str, Any]] = list(map(vars, self._owners))
         for owner in owners:
             for table in map(vars(owner).get, _TABLES):
-                if type(table) is dict and table:
+                if isinstance(table, dict) and table:
                     self._owners.append(owner)
                     self._tables.append(table)
         self._starts = self._read_starts()
         self._values = list(self._read_values())
         kinds = list(map(type, self._values))
+        self.code = [*own_kinds, *compress(self._values, map({FunctionType, MethodType}.__contains__, kinds))]
         wanted = {list, deque, *(each for each in set(kinds) if issubclass(each, torch.Tensor))}
         places = list(compress(count(), map(wanted.__contains__, kinds)))
         self._lengths = {at: len(self._values[at]) for at in places if kinds[at] in (list, deque)}

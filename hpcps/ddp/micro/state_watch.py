@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hpcps.ddp.fingerprints import is_readable
 from hpcps.ddp.inspection import BatchNorm
 from hpcps.ddp.micro.attributes import Attributes
+from hpcps.ddp.python_state import read_counters
 from hpcps.ddp.tensor_slots import Census
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced
@@ -88,7 +89,8 @@ class _Marks:
 
     def _values(self) -> list[torch.Tensor]:
         """As bytes, because NaN is unequal to itself."""
-        return [torch.cat([each.elements for each in group]).view(torch.uint8) for group in self._groups]
+        with torch._C._DisableAutocast():  # it refuses to concatenate the other 16-bit type
+            return [torch.cat([each.elements for each in group]).view(torch.uint8) for group in self._groups]
 
 
 class StateWatch:
@@ -112,10 +114,12 @@ class StateWatch:
         modules += [layer for model in models if id(model.module) not in known for layer in model.module.modules()]
         self._is_source = all(model.process_group.rank() == 0 for model in models)
         self._attributes = Attributes([*owners, *modules])
+        self._has_one_model = len(models) == 1
+        self._counters = read_counters(self._attributes.code)
         named = self._attributes.tensors
         self._changes: list[Change] = []
         self._compared: list[_Marks] = []
-        tensors = _state(named, census.tensors(), modules=modules, batches=batches)
+        tensors = _state(named, _without_used_maps(census.tensors(), models), modules=modules, batches=batches)
         self.sizes = {name: each.numel() for name, each in named if type(each) in _PLAIN}
         sent = {_storage(each) for model in models for each in model.modules_buffers if is_readable(each)}
         self._buffers = [pair for pair in tensors if sent and _storage(pair[1]) in sent]
@@ -130,7 +134,8 @@ class StateWatch:
                 self._marks[-1].compare(num_writes=1, by_value=self._is_source)
                 self._compared.append(self._marks.pop())
                 self._marks.append(_Marks(self._buffers))
-        self._buffers = []
+        if self._has_one_model:  # or else the first pass of another may follow
+            self._buffers = []
 
     def compare(self) -> None:
         """Run before the step's last micro-batch, which may leave anything."""
@@ -140,6 +145,8 @@ class StateWatch:
         self._compared += self._marks
         self._marks = []
         self._changes = [Change(name, is_tensor=torch.is_tensor(value)) for name, value in self._attributes.changed()]
+        counters = read_counters(self._attributes.code).items() - self._counters.items()
+        self._changes += [Change(key[1], is_tensor=False) for key, _ in counters if key in self._counters]
 
     def changes(self) -> list[Change]:
         """Return what `compare` has found. Waits for the devices."""
@@ -162,6 +169,13 @@ def _state(
         if each.layout is torch.strided and type(each) in _PLAIN
     }
     return [pair for pair in pairs if _storage(pair[1]) not in storages]
+
+
+def _without_used_maps(tensors: list[torch.Tensor], models: Sequence[DistributedDataParallel]) -> list[torch.Tensor]:
+    """DDP marks its used parameters in two vectors, which a trace makes visible to Python. It names only one."""
+    maps = [each.reducer._get_local_used_map() for each in models if each.find_unused_parameters or each.static_graph]
+    forms = {(each.dtype, each.shape) for each in maps if each is not None}
+    return [each for each in tensors if not each.is_nested and (each.dtype, each.shape) not in forms]
 
 
 def _has_plain_memory(tensor: torch.Tensor) -> bool:

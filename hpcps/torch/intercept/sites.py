@@ -12,7 +12,7 @@ from types import FrameType
 
 import torch
 
-__all__ = ["definition_site", "is_in_library", "is_own_call", "script_site"]
+__all__ = ["definition_site", "is_in_library", "is_own_call", "is_script_file", "script_site"]
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _PLUMBING = tuple(each + os.sep for each in (_PACKAGE, os.path.dirname(torch.__file__)))
@@ -29,7 +29,7 @@ def script_site() -> str:
     in_library = ""
     while frame is not None:
         path = frame.f_code.co_filename
-        if _is_script_file(path):
+        if is_script_file(path):
             return f"{path}:{frame.f_lineno}"
         if not in_library and not _is_plumbing(path):
             in_library = f"{path}:{frame.f_lineno}"
@@ -42,7 +42,7 @@ def is_in_library() -> bool:
     frame = sys._getframe(1)
     while frame.f_back is not None and _is_plumbing(frame.f_code.co_filename):
         frame = frame.f_back
-    return not _is_script_file(frame.f_code.co_filename)
+    return not is_script_file(frame.f_code.co_filename)
 
 
 def is_own_call() -> bool:
@@ -60,7 +60,7 @@ def definition_site(function: Callable[..., object]) -> str:
 
 
 @functools.cache
-def _is_script_file(path: str) -> bool:
+def is_script_file(path: str) -> bool:
     """Return whether a source file is the user's, as opposed to Python's or an installed package's."""
     is_entry_point = os.path.dirname(path) == _PATHS["scripts"]
     return not (_is_plumbing(path) or is_entry_point or any(part in path for part in _INSTALLED))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -18,6 +19,8 @@ _MAX_SITES = 4
 """Lines that are named for each kind."""
 _KEPT_STEPS = 2
 """Steps after a trial from which a loop's variables no longer hold its batches."""
+_MIN_KEPT = 4
+"""Later inputs that make a buffer. A script may keep a batch or two to show them."""
 
 
 class Unverified:
@@ -32,6 +35,8 @@ class Unverified:
         self._inputs: list[tuple[Callable[[], bool], str]] = []
         """For each input of the latest trial: whether it has been freed, and the script's line."""
         self._step: int | None = None
+        self._later_inputs: weakref.WeakKeyDictionary[torch.UntypedStorage, int] = weakref.WeakKeyDictionary()
+        """The latest step of each uneven input that still exists."""
 
     def add(self, spot: BlindSpot, site: str) -> None:
         """Record a blind spot."""
@@ -62,6 +67,13 @@ class Unverified:
             inputs = {each for each, _ in node.next_functions if each is not None} - seen
             seen |= inputs
             stack += inputs
+
+    def note_input(self, first: torch.Tensor | None, step: int) -> None:
+        """Record the first input of an uneven batch, to notice a buffer that begins to fill between two trials."""
+        if type(first) is torch.Tensor and first.layout is torch.strided and not self._counts[BlindSpot.KEPT]:
+            self._later_inputs[first.untyped_storage()] = step
+            if sum(step >= each + _KEPT_STEPS for each in self._later_inputs.values()) >= _MIN_KEPT:
+                self.add(BlindSpot.KEPT, script_site())
 
     def note_other_loss(self) -> None:
         """Run when a loss has other terms or factors than before, or than another worker's: a read may be the cause."""

@@ -4,12 +4,14 @@ A trace cannot show what Python does with a value. A read therefore counts by wh
 
     the batch's data, before backward                                  a blind spot
     a truth value or an array from the model, before the loss is done   a blind spot
+    a comparison, other than a test for NaN or infinity, at any time    a blind spot
     anything else, such as an accuracy or a library's check of a mask   only once the workers' losses differ
 """
 
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Sequence
 
 import torch
@@ -21,6 +23,7 @@ from hpcps.torch.trace.sample_labels import Cause, Kind, Operand, may_be_sequenc
 __all__ = ["BlindSpot", "BlindSpots"]
 
 _COPIES = ("_to_copy", "clone", "copy", "cat", "stack", "index", "index_select", "index_put", "index_copy")
+_COMPARISONS = ("gt", "ge", "lt", "le", "eq", "ne")
 _EXTREMES = ("min", "max", "aminmax")
 """torch reads them itself on a CPU, as in ``one_hot``."""
 
@@ -55,6 +58,7 @@ class BlindSpots:
         """Storages that are computed by a model, or from a batch whose backward pass is over."""
         self._of_batch: set[int] = set()
         self._extremes: set[int] = set()
+        self._comparisons: set[int] = set()
         self._originals: dict[int, int] = {}
         self._pending: list[tuple[BlindSpot, str]] = []
 
@@ -81,7 +85,7 @@ class BlindSpots:
         """Follow an operator, which may be a differentiable part of a loss, or just a factor of the reduced one."""
         if op.is_collective and "gather" in op.name and any(each.view.dtype is torch.uint8 for each in operands):
             self.add(BlindSpot.OBJECTS, op.site)
-        if is_in_loss:
+        if is_in_loss and any(view.dtype is not torch.bool for view in op.outputs):
             self.found |= {each: None for each in self._pending if each[0] is BlindSpot.READ or not is_factor}
             if any(_is_part_of_batch(each) or may_be_sequence(op, each) for each in operands):
                 self.add(BlindSpot.LAYER, op.site)
@@ -90,6 +94,8 @@ class BlindSpots:
         self._of_batch.update(outputs, (view.storage for view in local))
         if op.node >= 0 or any(map(self._is_result, local)):
             self._results.update(outputs)
+        if _compares(op) or any(view.storage in self._comparisons for view in local):
+            self._comparisons.update(view.storage for view in op.outputs if view.dtype is torch.bool)
         if op.name in _EXTREMES:
             self._extremes.update(outputs)
         if op.name in _COPIES and op.node < 0 and any(each.view.storage in self.inputs for each in operands):
@@ -104,13 +110,18 @@ class BlindSpots:
         spot = BlindSpot.ARRAY if is_array else BlindSpot.READ
         if not is_array and (op.args.get("is_in_library") or view.storage in self._extremes):
             return
-        if not self._is_result(view):
+        if not self._is_result(view) or (view.storage in self._comparisons and not is_array):
             self.add(spot, op.site)
         elif is_array or view.dtype is torch.bool:
             self._pending.append((spot, op.site))
 
     def _is_result(self, view: View) -> bool:
         return view.requires_grad or view.storage in self._results
+
+
+def _compares(op: Op) -> bool:
+    """``isfinite`` compares a tensor with itself and with infinity."""
+    return op.name in _COMPARISONS and op.args.get("other") not in (op.args.get("self"), math.inf)
 
 
 def _is_part_of_batch(operand: Operand) -> bool:

@@ -363,16 +363,26 @@ def test_a_gather_that_has_served_a_log_and_then_feeds_the_loss_is_refused(is_be
 @pytest.mark.slow(quick=1)
 @pytest.mark.parametrize("first_step", [0, 7])
 def test_a_gather_for_a_log_is_balanced_and_returns_the_global_batch(first_step):
+    def modes():
+        return sorted(type(each).__name__ for each in torch.utils._python_dispatch._get_current_dispatch_mode_stack())
+
     def script(rank):
         model, logged = rank.wrap(make_model()), []
-        for step, (x, y) in enumerate(rank.loader()):
+        loader = rank.loader()
+        for step, (x, y) in enumerate(loader):
             losses = F.cross_entropy(model(x), y, reduction="none")
             if step >= first_step:
                 logged.append(rank.gather(losses.detach()).mean())
             rank.backward(losses.mean())
-            follows_rows = rank.session is not None and rank.session._weighting.late.follows_rows
-            assert torch._C._len_torch_dispatch_stack() <= 1 + follows_rows
-        return torch.cat([model.module[0].weight.grad.flatten(), torch.stack(logged)])
+            first_uneven = max(4, first_step)
+            is_traced = step < 2 or first_uneven <= step <= first_uneven + 2
+            expected = ["KeptGathers"] * (step >= first_uneven) + ["LossTrace"] * is_traced
+            assert modes() == (expected if rank.session is not None else []), step
+        logged = [each.item() for each in logged]
+        for x, y in itertools.islice(loader, 2):
+            rank.backward(F.cross_entropy(model(x), y, reduction="none").mean())
+            assert modes() == []
+        return torch.cat([model.module[0].weight.grad.flatten(), torch.tensor(logged, dtype=torch.float64)])
 
     assert not like_torchrun(script).warnings
 

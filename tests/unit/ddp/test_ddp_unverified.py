@@ -99,7 +99,18 @@ def gathers_objects(x, y, context):
     torch.distributed.all_gather_object([None, None], y, group=context.rank.group)
 
 
+def by_the_loss(out, y, context):
+    one, other = each(out, y).mean(), each(out, 3 - y).mean()
+    return one if one < 99 else other
+
+
+def branches(x, y, context):
+    context.value = 0 if (y > 9).any() else 9
+
+
 NAMED = {
+    "a branch on the loss": (train(by_the_loss), "Python reads"),
+    "a branch after backward": (train(by_the_count, after=branches), "Python reads"),
     "a branch on a count": (train(by_the_count, before=counts), "Python reads"),
     "a branch on the previous count": (train(by_the_count, after=counts), "Python reads"),
     "a branch on a tensor": (train(lambda out, y, c: each(out, y if y.sum() < 99 else 3 - y).mean()), "Python reads"),
@@ -118,7 +129,7 @@ NAMED = {
 
 
 @pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=7)
+@pytest.mark.full(ci=9)
 @pytest.mark.parametrize("name", NAMED)
 def test_what_the_trace_cannot_follow_is_named_once(name):
     script, words = NAMED[name]
@@ -140,6 +151,11 @@ def test_a_number_from_an_array_that_is_equal_in_the_trial_by_chance_is_named():
     assert run.is_uneven and "numpy() reads" in run.notes
 
 
+def test_inputs_that_are_first_kept_between_two_trials_are_named():
+    run = with_hpcps(train(after=lambda x, y, c: c.step > 7 and c.kept.append(x)))
+    assert len(re.findall(r"script keeps \(from .*ddp_ranks.py:\d+", run.notes)) == 1  # its hook calls the session
+
+
 def logs(out, y, context):
     context.kept.append((out.argmax(1) == y).sum().item())
     loss = F.cross_entropy(out, F.one_hot(y, 4).double())
@@ -147,7 +163,15 @@ def logs(out, y, context):
     return loss / 2
 
 
+def guarded(out, y, context):
+    loss = each(out, y).mean()
+    assert torch.isfinite(loss) and not loss.isnan()
+    return loss
+
+
 QUIET = {
+    "a test for NaN": train(guarded),
+    "one kept batch": train(after=lambda x, y, c: c.step == 8 and c.kept.append(x)),
     "logging": train(logs, after=lambda x, y, c: c.kept.extend([y.tolist(), y.sum().item()])),
     "a GRU along the tokens": train(make=lambda: Recurrent(batch_first=True)),
 }

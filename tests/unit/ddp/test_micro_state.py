@@ -2,9 +2,12 @@
 
 import pytest
 import torch
-from ddp_ranks import with_hpcps
+from ddp_ranks import make_dataset, make_model, with_hpcps, with_torch
 from micro_scripts import compare, plain, training
 from torch import nn
+
+from hpcps.ddp.micro.state_watch import StateWatch
+from hpcps.ddp.tensor_slots import Census
 
 LATE = 11
 """No probe falls on this step."""
@@ -26,14 +29,14 @@ class Stateful(nn.Module):
         return x
 
 
-def script(effect, *, step=LATE, place=1, num_steps=LATE + 1):
+def script(effect, *, step=LATE, place=1, num_steps=LATE + 1, dtype=torch.float64):
     """The effect runs inside the model, in one micro-batch of one step."""
 
     def before_step(rank, drawn, state):
         state["log"].append(state["count"])
         state["drawn"] = [each["x"] for each in drawn]
         if not state["step"]:
-            loose = torch.zeros(12, dtype=torch.float64)
+            loose = torch.zeros(12, dtype=dtype)
             state["model"].module[1].hidden = (loose,)
             if rank.session is not None:
                 rank.session.compare_state(lambda: [loose, *state["drawn"]])
@@ -103,8 +106,9 @@ def test_a_worker_other_than_the_first_is_heard(num_steps):
 
 
 @pytest.mark.slow
-def test_a_write_to_a_tensor_outside_the_modules_is_named():
-    run = with_hpcps(script(lambda layer, mean: layer.hidden[0].numpy().fill(1)))
+@pytest.mark.parametrize("dtype", [torch.float64, torch.int32])
+def test_a_write_to_a_tensor_outside_the_modules_is_named(dtype):
+    run = with_hpcps(script(lambda layer, mean: layer.hidden[0].numpy().fill(1), dtype=dtype))
     assert "does not depend on a tensor of shape [12]," in run.notes
 
 
@@ -132,3 +136,91 @@ def test_a_gathered_metric_that_may_decide_a_branch_is_named():
         return loss * 0 if rank.total(loss).item() > 100 else loss
 
     assert "does not branch on the results of the collectives at " in with_hpcps(training(loss_of)).notes
+
+
+def clip_data(model):
+    for param in model.parameters():
+        param.grad.data.clamp_(-0.01, 0.01)
+
+
+@pytest.mark.slow
+def test_late_clipping_through_data_is_named():
+    def after(rank, loss, state):
+        if state["step"] == LATE:
+            state["log"].append(None)
+            if len(state["log"]) == 3:
+                clip_data(state["model"])
+
+    assert "changes the gradient" in with_hpcps(training(after=after, num_steps=LATE + 1)).warnings
+
+
+@pytest.mark.slow
+def test_so_it_is_in_the_last_step_of_split_batches():
+    def split(rank):
+        model = rank.wrap(make_model())
+        for number, (x, y) in enumerate(rank.loader(make_dataset(16 * 24))):
+            model.require_backward_grad_sync = number % 2 == 1
+            rank.backward(nn.functional.cross_entropy(model(x), y))
+            if number == 22:
+                assert not rank.session.notices.warnings
+                clip_data(model)
+
+    assert "changes the gradient" in with_hpcps(split).warnings
+
+
+num_calls = 0
+
+
+def count_call():
+    global num_calls
+    num_calls += 1
+
+
+@pytest.mark.slow
+def test_counters_in_globals_closures_and_classes_are_named():
+    enclosed = 0
+    table = {"calls": 0, "constant": float("nan")}
+
+    class Counting(nn.Module):
+        calls = 0
+
+        def forward(self, x):
+            nonlocal enclosed
+            enclosed += 1
+            table["calls"] += 1
+            Counting.calls += 1
+            count_call()
+            return x
+
+    run, counts = compare(training(middle=[Counting]))
+    assert counts[0] > counts[1]
+    assert "depend on Counting.calls, enclosed, num_calls, table['calls'], which" in run.notes
+
+
+@pytest.mark.slow
+def test_what_ddp_writes_itself_is_no_change():
+    def watched(rank):
+        models = [rank.wrap(make_model(Stateful()), find_unused_parameters=True) for _ in range(2)]
+        used = models[0].reducer._get_local_used_map()
+        census = Census()
+        census.find = lambda: [used]
+        census.search()
+        census.refresh()
+        watch = StateWatch(models, census, owners=(), batches=())
+        for model in models:
+            loss = model(torch.ones(2, 6).double()).sum()
+            watch.end_forward()
+            loss.backward()
+        watch.compare()
+        return watch.changes()
+
+    assert with_torch(watched) == [[], []]
+
+
+def test_state_of_another_16_bit_type_is_compared_under_autocast():
+    layer = Stateful().half()
+    with torch.autocast("cpu", torch.bfloat16):
+        watch = StateWatch([], Census(), owners=[layer], batches=())
+        layer.center.data.add_(1)
+        watch.compare()
+    assert [each.name for each in watch.changes()] == ["Stateful.center"]
