@@ -21,6 +21,7 @@ from hpcps.cli.help import TieredParser
 from hpcps.cli.options import Request, add_flags, read_request
 from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_script
 from hpcps.core.config import RunConfig
+from hpcps.core.opened_files import OPENED
 from hpcps.core.settings import SLURM, Layer, nested_layer, parse_assignment, resolve, show
 from hpcps.errors import ConfigError, HpcpsError, RankLost
 
@@ -195,6 +196,7 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
     from hpcps.runtime.interpreter import run_as_main
     from hpcps.runtime.process import PROCESS
 
+    OPENED.is_wanted = not config.ddp  # a DDP script has its own checkpoints and loaders
     try:
         with abort_on_error(PROCESS), explain_if_never_joined(PROCESS):
             if config.capacity.compare_batches:

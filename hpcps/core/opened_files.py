@@ -29,6 +29,8 @@ class OpenedFiles:
     """The first paths that have been opened, apart from code and system files.
 
     Attributes:
+        is_wanted: False makes `install` do nothing.
+        is_installed: the hook runs.
         read: the files that were opened only for reading.
         rewritten: those of them that the process has then written, which hold its state rather than data.
         listed: the directories that were listed.
@@ -36,7 +38,8 @@ class OpenedFiles:
     """
 
     def __init__(self) -> None:
-        self._is_installed = False
+        self.is_wanted = True
+        self.is_installed = False
         self._captures: dict[int, list[str]] = {}
         self.clear()
 
@@ -48,8 +51,8 @@ class OpenedFiles:
                 with suppress(Exception):  # it would fail the script's call
                     self._note(event, arguments)
 
-        if not self._is_installed:
-            self._is_installed = True
+        if self.is_wanted and not self.is_installed:
+            self.is_installed = True
             sys.addaudithook(hook)
 
     def clear(self) -> None:
