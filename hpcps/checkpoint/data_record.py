@@ -118,7 +118,7 @@ class DataRecord:
                     f"cannot resume in the middle of an epoch of loader {index}: it has other samples than when the job"
                     " was saved; use the same data and seed its random split, or use another checkpoint directory"
                 )
-            self._warn(f"loader {index} has other samples than when the job was saved; seed a random split")
+            self._warn(f"loader {index} has other samples than when the job was saved; if its split is random, seed it")
 
     def _warn(self, text: str) -> None:
         if self._warns:

@@ -157,7 +157,7 @@ class NewDataCheck:
         if change := inputs.changed_file(only_large=verdict is Verdict.SAMPLED):
             self._refuse(f"there is other data ({change})")
         if verdict is Verdict.SAMPLED:
-            self._say("nothing was trained: the data agrees with that of the finished job, but only in a spot check")
+            self._say("nothing was trained: the job had finished, and its data looks the same (only in a spot check)")
         elif self._skipped is not None and inputs.has_other_arguments():
             self._refuse("the script's arguments have other values, with data that cannot be compared")
         else:

@@ -21,8 +21,8 @@ from hpcps.protocol.sample_numbers import unpack_numbers
 __all__ = ["SampleChecks"]
 
 _REMEDY = (
-    "give every worker all samples in the same order, from one seed, or pass all files to ht.FileDataset, of which each"
-    " worker reads only its part"
+    "do not split the data by worker: give every worker all samples in the same order, from one seed, or pass all files"
+    " to ht.FileDataset, of which each worker reads only its part"
 )
 _OVERRIDE = "If they differ only by random augmentation, pass check_samples=False"
 
@@ -133,8 +133,8 @@ class SampleChecks:
             self._warned.add(first.loader)
             cause = "It draws random numbers of its own" if match.is_random else "The differences are small"
             self._warn(
-                f"{_subject(first)} differs between workers: {found}. {cause}, so training continues. {_OVERRIDE}."
-                f" Otherwise samples are being dropped: {_REMEDY}"
+                f"{_subject(first)} differs between workers: {found}. {cause}, so this may be augmentation. If it is"
+                f" not, samples are being dropped; {_REMEDY}. {_OVERRIDE}"
             )
         return f"{_refusal(first)}: {found}; {_REMEDY}. {_OVERRIDE}" if verdict is Match.DIFFERENT else ""
 

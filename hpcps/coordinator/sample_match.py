@@ -23,6 +23,8 @@ __all__ = ["Match", "SampleMatch"]
 _FIRST_WINDOW = 32
 _WINDOW = 1024
 """The latest numbers of a field, on which a verdict rests."""
+_MIN_CHANGES = 3
+"""Consecutive changes of a field. The mean of samples at the border of two sorted classes makes two."""
 _SHIFT_FRAC = 0.8
 """Mean difference over its root mean square. Of 16 samples with Gaussian noise, one set in 10,000 reaches this."""
 _NOISE_FRAC = 0.2
@@ -49,10 +51,11 @@ class _Field:
         self._theirs: deque[float] = deque(maxlen=_WINDOW)
 
     def add(self, ours: Sequence[float], theirs: Sequence[float]) -> None:
+        before = list(itertools.islice(reversed(self._ours), _MIN_CHANGES))[::-1]
         self._ours.extend(ours)
         self._theirs.extend(theirs)
         self.differs = self.differs or count_differences(ours, theirs) > 0
-        self._varies = self._varies or varies([self._ours[0], *ours])
+        self._varies = self._varies or (varies(latest := [*before, *ours]) and _tells_neighbors_apart(latest))
 
     def is_shifted(self) -> bool:
         gaps = sum(self._theirs) - sum(self._ours)
@@ -67,7 +70,7 @@ class _Field:
 
     def is_related(self, min_score: float) -> bool:
         """Whether it varies, and rises and falls together on both workers."""
-        if not self.differs:
+        if not (self.differs and self._varies):
             return self._varies
         signs = [[(b > a) - (b < a) for a, b in itertools.pairwise(each)] for each in (self._ours, self._theirs)]
         is_defined = all(len(set(each)) > 1 for each in signs)
@@ -126,3 +129,10 @@ class SampleMatch:
             is_accepted = any(each.is_related(_MIN_SCORE / self._slack**2) for each in self._fields.values())
         self._slack = 2
         return Match.AUGMENTED if is_accepted else Match.DIFFERENT
+
+
+def _tells_neighbors_apart(numbers: Sequence[float]) -> bool:
+    """Whether a field turns back at once or keeps changing. Sorted labels do neither, and agree in a split stream."""
+    signs = [(b > a) - (b < a) if varies((a, b)) else 0 for a, b in itertools.pairwise(numbers)]
+    turns = any(one * other < 0 for one, other in itertools.pairwise(signs))
+    return turns or any(changes and len(list(run)) >= _MIN_CHANGES for changes, run in itertools.groupby(signs, bool))

@@ -125,6 +125,9 @@ HIDDEN: dict[str, Callable[[int], Any]] = {
     "one of many fields": lambda worker: Log((*range(99), worker * n) for n in range(90)),
     "other keys": lambda worker: Log({f"feature {worker}": n} for n in range(90)),
     "shuffled": lambda worker: Drawn(lambda rng: ((point, 0.3) for point in rng.permutation(POINTS)), worker),
+    "split, augmented and sorted by label": lambda worker: Drawn(
+        lambda rng: ((POINTS[n] + rng.random(), n // 225) for n in range(worker, 900, 2)), worker
+    ),
     "split and augmented": lambda worker: Drawn(lambda rng: (x + rng.random() for x in POINTS[worker::2]), worker),
 }
 
@@ -154,7 +157,7 @@ def with_local_generator(worker: int) -> Iterator[Any]:
 AUGMENTED: dict[str, Callable[[Any, int], Iterable[Any]]] = {
     "noise": lambda _, worker: POINTS[:300] + 0.1 * noise(worker),
     "crops": lambda rng, _: ((rng.random(5), label) for label in LABELS[:300]),
-    "sorted by label": lambda rng, _: ((rng.random(5), n // 200) for n in range(300)),
+    "sorted by label": lambda rng, _: ((POINTS[n] + rng.normal(0, 0.6, 5), n // 200) for n in range(300)),
     "negatives": lambda rng, _: enumerate(rng.integers(1000, size=300)),
     "rounding": lambda _, worker: POINTS[:300] + 1e-7 * noise(worker),
     "rare": lambda rng, _: (x + rng.normal() if n == 280 else x for n, x in enumerate(POINTS[:300])),
