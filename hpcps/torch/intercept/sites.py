@@ -12,7 +12,7 @@ from types import FrameType
 
 import torch
 
-__all__ = ["definition_site", "is_in_library", "is_own_call", "is_script_file", "script_site"]
+__all__ = ["definition_site", "is_own_call", "is_script_file", "script_site"]
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _PLUMBING = tuple(each + os.sep for each in (_PACKAGE, os.path.dirname(torch.__file__)))
@@ -35,14 +35,6 @@ def script_site() -> str:
             in_library = f"{path}:{frame.f_lineno}"
         frame = frame.f_back
     return in_library
-
-
-def is_in_library() -> bool:
-    """Return whether the innermost call outside torch and hpcps is that of an installed package."""
-    frame = sys._getframe(1)
-    while frame.f_back is not None and _is_plumbing(frame.f_code.co_filename):
-        frame = frame.f_back
-    return not is_script_file(frame.f_code.co_filename)
 
 
 def is_own_call() -> bool:

@@ -2,10 +2,10 @@
 
 A trace cannot show what Python does with a value. A read therefore counts by what is read, and when:
 
-    the batch's data, before backward                                  a blind spot
+    the batch's data, before backward                                   a blind spot
     a truth value or an array from the model, before the loss is done   a blind spot
     a comparison, other than a test for NaN or infinity, at any time    a blind spot
-    anything else, such as an accuracy or a library's check of a mask   only once the workers' losses differ
+    anything else, such as a loss or an accuracy                        only once the workers' losses differ
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class BlindSpots:
         self.read_sites[op.site] = None
         is_array = op.name == EXPORTED and bool(view.shape)
         spot = BlindSpot.ARRAY if is_array else BlindSpot.READ
-        if not is_array and (op.args.get("is_in_library") or view.storage in self._extremes):
+        if not is_array and view.storage in self._extremes:
             return
         if not self._is_result(view) or (view.storage in self._comparisons and not is_array):
             self.add(spot, op.site)

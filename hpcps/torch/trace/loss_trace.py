@@ -15,7 +15,7 @@ import torch
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 from hpcps.torch.intercept.patches import is_fetching
-from hpcps.torch.intercept.sites import is_in_library, script_site
+from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.trace.op_trace import Op, OpTrace, View, views_in
 from hpcps.torch.trace.pins import Pins, is_pinnable
 
@@ -128,8 +128,6 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
         self._written.update(view.storage for view in op.outputs)
         if op.is_backward:
             return
-        if op.name == "_local_scalar_dense":
-            op.args["is_in_library"] = is_in_library()
         name = op.name
         if name in _COPIES:  # they come and go with the device, the precision and the layout
             name = next((self._producers.get(view.storage, "") for view in views_in(op.args.values())), "")
