@@ -71,7 +71,10 @@ class _Marks:
         may_be_garbage = _num_collections() != self._num_collections
         for mark in (each for group in self._groups for each in group):
             tensor = mark.tensor()
-            if mark.elements._version > mark.version + num_writes:
+            if not mark.elements.untyped_storage().nbytes():  # offloading frees a storage, which must not be read
+                self._changes.append(Change(mark.name))
+                by_value = False
+            elif mark.elements._version > mark.version + num_writes:
                 self._changes.append(Change(mark.name, is_write=True))
             elif not may_be_garbage if tensor is None else tensor.data_ptr() != mark.elements.data_ptr():
                 self._changes.append(Change(mark.name))

@@ -224,3 +224,11 @@ def test_state_of_another_16_bit_type_is_compared_under_autocast():
         layer.center.data.add_(1)
         watch.compare()
     assert [each.name for each in watch.changes()] == ["Stateful.center"]
+
+
+def test_a_storage_that_is_freed_within_the_step_is_not_read():
+    layer = Stateful()
+    watch = StateWatch([], Census(), owners=[layer], batches=())
+    layer.center.untyped_storage().resize_(0)
+    watch.compare()
+    assert [each.name for each in watch.changes()] == ["Stateful.center"]
