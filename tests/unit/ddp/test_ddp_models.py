@@ -53,4 +53,6 @@ def test_only_a_loss_over_the_batch_is_refused(name):
             trial.stop()
         assert trial.objection is (Objection.STATISTIC if "auxiliary" in name else None), size
         assert trial.has_passed or trial.objection
-        assert name not in ("llama", "gpt2", "t5", "resnet") or not trial.unverified.take(0)
+        if name in ("llama", "gpt2", "t5", "resnet"):  # the language models branch on their attention mask
+            claims = trial.unverified.take(0)
+            assert ["as by a branch" in each for each in claims] == ([] if name == "resnet" else [True])
