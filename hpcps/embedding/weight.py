@@ -99,6 +99,9 @@ class _Guarded(torch.Tensor):
 
     facts: TableFacts | None = None
     weight: Callable[[], torch.Tensor | None] = staticmethod(lambda: None)
+    # hpcps may patch these on torch.Tensor, and would then seem to be their caller.
+    tolist = torch._C.TensorBase.tolist
+    numpy = torch._C.TensorBase.numpy
 
     @classmethod
     def __torch_function__(
