@@ -17,7 +17,6 @@ from hpcps.torch.files.table import Array, Table, concat, gather, num_rows, sele
 __all__ = ["LaneReader"]
 
 _PIECE_ROWS = 1 << 14
-_MAX_WINDOWS = 4
 
 
 class LaneReader:
@@ -26,7 +25,7 @@ class LaneReader:
     Args:
         order: the epoch.
         fields: what to read.
-        pool: decodes the next windows of each lane in use; None: a window is decoded when it is needed.
+        pool: decodes the next window of each lane in use; None: a window is decoded when it is needed.
     """
 
     def __init__(self, order: FileOrder, fields: Fields, pool: Executor | None = None) -> None:
@@ -46,12 +45,16 @@ class LaneReader:
 
 
 class _Window(NamedTuple):
+    number: int
     table: Table
     permutation: Array
 
 
+_NO_WINDOW = _Window(-1, {}, np.arange(0))
+
+
 class _Windows:
-    """The decoded windows of a lane, and the next ones. At most one thread at a time uses the cursor."""
+    """The current window of a lane, and the next one. At most one thread at a time uses the cursor."""
 
     def __init__(self, order: FileOrder, index: int, fields: Fields, pool: Executor | None) -> None:
         self.cursor = _Cursor(order, index, fields)
@@ -60,46 +63,36 @@ class _Windows:
         self._pool = pool
         self._size = order.window_rows
         self._length = order.lanes[index].starts[-1]
-        self._windows: dict[int, _Window] = {}
-        self._last = -1
-        self._next: Future[dict[int, _Window]] | None = None
+        self._current = _NO_WINDOW
+        self._next: Future[_Window] | None = None
 
     def prepare(self, position: int) -> None:
         """Start to decode the window of a position, unless the lane is busy."""
         number = position // self._size
-        if self._pool and self._next is None and number > self._last and position < self._length:
+        if self._pool and self._next is None and number > self._current.number and position < self._length:
             self._next = self._pool.submit(self._load, number)
 
     def read(self, start: int, stop: int) -> Iterator[tuple[Table, Array]]:
         while start < stop:
             number, first = divmod(start, self._size)
-            if number not in self._windows:
+            if number != self._current.number:
                 self._advance(number)
-            table, permutation = self._windows[number]
-            rows = permutation[first : first + stop - start]
-            yield table, rows
-            start += len(rows)
+            rows = slice(first, min(self._size, first + stop - start))
+            yield self._current.table, self._current.permutation[rows]
+            start += rows.stop - first
 
     def _advance(self, number: int) -> None:
-        assert number > self._last
-        self._windows = self._next.result() if self._next is not None else {}
+        assert number > self._current.number
+        self._current = self._next.result() if self._next is not None else _NO_WINDOW
         self._next = None
-        if number not in self._windows:
-            self._windows = self._load(number)
-        self._last = max(self._windows)
-        self.prepare((self._last + 1) * self._size)
+        if self._current.number != number:
+            self._current = self._load(number)
+        self.prepare((number + 1) * self._size)
 
-    def _load(self, number: int) -> dict[int, _Window]:
-        """Return a window and those that were decoded with it. Otherwise the threads would idle while they are used."""
-        windows = {number: self._window(number)}
-        for further in range(number + 1, min(number + _MAX_WINDOWS, self.cursor.decoded_until // self._size)):
-            windows[further] = self._window(further)
-        return windows
-
-    def _window(self, number: int) -> _Window:
+    def _load(self, number: int) -> _Window:
         parts = list(self.cursor.read(number * self._size, min(self._length, (number + 1) * self._size)))
         table = parts[0] if len(parts) == 1 else concat(parts)
-        return _Window(table, self._order.permutation(self._index, number, num_rows(table)))
+        return _Window(number, table, self._order.permutation(self._index, number, num_rows(table)))
 
 
 class _Cursor:
@@ -116,10 +109,6 @@ class _Cursor:
         self._table: Table = {}
         self._held = range(0)
         """The lane's samples in that table."""
-
-    @property
-    def decoded_until(self) -> int:
-        return self._held.stop
 
     def read(self, start: int, stop: int) -> Iterator[Table]:
         while start < stop:
