@@ -15,7 +15,7 @@ from pathlib import Path
 
 from hpcps.core.units import KiB, MiB
 
-__all__ = ["free_memory", "frozen_heap", "keep_freed_memory", "peak_memory", "released_memory"]
+__all__ = ["free_memory", "frozen_heap", "keep_freed_memory", "paused_collector", "peak_memory", "released_memory"]
 
 _OBJECTS_PER_WORKER = 32
 _M_TRIM_THRESHOLD = -1
@@ -109,6 +109,18 @@ def frozen_heap(*, num_workers: int) -> Iterator[None]:
     finally:
         gc.set_threshold(*thresholds)
         gc.unfreeze()
+
+
+@contextlib.contextmanager
+def paused_collector() -> Iterator[None]:
+    """Turn the garbage collector off during large imports, whose objects it would scan many times in vain."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def keep_freed_memory() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import functools
 import threading
 import types
 from collections import deque
@@ -128,12 +129,16 @@ class Run:
         return [event["chosen"] for event in self.outcome.of_event("path") if event["what"] == "reduction"]
 
 
+@functools.cache
+def _device(index: int) -> Any:
+    """Each device has a thread that polls while any group refers to it, so the groups of all tests share a few."""
+    return dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")
+
+
 def _rank(store: dist.Store, index: int, size: int) -> Rank:
     options = dist.ProcessGroupGloo._Options()
-    options._devices, options._timeout = (
-        [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")],
-        datetime.timedelta(seconds=30),
-    )
+    options._devices = [_device(index)]
+    options._timeout = datetime.timedelta(seconds=30)
     group, gloo = dist.ProcessGroup(store, index, size), dist.ProcessGroup.BackendType.GLOO
     group._set_default_backend(gloo)
     group._register_backend(torch.device("cpu"), gloo, dist.ProcessGroupGloo(store, index, size, options))

@@ -6,6 +6,7 @@ that thread while anything refers to the group. A script that fails ends as usua
 """
 
 import atexit
+import gc
 import os
 import runpy
 import sys
@@ -20,6 +21,7 @@ def leave():
 
 
 has_succeeded = False
+gc.set_threshold(100_000)  # or Python scans the libraries again and again while it imports them
 atexit.register(leave)  # first, so that it runs after the script's own handlers
 del sys.argv[0]
 sys.path[0] = str(Path(sys.argv[0]).resolve().parent)
