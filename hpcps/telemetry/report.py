@@ -10,6 +10,7 @@ import textwrap
 from collections.abc import Sequence
 
 from hpcps.core.units import format_seconds
+from hpcps.telemetry.checks import balances, estimated_gain, queue_lengths, step_times
 from hpcps.telemetry.figures import FIGURES, DiagnosedRun, draw
 
 __all__ = ["compare", "make_page", "make_text"]
@@ -55,7 +56,26 @@ def compare(runs: Sequence[DiagnosedRun]) -> str:
 
 
 def _balances(judged: DiagnosedRun) -> bool:
-    return judged.run.runs[0].config.heterogeneous and all(each.kind != "even" for each in judged.diagnosis.findings)
+    return balances(judged.run, judged.diagnosis)
+
+
+def _checks(judged: DiagnosedRun, runs: Sequence[DiagnosedRun]) -> list[str]:
+    """The three checks of a run. Its gain is measured if another run has as many workers, with equal batches."""
+    own = judged.diagnosis
+    gain = estimated_gain(judged.run, own)
+    for other in runs:
+        if _balances(judged) and not _balances(other) and len(other.diagnosis.workers) == len(own.workers):
+            equal_per_s = other.diagnosis.samples_per_s
+            gain = (
+                f"{own.samples_per_s / equal_per_s:.2f} times, measured against {other.name} in"
+                f" {other.run.runs[0].config.sync_mode} mode"
+                f" ({own.samples_per_s:,.0f} over {equal_per_s:,.0f} samples/s)"
+            )
+    return [
+        f"workers' step times: {step_times(own)}",
+        f"servers' queue length: {queue_lengths(judged.run, own)}",
+        f"gain over equal batches: {gain}",
+    ]
 
 
 def _numbers(judged: DiagnosedRun) -> dict[str, str]:
@@ -92,6 +112,7 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
         lines += map(str, judged.run.optimizers[-1:])
         lines += map(str, judged.run.groupings[-1:])
         lines += (f"{_PATH_USES.get(each.optimizer_on, 'path')}, {each}" for each in paths.values())
+        lines += _checks(judged, runs)
         lines.append(f"{'rank':>6} {'samples':>8} {'compute':>10} {'wait':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]
         for worker in workers if len(workers) <= MAX_ROWS else longest:
@@ -121,12 +142,12 @@ def make_page(runs: Sequence[DiagnosedRun]) -> str:
         first, *others = judged.diagnosis.findings
         name = f"<h1>{escape(judged.name)}</h1>" if len(runs) > 1 else ""
         remedy = f"<p>Fix: {escape(first.remedy)}</p>" if first.remedy else ""
-        also = "".join(f"<li>{escape(str(each))}</li>" for each in others)
+        also = "".join(f"<li>{escape(str(each))}</li>" for each in (*others, *_checks(judged, runs)))
         numbers = "".join(
             f"<div><dt>{escape(key)}</dt><dd>{value}</dd></div>" for key, value in _numbers(judged).items()
         )
         parts.append(f'<section>{name}<p class="verdict">{escape(first.text)}</p>{remedy}')
-        parts.append(f"{f'<ul>{also}</ul>' if also else ''}<dl>{numbers}</dl></section>")
+        parts.append(f"<ul>{also}</ul><dl>{numbers}</dl></section>")
     parts.append("</div>")
     for drawing in FIGURES:
         if svg := draw(drawing, runs):

@@ -47,7 +47,9 @@ def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
     assert "never uneven" not in output and "replicas: equal" in output, output
     assert "the script has ended" not in output
     assert main(["report", str(run_mpi.folder / "hpcps-compare" / "hpcps")]) == 0
-    assert "it is the script's own" in capsys.readouterr().out
+    text = capsys.readouterr().out
+    assert "it is the script's own" in text
+    assert re.search(r"step times: \d.*\nservers' queue length: .*\ngain over equal batches: \d", text), text
 
 
 @pytest.mark.slow

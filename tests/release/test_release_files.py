@@ -244,7 +244,9 @@ def test_files_that_a_larger_run_of_format_2_left_behind_are_ignored(tmp_path: P
 def test_a_report_compares_formats_2_and_4(release: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     old = unpack("eb7048c-programs", tmp_path) / "events"
     assert main(["report", str(old), str(release / "events")]) == 0
-    assert "times as fast as" in capsys.readouterr().out
+    text = capsys.readouterr().out
+    assert "times as fast as" in text
+    assert [text.count(check) for check in ("step times: ", "queue length: ", "over equal batches: ")] == [2, 2, 2]
     assert "worker groups are now" in (old / "report.html").read_text()
 
 
