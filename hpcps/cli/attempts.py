@@ -210,7 +210,7 @@ class _Hosts:
 
 def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Outcome:
     config = request.resolved.config
-    is_local = not (config.server_endpoints or any(name in environ for name in ALLOCATIONS))
+    is_local = set(request.hosts) <= {socket.gethostname()} and not any(name in environ for name in ALLOCATIONS)
     before = _newest(request)
     watch = ExitWatch(
         num_ranks_of(request, environ),

@@ -77,6 +77,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         if asks := [flag for flag in take_torchrun_flags(parser, arguments)[1] if flag in HELP_FLAGS]:
             parser.parse_args(asks)  # before the imports
         from hpcps.cli.attempts import run_attempts
+        from hpcps.cli.endpoint_check import check_endpoints
         from hpcps.cli.implied_flags import read_launch_request
         from hpcps.cli.launch_command import job_command
         from hpcps.launch.exit_watch import exit_timeout_s
@@ -91,6 +92,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         check_program(request.program, "hpcps launch")
         for note in notes:
             print(f"hpcps launch: {note}", file=sys.stderr)
+        request = check_endpoints(request, environ)
         command = job_command(request, environ)
     except HpcpsError as error:
         print(f"hpcps launch: {error}", file=sys.stderr)
@@ -212,7 +214,8 @@ def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
     Raises:
         HpcpsError: nothing can be launched.
     """
+    from hpcps.cli.endpoint_check import check_endpoints
     from hpcps.cli.launch_command import job_command
 
-    command = job_command(request, environ, name=name)
+    command = job_command(check_endpoints(request, environ), environ, name=name)
     return run_child(command.argv, command.environment(environ), saves=False)[0]

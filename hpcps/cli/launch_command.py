@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from hpcps.cli.options import Request
 from hpcps.cli.run import program_words
 from hpcps.core.config import RunConfig
+from hpcps.core.endpoints import host_of
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch import environment, mpirun
 from hpcps.launch.allocation import Node
@@ -116,7 +117,7 @@ def expected_layout(request: Request, environ: Mapping[str, str]) -> Layout:
     config = request.resolved.config
     num_ranks = _num_ranks(request, environ)
     tasks = [node.name for node in request.nodes for _ in range(node.num_tasks)]
-    names = [each.strip().partition(":")[0] for each in _endpoints(config, num_ranks)]
+    names = _endpoint_hosts(request, num_ranks)
     names = names or list(itertools.islice(itertools.cycle(tasks), num_ranks))
     return Layout(workers=tuple(names[config.server_num :]), servers=tuple(names[: config.server_num]))
 
@@ -151,8 +152,9 @@ def _ranks(request: Request, environ: Mapping[str, str]) -> tuple[int, list[Host
         num_ranks = sum(counts.values())
     else:
         num_ranks = _num_ranks(request, environ)
-        named = mpirun.hosts_from_endpoints(_endpoints(request.resolved.config, num_ranks))
-        counts = {host.name: host.slots for host in named}
+        names = _endpoint_hosts(request, num_ranks)
+        num_servers = request.resolved.config.server_num
+        counts = Layout(workers=tuple(names[num_servers:]), servers=tuple(names[:num_servers])).ranks_by_host
     hosts = []
     for name, slots in counts.items():
         node = _node(request, name)
@@ -198,6 +200,11 @@ def _num_ranks(request: Request, environ: Mapping[str, str]) -> int:
             " for a worker; raise -n or lower --server-num"
         )
     return request.num_ranks
+
+
+def _endpoint_hosts(request: Request, num_ranks: int) -> list[str]:
+    hosts = map(host_of, _endpoints(request.resolved.config, num_ranks))
+    return [request.launch_names.get(host, host) for host in hosts]
 
 
 def _endpoints(config: RunConfig, num_ranks: int) -> tuple[str, ...]:

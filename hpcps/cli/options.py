@@ -110,6 +110,7 @@ class Request:
         defaults: settings that the launch has given other defaults.
         nodes: the nodes of the enclosing Slurm job.
         hosts: all that the job may use, spare ones included; empty if only the launcher knows them.
+        launch_names: the launcher's name for the host of each endpoint, once they are checked.
         min_hosts: the fewest hosts with workers, by ``--nnodes``; 0 if not given.
         layout: the hosts of the ranks; None: the endpoints or the launcher decide.
         follows_loss: the previous attempt has lost a host, and may still hold its resources in Slurm.
@@ -131,6 +132,7 @@ class Request:
     defaults: Mapping[str, str] = field(default_factory=dict)
     nodes: tuple[Node, ...] = ()
     hosts: tuple[str, ...] = ()
+    launch_names: Mapping[str, str] = field(default_factory=dict)
     min_hosts: int = 0
     layout: Layout | None = None
     follows_loss: bool = False

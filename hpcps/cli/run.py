@@ -11,6 +11,7 @@ import atexit
 import contextlib
 import dataclasses
 import difflib
+import gc
 import io
 import os
 import shlex
@@ -21,6 +22,8 @@ from hpcps.cli.help import TieredParser
 from hpcps.cli.options import Request, add_flags, read_request
 from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_script
 from hpcps.core.config import RunConfig
+from hpcps.core.endpoints import host_of
+from hpcps.core.host_memory import paused_collector
 from hpcps.core.opened_files import OPENED
 from hpcps.core.settings import SLURM, Layer, nested_layer, parse_assignment, resolve, show
 from hpcps.errors import ConfigError, HpcpsError, RankLost
@@ -65,6 +68,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
             request, defaults = with_defaults(request, dict(map(parse_assignment, assignments)), environ)
             if not request.show_config:
                 check_program(request.program, "hpcps run")
+                for endpoint in (*request.resolved.config.worker_endpoints, *request.resolved.config.server_endpoints):
+                    host_of(endpoint)
     except HpcpsError as error:
         print(f"hpcps run: {error}", file=sys.stderr)
         return 2
@@ -211,13 +216,21 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
 
 def _patch_torch(program: Sequence[str]) -> None:
     """Join the job for an unchanged DDP script. Servers exit here, and never run the script."""
-    from hpcps.ddp import unchanged
-    from hpcps.ddp.join import join
-    from hpcps.ddp.spawning import watch_spawning
-    from hpcps.ddp.takeover import Takeover
-    from hpcps.runtime.process import PROCESS
+    with paused_collector():
+        from hpcps.ddp import unchanged
+        from hpcps.ddp.join import join
+        from hpcps.ddp.spawning import watch_spawning
+        from hpcps.ddp.takeover import Takeover
+        from hpcps.runtime.interpreter import flush_files
+        from hpcps.runtime.process import PROCESS
 
-    session = join(PROCESS)
+        gc.freeze()
+    try:
+        session = join(PROCESS)
+    except SystemExit:  # a server has no files of a script, and need not take torch's objects apart when it exits
+        atexit.unregister(flush_files)
+        atexit.register(gc.freeze)
+        raise
     unchanged.install(session)
     watch_spawning(Takeover(PROCESS, session.job, program))
 

@@ -9,11 +9,13 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from hpcps.errors import ConfigError, LaunchError
+from hpcps.core.endpoints import host_of
+from hpcps.errors import LaunchError
 from hpcps.launch.environment import in_slurm_step, is_cray_mpich, is_installed, mpi_family, output_of
 from hpcps.launch.slurm import Component, components
 from hpcps.launch.step_resources import gpu_flag
@@ -173,21 +175,10 @@ def _supports_mpi(srun: Launcher, run: Callable[[Sequence[str]], str]) -> bool:
 def hosts_from_endpoints(endpoints: Sequence[str]) -> tuple[HostSlots, ...]:
     """Turn ``host`` or ``host:port`` into hosts with one slot per mention, in order of first mention.
 
-    The port is validated and then ignored, because MPI picks its own.
-
     Raises:
-        ConfigError: an endpoint has no host, has a port out of range, or is an IPv6 address.
+        ConfigError: an endpoint is malformed.
     """
-    slots: dict[str, int] = {}
-    for endpoint in endpoints:
-        host, colon, port = endpoint.strip().partition(":")
-        bad_port = bool(colon) and not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535)
-        if not host or bad_port or re.search(r"^-|[\s,\[\]]", host):
-            raise ConfigError(
-                f"cannot read endpoint {endpoint!r}: need host or host:port with a port of 1 to 65535;"
-                " write for example node1:6000, and an IPv6 host by its name"
-            )
-        slots[host] = slots.get(host, 0) + 1
+    slots = Counter(map(host_of, endpoints))
     return tuple(HostSlots(name=name, slots=count) for name, count in slots.items())
 
 

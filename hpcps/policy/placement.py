@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from hpcps.core.cluster import Cluster, Host, RankPlace
+from hpcps.core.endpoints import host_of, match_name
 from hpcps.core.layout import Roles
 from hpcps.errors import ConfigError, LaunchError
 
@@ -83,12 +84,13 @@ class PlaceRoles:
                 roles=Roles(servers=(0,), workers=(0,)), reason=f"one rank: server and worker in one process{asked}"
             )
         self._check_sum(cluster.world_size)
-        worker_hosts = {_find_host(endpoint, cluster, "worker") for endpoint in self._worker_endpoints}
+        worker_hosts = Counter(_find_host(endpoint, cluster, "worker") for endpoint in self._worker_endpoints)
         if self._server_endpoints:
             servers = self._by_endpoints(cluster)
             how = "hosts given by server_endpoints"
         else:
-            order = _by_preference(cluster, worker_hosts, replicas=self._replicas, holders=holders)
+            order = _by_preference(cluster, set(worker_hosts), replicas=self._replicas, holders=holders)
+            order = _named_workers_last(order, worker_hosts)
             servers = [place.rank for place in order[: self._server_num]]
             spread = "hosts for replicas, then " if self._replicas else ""
             how = f"hosts without a GPU first, then {spread}most memory, then lowest rank"
@@ -152,15 +154,8 @@ class PlaceRoles:
 def _find_host(endpoint: str, cluster: Cluster, role: str) -> str:
     """Return the host of an endpoint. Either name may omit the domain."""
     names = [host.name for host in cluster.hosts]
-    host, colon, port = endpoint.rpartition(":")
-    wanted = host.strip("[]") if colon and port.isdigit() and endpoint not in names else endpoint
-    if wanted in names:
-        return wanted
-    matches = [
-        name for name in names if name.split(".")[0] == wanted.split(".")[0] and ("." not in name or "." not in wanted)
-    ]
-    if len(matches) == 1:
-        return matches[0]
+    if host := match_name(endpoint if endpoint in names else host_of(endpoint), names):
+        return host
     raise LaunchError(
         f"cannot find the host of {role} endpoint {endpoint!r}: the job has {names}, need one of these;"
         f" correct --{role}-endpoints or start ranks there"
@@ -209,6 +204,16 @@ def _by_preference(
     return sorted(order, key=lambda place: (kind(place), turns.get(place.rank, len(turns))))
 
 
+def _named_workers_last(order: Sequence[RankPlace], worker_hosts: Counter[str]) -> list[RankPlace]:
+    """Keep a rank for each worker endpoint: the least suitable servers of its host."""
+    num_seen: Counter[str] = Counter()
+    is_kept = {}
+    for place in reversed(order):
+        is_kept[place.rank] = num_seen[place.host] < worker_hosts[place.host]
+        num_seen[place.host] += 1
+    return sorted(order, key=lambda place: is_kept[place.rank])
+
+
 def _spare_ranks(cluster: Cluster) -> set[int]:
     """The ranks that are left over when each GPU of a host has one."""
     num_free = {host.name: len(host.gpus) for host in cluster.hosts}
@@ -234,8 +239,8 @@ def _memory_tiers(hosts: tuple[Host, ...]) -> dict[str, int]:
     return tiers
 
 
-def _check_workers(roles: Roles, cluster: Cluster, worker_hosts: set[str]) -> None:
-    """Check that all workers run on hosts that ``worker_endpoints`` allows."""
+def _check_workers(roles: Roles, cluster: Cluster, worker_hosts: Counter[str]) -> None:
+    """Check that all workers run on hosts that ``worker_endpoints`` allows, and as named if it names each one."""
     for rank in roles.workers:
         host = cluster.places[rank].host
         if worker_hosts and host not in worker_hosts:
@@ -244,3 +249,10 @@ def _check_workers(roles: Roles, cluster: Cluster, worker_hosts: set[str]) -> No
                 " add the host to --worker-endpoints or start no rank there",
                 rank=rank,
             )
+    placed = Counter(cluster.places[rank].host for rank in roles.workers)
+    if worker_hosts.total() == len(roles.workers) and placed != worker_hosts:
+        host = min(worker_hosts - placed)
+        raise LaunchError(
+            f"cannot place {worker_hosts[host]} workers on {host!r}, as the worker endpoints say: it has ranks for"
+            f" {placed[host]}; start more ranks there, or use hpcps launch, which places them by the endpoints"
+        )

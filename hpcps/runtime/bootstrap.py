@@ -14,6 +14,7 @@ import platform
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -47,6 +48,7 @@ from hpcps.launch.sockets import warn_of_silent_peers
 from hpcps.launch.threads import binding_warning, choose_threads
 from hpcps.policy.placement import PlaceRoles, RolesDecision
 from hpcps.runtime.assembly import RankContext, build_single_process, build_worker, layout_of, run_server
+from hpcps.runtime.endpoints import locate_endpoints
 from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
 from hpcps.runtime.host_settings import follow_hosts
@@ -156,7 +158,12 @@ def return_to_script() -> None:
 
 
 def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ()) -> RolesDecision:
-    """Decide which ranks are servers; every rank gets the same result. ``holders`` have in-memory checkpoints."""
+    """Decide which ranks are servers; every rank gets the same result. ``holders`` have in-memory checkpoints.
+
+    Collective: all ranks.
+    """
+    from hpcps.transport.world import gather_texts
+
     hosts: dict[str, Host] = {}
     for facts in world.ranks:
         host = hosts.get(facts.host) or Host(
@@ -173,7 +180,14 @@ def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ())
         )
         for rank, facts in enumerate(world.ranks)
     )
-    endpoints = {"server_endpoints": config.server_endpoints, "worker_endpoints": config.worker_endpoints}
+    locate = partial(
+        locate_endpoints,
+        environ=os.environ,
+        hosts=[facts.host for facts in world.ranks],
+        rank=world.rank,
+        gather=partial(gather_texts, world.control),
+    )
+    endpoints = {name: locate(getattr(config, name)) for name in ("server_endpoints", "worker_endpoints")}
     cluster = Cluster(hosts=tuple(hosts.values()), places=places)
     policy = PlaceRoles(config.server_num, config.worker_num, replicas=config.checkpoint.replicas, **endpoints)
     return policy.decide(cluster, holders=holders)

@@ -10,7 +10,8 @@
 set -euo pipefail
 state=${HPCPS_NET_DIR:-/run/hpcps-net}
 while [ "${1#-}" != "$1" ]; do shift; done
-node=$1
+# a node may be given by its address
+node=$(awk -v given="$1" '$1 == given { name = $2 } END { print name ? name : given }' "$state/hosts" 2>/dev/null) || node=$1
 shift
 if ! holder=$(cat "$state/$node.pid" 2>/dev/null); then
     echo "agent.sh: cannot enter node '$node': no such node in $state; run netns.sh up N first" >&2

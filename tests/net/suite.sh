@@ -41,8 +41,8 @@ for stack; do
             "$python" tests/support/mpi_suite.py run --net --stack "$stack" "${mpi_cases[@]}"
     fi
     if [ "$tier" = full ] || [ "$stack" = "$1" ]; then
-        check "$stack: restarts on the surviving hosts" tests/net/inside.sh "$stack" 5 \
-            "$python" -m pytest -q --tier="$tier" tests/net/test_host_loss.py --junitxml="$reports/host-loss.xml"
+        check "$stack: endpoints, and restarts on the surviving hosts" tests/net/inside.sh "$stack" 5 \
+            "$python" -m pytest -q --tier="$tier" tests/net/test_{endpoints,host_loss}.py --junitxml="$reports/host-loss.xml"
     fi
     if [ "$tier" = full ]; then
         TIMEOUT_S=180 check "$stack: examples/digits.py" \

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import sys
 import time
 from collections import Counter
@@ -147,6 +148,26 @@ def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script:
     assert "hpcps: test_a" in output and "Traceback" not in output
     if way == "hetjob":
         assert "servers (0,), workers (1, 2, 3, 4) (servers: ranks 0 on slurm-2; the job's first component)" in output
+
+
+@pytest.mark.full
+def test_the_hybrid_job_has_six_workers_and_two_servers(slurm: Slurm) -> None:
+    assert slurm.call("scontrol", "create", "PartitionName=six", "Nodes=slurm-[4-9]", "MaxTime=60")[0] == 0
+    text = (JOBS / "train_hybrid.sbatch").read_text().replace("--partition=gpu", "--partition=six")
+    job = slurm.submit("--cpus-per-task=1", slurm.run.script(text, "job.sbatch"), *DIGITS)
+    assert slurm.wait(job, limit_s=200) == "COMPLETED", slurm.output(job)
+    assert "workers (2, 3, 4, 5, 6, 7) (servers: ranks 0 on slurm-2, 1 on slurm-3" in slurm.output(job)
+    assert "hpcps: test_a" in slurm.output(job) and slurm.leaves_nothing(job)
+
+
+@pytest.mark.full
+def test_endpoints_may_be_addresses_of_the_nodes(slurm: Slurm) -> None:
+    server, worker = (socket.gethostbyname(f"slurm-{number}") for number in (3, 2))
+    launch = ["salloc", "--partition=cpu", "--nodes=2", "hpcps", "launch", f"--worker_endpoints={worker}:7001"]
+    code, output = slurm.call(*launch, f"--server_endpoints={server}:7011", *DIGITS)
+    assert code == 0 and "on slurm-3; hosts given by server_endpoints" in output, output
+    code, output = slurm.call(*launch, "--server_endpoints=slurm-4", *DIGITS)
+    assert code == 2 and "one of the Slurm job's nodes slurm-[2-3]" in output, output
 
 
 def test_a_preempted_job_is_requeued(slurm: Slurm) -> None:

@@ -15,7 +15,7 @@ import pytest
 from hpcps.cli.main import main
 
 JOBS = Path(__file__).resolve().parents[3] / "jobs"
-NAMES = ("train.sbatch", "train_het.sbatch", "train_mpirun.sbatch")
+NAMES = ("train.sbatch", "train_het.sbatch", "train_hybrid.sbatch", "train_mpirun.sbatch")
 SAVED = "--default=log.dir=hpcps-run-77 --default=checkpoint.default_dir=hpcps-checkpoints-77"
 PART = {"SLURM_JOB_ID": "77", "SLURM_JOB_NUM_NODES": "8"}
 HET = {
@@ -101,6 +101,16 @@ def test_components_form_one_world(slurm: Path) -> None:
     unbound = "--cpu-bind=none"  # srun forgets it between components
     words = f"--het-group=0 {unbound} --ntasks=1 {rank} : --het-group=1 {unbound} --ntasks=4 --cpus-per-task=8 {rank}"
     assert started(slurm, "train_het.sbatch", HET) == f"{ONE.removesuffix(unbound)}{words}"
+
+
+@pytest.mark.slow
+def test_the_hybrid_job_has_a_task_for_each_of_its_ranks(slurm: Path) -> None:
+    counts = re.findall(r"--ntasks=(\d+)", (JOBS / "train_hybrid.sbatch").read_text())
+    tasks = {f"SLURM_NTASKS_HET_GROUP_{index}": count for index, count in enumerate(counts)}
+    line = started(slurm, "train_hybrid.sbatch", {"SLURM_JOB_ID": "77", "SLURM_HET_SIZE": "3", **tasks})
+    assert re.findall(r"--ntasks=(\d+)", line) == ["2", "3", "3"]
+    flags = "--worker-num=6 --server-num=2 --heterogeneous=on --sync-mode=hybrid --sync-group-size=3"
+    assert line.count(f"{flags} train.py --epochs 3") == 3
 
 
 @pytest.mark.slow(quick=4)

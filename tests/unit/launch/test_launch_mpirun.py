@@ -237,6 +237,7 @@ def test_ranks_must_fit_the_hosts(num_ranks: int, hosts: tuple[HostSlots, ...]) 
         ((), ()),
         (("b:6000", "a:6000", "b:6001"), (("b", 2), ("a", 1))),
         (("10.0.0.1:80", "10.0.0.2"), (("10.0.0.1", 1), ("10.0.0.2", 1))),
+        (("::1", "[::1]:80", "[0::1]", "[::ffff:10.0.0.1]:1"), (("::1", 3), ("10.0.0.1", 1))),
         ((" node1 ", "node1:1", "node1:65535"), (("node1", 3),)),
     ],
 )
@@ -245,7 +246,23 @@ def test_endpoints_are_hosts_with_slots(endpoints: tuple[str, ...], expected: tu
 
 
 @pytest.mark.parametrize(
-    "endpoint", ["", ":80", "a:", "a:0", "a:65536", "a:http", "a:1:2", "::1", "[::1]:80", "a b", "-x"]
+    "endpoint",
+    [
+        "",
+        ":80",
+        "a:",
+        "a:0",
+        "a:65536",
+        "a:http",
+        "a:1:2",
+        "[::1",
+        "[::1]:0",
+        "[a]:80",
+        "10.0.0.256",
+        "10.0.1:80",
+        "a b",
+        "-x",
+    ],
 )
 def test_a_wrong_endpoint_is_refused(endpoint: str) -> None:
     with pytest.raises(ConfigError) as caught:
