@@ -158,7 +158,7 @@ def _ask(
                 timeout=_TIMEOUT_S,
                 check=False,
             ).stdout
-        except subprocess.TimeoutExpired as error:  # MPICH waits forever after ssh has failed
+        except subprocess.TimeoutExpired as error:
             output = error.stdout or b""
         except OSError as error:
             return str(error)
