@@ -45,7 +45,8 @@ WITHOUT_MPI := tests/arch tests/docs tests/prop tests/native tests/gpu $(wildcar
 # their files that gpu-compile and asan run
 OWN_VERBS := tests/gpu/test_compile.py tests/gpu/test_shim_sanitized.py
 # integration tests whose speeds are given or widely apart, so that a job beside them changes no result
-BY_PRIOR := $(addprefix tests/integrations/test_,frameworks.py sharded.py ddp_commands.py)
+BY_PRIOR := $(addprefix tests/integrations/test_,frameworks.py sharded.py ddp_commands.py ddp_loaders.py \
+    ddp_late_changes_launched.py footprint.py)
 ifeq ($(filter $(TIER),quick ci rest full),)
 $(error cannot use TIER=$(TIER): need quick, ci, rest or full)
 endif
@@ -252,7 +253,7 @@ test-integrations: build $(if $(filter-out quick,$(TIER)),$(call libraries,deeps
 
 test-generated: build .mock-device ## generated scripts beside torchrun: 500, or 20 with TIER=ci (ARGS go to pytest)
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) $(PYTEST) tests/generated --junitxml=$(REPORTS)/generated.xml $(ARGS)
+	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) tests/generated --junitxml=$(REPORTS)/generated.xml $(ARGS)
 
 test-package: build # the wheel and the sdist, installed outside the checkout, run hpcps demo
 	@mkdir -p $(REPORTS)

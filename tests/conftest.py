@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Generator
 from dataclasses import replace
 
 import pytest
@@ -44,6 +45,16 @@ def both_places(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
     if request.param == "servers":
         _force_servers(monkeypatch)
     return request.param
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collecting tests is mostly importing libraries, which leaves little garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 def pytest_collection_finish() -> None:

@@ -31,7 +31,8 @@ __all__ = ["SCRIPT", "Result", "Run", "run_both"]
 Result = dict[str, Any]
 
 SCRIPT = "train.py"
-_TIMEOUT_S = 140
+_TIMEOUT_S = 280
+"""For a job that shares two cores with its oracle and another test."""
 _MOCK_PLUGIN = str(ROOT / "tests" / "device" / "plugin")
 _STARTUP = str(Path(__file__).with_name("startup"))
 _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}

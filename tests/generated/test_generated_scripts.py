@@ -12,6 +12,7 @@ from script_runs import run_both
 from script_seeds import CI_SEEDS, FULL_SEEDS
 
 
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "seed",
     [

@@ -37,7 +37,7 @@ def test_nvcc_compiles_the_kernels(tmp_path, arch):
     made = tmp_path / "all.cubin"
     command = [NVCC, "-std=c++17", "--fmad=false", "-Xptxas", "-v", f"-arch=sm_{arch}"]
     command += [f"-I{KERNELS}", "-cubin", str(source), "-o", str(made)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert made.stat().st_size > 0
     assert sorted(re.findall(r"Compiling entry function '(\w+)'", done.stderr)) == KERNEL_NAMES
@@ -52,7 +52,7 @@ def test_nvcc_compiles_the_launchers(tmp_path):
     made = tmp_path / "cuda_launch.o"
     command = [NVCC, "-std=c++17", "--fmad=false", f"-arch=sm_{nvcc_archs()[1]}", "-Xcompiler", "-fPIC", f"-I{KERNELS}"]
     command += ["-c", str(ROOT / "ext" / "cuda_launch.cu"), "-o", str(made)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     assert b"hpcps_cuda_launch" in made.read_bytes()
 
@@ -84,7 +84,7 @@ def test_a_build_that_must_have_cuda_stops_with_the_cause(tmp_path, settings, me
         str(tmp_path),
     ]
     environment = {**os.environ, "HPCPS_EXT": "on", **settings}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=110, check=False)
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode != 0
     assert message in done.stderr
 

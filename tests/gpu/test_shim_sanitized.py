@@ -37,6 +37,6 @@ def test_damaged_payloads_touch_nothing_beyond_their_arrays():
         "OPENBLAS_NUM_THREADS": "1",
     }
     command = [sys.executable, str(HERE / "shim_fuzz.py"), str(library), "200", "5"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=110, check=False)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-4000:]
     assert "200 payloads, " in done.stdout

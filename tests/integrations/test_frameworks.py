@@ -8,9 +8,10 @@ import re
 import sys
 from pathlib import Path
 
+import preloaded_torchrun
 import pytest
 import torch
-from launching import REFERENCE_RUN, ROOT, RunMpi
+from launching import ROOT, RunMpi, clean_environment
 
 SCRIPTS = Path(__file__).parent / "scripts"
 FRAMEWORKS = ("ddp", "accelerate", "trainer", "lightning")
@@ -41,8 +42,9 @@ def torchrun(tmp_path_factory):
     def reference(name, num_workers):
         runner = RunMpi(tmp_path_factory.mktemp("torchrun"))
         flags = ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", f"--nproc-per-node={num_workers}"]
-        script = str(SCRIPTS / f"train_{name}.py")
-        run(runner, "torch.distributed.run", *flags, "--local-addr=127.0.0.1", REFERENCE_RUN, script)
+        words = [*flags, "--local-addr=127.0.0.1", str(SCRIPTS / f"train_{name}.py")]
+        with preloaded_torchrun.torchrun(words, runner.folder, clean_environment()) as wait:
+            assert wait(LIMIT_S) == 0, runner.output()
         return results(runner.folder, num_workers)
 
     return reference

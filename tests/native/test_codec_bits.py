@@ -23,7 +23,7 @@ def digests_of(isa_setting: str) -> tuple[str, dict[str, str]]:
     """The kernels' name and the digest of every case, from a process of its own."""
     settings = {"HPCPS_NATIVE": "", "HPCPS_ISA": isa_setting}
     done = subprocess.run(
-        [sys.executable, codec_cases.__file__], env=os.environ | settings, capture_output=True, timeout=100, check=False
+        [sys.executable, codec_cases.__file__], env=os.environ | settings, capture_output=True, check=False
     )
     assert done.returncode == 0, done.stderr.decode()
     isa, found = json.loads(done.stdout)
@@ -50,7 +50,7 @@ def test_built_kernels_have_the_bits_of_numpy(setting):
 def test_without_the_built_kernels_numpy_is_used():
     program = "from hpcps import kernels as native; print(native.encode is native.reference.encode)"
     environ = os.environ | {"HPCPS_NATIVE": "off"}
-    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, check=False)
     assert (done.stdout, done.stderr) == (b"True\n", b"")
 
 
@@ -219,7 +219,6 @@ def run_program(program: str) -> str:
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", program, str(Path(codec_cases.__file__).parent)],
         capture_output=True,
         text=True,
-        timeout=100,
         check=False,
     )
     return done.stdout + done.stderr

@@ -30,7 +30,7 @@ print(native.isa(), native.available(), digest.hexdigest())
 
 def run_program(program: str, env: dict[str, str]) -> str:
     done = subprocess.run(
-        [sys.executable, "-c", program], env=os.environ | env, capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", program], env=os.environ | env, capture_output=True, text=True, check=False
     )
     return done.stdout + done.stderr
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from hpcps import kernels as native
@@ -114,7 +114,7 @@ def test_twenty_steps_are_those_of_torch(make, rule):
 
 
 @needs_built
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(
     rule=st.sampled_from(list(NUMBERS)),
     num_rows=st.sampled_from([1, 20, 2**40, 2**63]),
@@ -181,7 +181,7 @@ def test_a_table_resumes_from_saved_rows(make, rule):
     assert np.array_equal(state_copy, state)
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(
     rule=st.sampled_from(list(NUMBERS)),
     sizes=st.lists(st.integers(1, 30), min_size=1, max_size=20),

@@ -6,9 +6,11 @@ Imports take nearly all the time of a small script, and the oracle of 500 script
 from __future__ import annotations
 
 import contextlib
+import gc
 import multiprocessing
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -19,7 +21,7 @@ _PRELOADED = ["torch._dynamo", "torch.distributed.run", "accelerate", "lightning
 
 @contextlib.contextmanager
 def torchrun(words: Sequence[str], folder: Path, environ: Mapping[str, str]) -> Iterator[Callable[[float], int | None]]:
-    """Start torchrun with these arguments, and yield a function that waits some seconds for its exit code."""
+    """Start torchrun with flags and a script, and yield a function that waits some seconds for its exit code."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_PRELOADED)
     process = context.Process(target=_run, args=(list(words), folder, dict(environ)))
@@ -41,6 +43,8 @@ def torchrun(words: Sequence[str], folder: Path, environ: Mapping[str, str]) -> 
 def _run(words: list[str], folder: Path, environ: dict[str, str]) -> None:
     import torch.distributed.run
 
+    gc.freeze()  # a collection would copy every page of the parent
+    sys.path.insert(0, os.path.dirname(words[-1]))
     os.setsid()
     os.chdir(folder)
     os.environ.clear()
