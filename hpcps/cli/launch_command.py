@@ -14,7 +14,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.endpoints import host_of
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch import environment, mpirun
-from hpcps.launch.allocation import Node
+from hpcps.launch.allocation import Node, order_warning
 from hpcps.launch.arguments import protect
 from hpcps.launch.layout import Layout
 from hpcps.launch.mpirun import Command, HostSlots
@@ -87,6 +87,8 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
     )
     for reason in (*command.reasons, *reasons) if explains else ():
         print(f"hpcps launch: {reason}", file=sys.stderr)
+    if explains and launcher.mpi_type.startswith("pmix") and (warning := order_warning(request.nodes)):
+        print(f"hpcps launch: {warning}", file=sys.stderr)
     return dataclasses.replace(command, env={**command.env, **variables}, hidden=hidden)
 
 

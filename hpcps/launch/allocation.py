@@ -5,6 +5,7 @@ Slurm's variables give the GPUs of one node only, so those of all nodes come fro
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from hpcps.core.hostlist import expand_hosts
 from hpcps.launch.environment import output_of
 from hpcps.launch.slurm import components
 
-__all__ = ["Node", "job_nodes"]
+__all__ = ["Node", "job_nodes", "order_warning"]
 
 _NODE_LINE = re.compile(r"^\s+Nodes=(\S+) CPU_IDs=.* GRES=(\S*)", re.MULTILINE)
 _GPUS = re.compile(r"(?:^|,)gpu(?::[^:,(]+)??(?::|\(CNT:)(\d+)(?=[(),]|$)")
@@ -69,6 +70,21 @@ def job_nodes(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = 
             for name, num_tasks in zip(names, _tasks_per_node(environ, suffix, len(names)), strict=True)
         ]
     return tuple(nodes)
+
+
+def order_warning(nodes: Sequence[Node]) -> str:
+    """Warn of components whose nodes are not in the order of their names; empty if they are."""
+
+    def key(node: Node) -> str:
+        return re.sub(r"\d+", lambda digits: digits[0].zfill(20), node.name)
+
+    for first, second in itertools.pairwise(nodes):
+        if first.component != second.component and key(first) > key(second):
+            return (
+                f"{first.name} is in an earlier component than {second.name}, which the PMIx plugin of Slurm 22.05 may"
+                " confuse; if it cannot establish a connection, order the components by the names of their nodes"
+            )
+    return ""
 
 
 def _gpus_by_node(record: str) -> dict[str, int]:

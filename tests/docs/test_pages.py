@@ -30,7 +30,8 @@ print("right", right, "saved", all(torch.equal(saved[name], value) for name, val
 
 def command_lines() -> list[str]:
     """Every hpcps command of the shell blocks, from that word on."""
-    lines = [line for document in DOCUMENTS for block in blocks(document, "bash") for line in block.splitlines()]
+    texts = [block.replace("\\\n", "") for document in DOCUMENTS for block in blocks(document, "bash")]
+    lines = [line for text in texts for line in text.splitlines()]
     return [line[match.start() :] for line in lines if (match := re.search(rf"\bhpcps ({'|'.join(COMMANDS)})\b", line))]
 
 

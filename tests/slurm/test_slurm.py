@@ -152,8 +152,12 @@ def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script:
 
 @pytest.mark.full
 def test_the_hybrid_job_has_six_workers_and_two_servers(slurm: Slurm) -> None:
+    """The slow GPUs are those of nodes 6, 7 and 9, and Slurm's PMIx needs the components' nodes in ascending order."""
     assert slurm.call("scontrol", "create", "PartitionName=six", "Nodes=slurm-[4-9]", "MaxTime=60")[0] == 0
     text = (JOBS / "train_hybrid.sbatch").read_text().replace("--partition=gpu", "--partition=six")
+    text = text.replace("--constraint=fast", "--nodelist=slurm-[4-6]").replace(
+        "=slow", "=slow --nodelist=slurm-7,slurm-9"
+    )
     job = slurm.submit("--cpus-per-task=1", slurm.run.script(text, "job.sbatch"), *DIGITS)
     assert slurm.wait(job, limit_s=200) == "COMPLETED", slurm.output(job)
     assert "workers (2, 3, 4, 5, 6, 7) (servers: ranks 0 on slurm-2, 1 on slurm-3" in slurm.output(job)

@@ -113,6 +113,15 @@ def test_the_hybrid_job_has_a_task_for_each_of_its_ranks(slurm: Path) -> None:
     assert line.count(f"{flags} train.py --epochs 3") == 3
 
 
+@pytest.mark.parametrize(("first", "warns"), [("n9", False), ("n11", True)])
+def test_components_out_of_order_get_a_warning(slurm, monkeypatch, capsys, first, warns):
+    nodes = {"SLURM_JOB_NODELIST_HET_GROUP_0": first, "SLURM_JOB_NODELIST_HET_GROUP_1": "n[10,12]"}
+    for name, value in {**HET, **nodes, "SLURM_JOB_CPUS_PER_NODE": "4"}.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--dry-run", "train.py"]) == 0
+    assert (f"{first} is in an earlier component than n10" in capsys.readouterr().err) == warns
+
+
 @pytest.mark.slow(quick=4)
 @pytest.mark.parametrize(
     ("code", "state", "flags", "requeued", "said"),
