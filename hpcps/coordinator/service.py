@@ -104,6 +104,7 @@ class CoordinatorService:
         self._divergence = DivergenceMonitor(config, roles.workers, rail=policies.divergence, report=self._report)
         self._pauses = Pauses(len(roles.workers))
         self._rebalance = policies.rebalance
+        self._ssp = config.staleness.ssp
         self._own_level: int | None = None
         self._facts: dict[int, ServerFacts] = {}
         self._router: Router | None = None
@@ -196,8 +197,7 @@ class CoordinatorService:
         if isinstance(message, AssignmentRequest):  # by far the most frequent
             self._on_batch_message(message)
         elif isinstance(message, Pause):
-            for rank, response in self._pauses.on_pause(message):
-                self.send_to_worker(rank, response)
+            self._on_pause(message)
         elif isinstance(message, SampleSketch):
             for refusal in self._samples.on_sketch(message, self.state.pass_of(message.loader, message.epoch)):
                 self.send_to_worker(refusal.rank, refusal)
@@ -314,7 +314,19 @@ class CoordinatorService:
         for rank in self.roles.servers[1:]:
             self._channel.send(rank, encode_control(SyncLevel(level=level)))
         self.state.set_single_group(is_single_group(level))
-        return self.state.set_ssp(ssp_bound(self._config.staleness.ssp, level))
+        self._ssp = ssp_bound(self._config.staleness.ssp, level)
+        return self._apply_ssp()
+
+    def _apply_ssp(self) -> list[Response]:
+        """A group that has stopped training holds back no other."""
+        return self.state.set_ssp(0 if self._pauses.has_stopped_workers else self._ssp)
+
+    def _on_pause(self, message: Pause) -> None:
+        had_stopped = self._pauses.has_stopped_workers
+        for rank, end in self._pauses.on_pause(message):
+            self.send_to_worker(rank, end)
+        for rank, response in self._apply_ssp() if had_stopped != self._pauses.has_stopped_workers else ():
+            self.send_to_worker(rank, response)
 
     def idle(self) -> float:
         """Poll checkpoints and trace requests, and show progress if due. Returns the seconds to the next display."""

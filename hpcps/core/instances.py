@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Iterable
 from typing import Any
 
-__all__ = ["instances"]
+__all__ = ["instances", "subclasses"]
 
 
 def instances(kinds: Iterable[object]) -> list[Any]:
@@ -24,3 +24,13 @@ def instances(kinds: Iterable[object]) -> list[Any]:
     release = itertools.starmap(objects.clear, [()])
     list(itertools.chain(collect, select, release))
     return found
+
+
+def subclasses(bases: Iterable[type]) -> set[type]:
+    """Return some classes and all that derive from them."""
+    kinds: set[type] = set()
+    unvisited = list(bases)
+    while unvisited:
+        kinds.add(kind := unvisited.pop())
+        unvisited += set(type.__subclasses__(kind)) - kinds
+    return kinds

@@ -29,7 +29,7 @@ class CarriedGradient:
         self._factor = 1.0
         self._may_be_cleared = False
         # Unlike a tensor's hook, that of its accumulator does not run for torch.autograd.grad.
-        self._nodes = [torch.autograd.graph.get_gradient_edge(param).node for param in params if param.requires_grad]
+        self._nodes = [_accumulator(param) for param in params]
         self._hooks = [node.register_prehook(self._scale) for node in self._nodes]
 
     def begin(self, factor: float) -> None:
@@ -58,3 +58,11 @@ class CarriedGradient:
         if not self.is_carried or self._factor == 1:
             return None
         return tuple(None if each is None else each * self._factor for each in gradients)
+
+
+def _accumulator(param: torch.Tensor) -> torch.autograd.graph.Node:
+    """Also of a frozen parameter, which the script may unfreeze."""
+    was_trained = param.requires_grad
+    node = torch.autograd.graph.get_gradient_edge(param.requires_grad_()).node
+    param.requires_grad_(was_trained)
+    return node

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from hpcps.ddp.weights import Floats
+from hpcps.torch.model.model_copies import is_plain
 
 __all__ = ["NUM_PROJECTIONS", "Fingerprint", "fingerprint", "is_readable"]
 
@@ -42,14 +43,7 @@ class Fingerprint(NamedTuple):
 
 def is_readable(tensor: torch.Tensor) -> bool:
     """Return whether a tensor is plain and dense, and has its memory."""
-    if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout is not torch.strided:
-        return False
-    if tensor.is_meta or tensor.is_nested or tensor.dtype not in _DTYPES or not tensor.numel():
-        return False
-    try:
-        return bool(tensor.untyped_storage().nbytes() and tensor.untyped_storage().data_ptr())
-    except RuntimeError:  # a wrapper of functorch, or the overwritten output of a CUDA graph
-        return False
+    return is_plain(tensor) and tensor.dtype in _DTYPES
 
 
 def fingerprint(tensor: torch.Tensor) -> Fingerprint:

@@ -11,9 +11,11 @@ import dataclasses
 import statistics
 from collections.abc import Callable
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.ddp.carried_gradient import CarriedGradient
+from hpcps.ddp.divided_updates import DividedUpdates
 from hpcps.ddp.micro.collectives import num_collectives, unintercepted
 from hpcps.ddp.models import Model, ModelState
 from hpcps.ddp.notices import Notices
@@ -26,6 +28,8 @@ from hpcps.protocol.stored_rule import stored_spec
 from hpcps.torch.model.aliasing import describe_shared_memory
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.reduce.shard_reducer import group_reducer
+from hpcps.torch.trace.op_trace import untraced
+from hpcps.torch.update.derived_state import DerivedState
 from hpcps.worker.merger import Merger
 from hpcps.worker.path_trials import choose_push_transport, choose_shard_sums, survey_links
 from hpcps.worker.training_loop import TrainingLoop
@@ -72,6 +76,8 @@ class LocalSteps:
         """Since the last reduction."""
         self._num_collectives = 0
         self._num_tied = 0
+        self._is_deferred = False
+        """The merger does not know of the step before that one either."""
         loop.defer_regrouping = self._note_groups
 
     def add_model(self) -> None:
@@ -93,8 +99,19 @@ class LocalSteps:
         client.register(route, self._specs, rules=[stored_spec("script", 1)], on_workers=True)
         client.report_local_steps(is_supported=True)
         self._state = state
-        self._pauses = Pauses(self._worker, self._notices, merge=self._merge)
-        self._optimizers = ScriptOptimizers(list(state.params.values()), after_step=self._after_optimizer_step)
+        self._module = model.module
+        params = list(state.params.values())
+        self._divided = DividedUpdates(params, getattr(model, "process_group", None))
+        self._pauses = Pauses(
+            self._worker,
+            self._notices,
+            merge=self._merge,
+            end_pushes=self._end_pushes,
+            on_collective=self._divided.on_collective,
+        )
+        self._optimizers = ScriptOptimizers(
+            params, before_step=self._before_optimizer_step, after_step=self._after_optimizer_step
+        )
 
     def stop(self, reason: str) -> None:
         """Stay one group from now on. Collective over the workers if there are several groups."""
@@ -136,15 +153,22 @@ class LocalSteps:
         if not self._has_step:
             return
         self._has_step = False
-        with self._worker.metrics.waiting(), unintercepted():
-            if reason := self._optimizers.objection:
-                if self._merger is not None:  # the groups would not stop at the same step
-                    raise ConfigError(f"cannot make local steps: {reason}; pass --sync-mode sync")
-                self.stop(reason)
-                return
+        with self._worker.metrics.waiting(), unintercepted(), untraced():
+            self._divided.begin_forward()
             if self._merger is not None:
-                self._count_step()
+                if reason := self._objection:  # the groups would not stop at the same step
+                    raise ConfigError(f"cannot make local steps: {reason}; pass --sync-mode sync")
+                if self._is_perturbed():
+                    self._is_deferred = True
+                else:
+                    self._count_step()
                 self._explain_ties(model)
+            elif self._next_groups is not None:
+                # A rank that only sends its part of an update may not notice.
+                reasons = self._client.gather_bytes(f"{self._objection} ".encode(), "the other workers to regroup")
+                if reason := max(reasons).decode().strip():
+                    self.stop(reason)
+                    return
             if self._next_groups is not None:
                 self._regroup(self._next_groups)
 
@@ -175,13 +199,13 @@ class LocalSteps:
         self._has_optimizer_stepped = False
         if self._pauses is not None:
             self._pauses.end_step()
+            self._divided.after_reduction()
 
     def close(self) -> None:
         """Stop pushing and watching."""
         if self._pauses is not None:
             self._pauses.close()
-        if self._merger is not None:
-            self._merger.end_pushes()
+        self._end_pushes()
         if self._group_reduction is not None:
             self._group_reduction.close()
         if self._carried is not None:
@@ -195,28 +219,73 @@ class LocalSteps:
         if self._is_wanted and assignment.groups and assignment.generation > self._client.grouping.generation:
             self._next_groups = assignment
 
+    @property
+    def _objection(self) -> str:
+        assert self._optimizers is not None
+        if site := self._divided.site:
+            return f"the script divides one update among all workers, which exchange its parts at {site}"
+        return self._optimizers.objection
+
+    def _is_perturbed(self) -> bool:
+        """Whether the script has changed weights for a second pass, as SAM does. Undoing that undoes a merge."""
+        assert self._optimizers is not None
+        is_in_step = bool(self._optimizers.own()) and not (self._has_optimizer_stepped or self._is_deferred)
+        return is_in_step and bool(self._parameters.changed())
+
+    def _end_pushes(self) -> None:
+        if self._merger is not None:
+            self._merger.end_pushes()
+
+    def _untrained(self) -> dict[str, torch.Tensor]:
+        assert self._state is not None
+        trained = set(map(id, self._state.params.values()))
+        named = (
+            (f"{path}.{name}".lstrip("."), each)
+            for path, layer in self._module.named_modules()
+            for name, each in (*layer._parameters.items(), *layer._buffers.items())
+        )
+        ignored = getattr(self._module, "_ddp_params_and_buffers_to_ignore", ())
+        return {name: each for name, each in named if not (each is None or id(each) in trained or name in ignored)}
+
+    def _before_optimizer_step(self) -> None:
+        with untraced():
+            self._divided.before_step()
+            if self._merger is not None:
+                self._merger.find_writes()
+
     def _after_optimizer_step(self) -> None:
+        self._divided.after_step()
         self._has_optimizer_stepped = True
         if self._pauses is not None:
             self._pauses.note_change()
         if self._merger is not None and self._carried is not None:
-            self._merger.note_values()
+            with untraced():
+                self._merger.note_values()
             self._carried.end()
 
     def _count_step(self) -> None:
         assert self._merger is not None
         frac = self._batch_frac
-        self._merger.after_step(0, weight=frac, batch_frac=frac, num_arrived=self._num_arrived)
+        self._merger.find_writes()
+        self._merger.after_step(
+            0, weight=frac, batch_frac=frac, num_arrived=self._num_arrived, num_missed=self._is_deferred
+        )
+        self._is_deferred = False
 
     def _merge(self) -> bool:
         """Merge between two steps, unless a rank has put other weights into its model for a while."""
         assert self._merger is not None
-        has_replaced = self._merger.find_replaced()
-        if has_replaced.any() and not has_replaced.all():
-            return False
-        self._has_step = False
-        self._count_step()  # the optimizer may have stepped since an earlier merge
-        self._merger.merge()
+        with untraced():
+            self._divided.settle()
+            if self._merger.find_replaced().any():
+                return False
+            self._has_step = False
+            self._is_deferred = False
+            self._merger.find_writes()
+            # The optimizer may have stepped since an earlier merge.
+            self._merger.count_step(0, weight=self._batch_frac, batch_frac=self._batch_frac)
+            self._merger.merge()
+            self._derived.merge(self._batch_frac)
         return True
 
     def _regroup(self, assignment: BatchAssignment) -> None:
@@ -231,6 +300,7 @@ class LocalSteps:
             if self._has_step:
                 self._count_step()
             self._merger.merge()
+            self._derived.merge(self._batch_frac)
         self._client.adopt(assignment, has_residuals=False)
         if self._carried is not None and self._pauses.is_split:
             self._optimizers.share_state(self._client)
@@ -255,11 +325,13 @@ class LocalSteps:
             self._notices.say(
                 "each group steps the script's optimizer by itself. The groups merge when all workers have left the"
                 " training loop and one reads the model, so the final model is the merged one; a saved optimizer state"
-                " is that of the saving rank's group"
+                " is that of the saving rank's group, like any number that is computed from weights or gradients"
             )
         assert self._carried is not None and self._optimizers is not None
         if self._merger is None:
-            self._merger = Merger(client, ShardParameters(params, self._optimizers.own))
+            self._parameters = ShardParameters(params, self._optimizers.own)
+            self._merger = Merger(client, self._parameters)
+            self._derived = DerivedState(client, params, untrained=self._untrained, warn=self._notices.warn)
         self._merger.begin_generation()
         self._batch_frac = len(client.group.workers) / self._worker.num_workers
         if not self._has_optimizer_stepped:  # the groups may form between two micro-batches

@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
+
 from hpcps.ddp.micro.collectives import call_site
 from hpcps.ddp.notices import Notices
 from hpcps.protocol.batch_messages import Pause, PauseEnd
@@ -34,6 +36,8 @@ _MERGE_WAIT_PERIODS = 2
 behind. After that they are taken to wait for the reader, in a call that is not patched.
 """
 _POINT_TO_POINT = ("send", "recv")
+_END = "its end"
+_OWN = "a collective of hpcps"
 
 
 class Pauses:
@@ -43,18 +47,32 @@ class Pauses:
         worker: this worker.
         notices: what the user is told.
         merge: merges the groups, or returns False; collective over the workers.
+        end_pushes: lets the other groups train on without this one.
+        on_collective: gets the arguments of each of the script's collectives between two steps.
 
     Attributes:
         is_split: there are several groups. Until then the calls are only recorded.
         routine_collective: where the script last called a routine collective of all workers; empty for hpcps's own.
     """
 
-    def __init__(self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        worker: WorkerContext,
+        notices: Notices,
+        *,
+        merge: Callable[[], bool],
+        end_pushes: Callable[[], None],
+        on_collective: Callable[[object], None],
+    ) -> None:
         self.is_split = False
         self.routine_collective: str | None = None
         self._worker = worker
         self._notices = notices
         self._merge = merge
+        self._end_pushes = end_pushes
+        self._report_collective = on_collective
+        self._is_paused = False
+        self._num_calls = 0
         self._owner = os.getpid(), threading.get_ident()
         self._is_between_steps = False
         self._is_merged = True
@@ -130,13 +148,14 @@ class Pauses:
     def close(self) -> None:
         """Let the other workers merge if they read the model after this one has ended, and stop watching."""
         if self._is_watching and self.is_split and not self._is_merged:
-            self._pause(wants_merge=False)
+            self._pause(wants_merge=False, call=_END, site="its exit")
         elif self._has_unmerged_read:
             self._notices.warn(
                 "the script has saved its group's parameters, not the merged model: its last forward pass had gradients"
                 " and no backward pass; call model.eval() before that pass, or run it under torch.no_grad()",
                 is_local=True,
             )
+        self._enter(_END, "its exit")
         self.begin_pass(may_be_last=True)
         self._worker.client.before_collective = None
         watch_reads(None)
@@ -146,24 +165,40 @@ class Pauses:
     def _is_watching(self) -> bool:
         return self._is_between_steps and self._owner == (os.getpid(), threading.get_ident())
 
-    def _on_collective(self, name: str, group: Any) -> None:
-        if self._is_watching and (group.size() < self._worker.num_workers or name.startswith(_POINT_TO_POINT)):
-            self._send()
-            self._num_partial += 1
-        elif self._is_watching and self._meet(wants_merge=name == "shutdown"):
-            self.routine_collective = call_site()
+    def _on_collective(self, name: str, group: Any, arguments: object) -> None:
+        if group.size() < self._worker.num_workers or name.startswith(_POINT_TO_POINT):
+            if self._is_watching:
+                self._send()
+                self._num_partial += 1
+        elif self._is_watching:
+            if self._meet(_END if name == "shutdown" else name):
+                self.routine_collective = call_site()
+        elif not _is_in_backward():  # on a GPU, backward runs on a thread that is not watched
+            self._enter(_END if name == "shutdown" else name)
+        if self._is_watching and group.size() > 1:
+            self._report_collective(arguments)
 
     def _on_own_collective(self) -> None:
-        if self._is_watching and self._meet(wants_merge=False):
-            self.routine_collective = self.routine_collective or ""
+        if self._is_watching:
+            if self._meet(_OWN):
+                self.routine_collective = self.routine_collective or ""
+        elif _is_in_backward() or self._owner == (os.getpid(), threading.get_ident()):
+            self._enter(_OWN)
 
-    def _meet(self, *, wants_merge: bool) -> bool:
-        """Run before a collective of all workers, and return whether it is routine."""
+    def _enter(self, call: str, site: str = "") -> None:
+        """Report a collective of all workers, so that the coordinator notices if another worker will not call it."""
+        if self.is_split and not self._is_paused:
+            self._send(call=call, site=site)
+            self._num_calls += 1
+
+    def _meet(self, call: str) -> bool:
+        """Run before a collective of all workers between two steps, and return whether it is routine."""
         is_routine = self._is_routine()
+        site = "" if is_routine or call == _OWN else call_site()
         if self.is_split and not (is_routine or self._is_merged):
-            self._pause(wants_merge=wants_merge)
+            self._pause(wants_merge=call == _END, call=call, site=site)
         self._num_partial = _LAST
-        self._send()
+        self._enter(call, site)
         self._num_collectives += 1
         self._num_partial = 0
         return is_routine
@@ -180,11 +215,11 @@ class Pauses:
         (self._calls if earlier is None else earlier).add(call)
         return is_routine
 
-    def _pause(self, *, wants_merge: bool) -> bool:
+    def _pause(self, *, wants_merge: bool, call: str = "", site: str = "") -> bool:
         """Wait for the coordinator's decision, and return whether the groups have merged."""
         control = self._worker.client.control
         limit_s = _MERGE_WAIT_S + _MERGE_WAIT_PERIODS * self._worker.client.grouping.period * self._step_s
-        self._send(waits=True, wants_merge=wants_merge)
+        self._send(waits=True, wants_merge=wants_merge, call=call, site=site)
         with self._worker.metrics.waiting(), self._unwatched():
             if wants_merge and not control.wait_at_most(limit_s, lambda: bool(self._responses)):
                 self._notices.warn(
@@ -193,22 +228,43 @@ class Pauses:
                     " torch.distributed.barrier() on all ranks after it",
                     is_local=True,
                 )
-                self._send()
-            control.wait("the other workers to continue or to stop training", until=lambda: bool(self._responses))
-            self._is_merged = self._responses.pop().merges and self._merge()
+                self._send(call=call)
+            while (response := self._next_response()).is_overtaken:
+                self._end_pushes()
+            if response.steps:
+                self._num_steps = response.steps[-1]
+                self._num_passes = 0
+                self._notices.warn(
+                    f"the groups have left the training loop at different steps, from {response.steps[0]} to"
+                    f" {response.steps[-1]}, because each has its own weights and gradients, and they merge only now;"
+                    " all_reduce the condition to stop together",
+                    key="steps",
+                )
+            self._is_merged = response.merges and self._merge()
         return self._is_merged
+
+    def _next_response(self) -> PauseEnd:
+        control = self._worker.client.control
+        control.wait("the other workers to continue or to stop training", until=lambda: bool(self._responses))
+        return self._responses.pop(0)
 
     @contextlib.contextmanager
     def _unwatched(self) -> Iterator[None]:
         self._is_between_steps = False
+        self._is_paused = True
         try:
             yield
         finally:
+            self._is_paused = False
             self._is_between_steps = True
 
-    def _send(self, *, waits: bool = False, wants_merge: bool = False) -> None:
+    def _send(self, **fields: Any) -> None:
         if self.is_split:
             place = [self._num_passes, self._num_collectives, self._num_partial]
             self._worker.client.control.send_to_coordinator(
-                Pause(rank=self._worker.rank, step=self._num_steps, place=place, waits=waits, wants_merge=wants_merge)
+                Pause(rank=self._worker.rank, step=self._num_steps, place=place, num_calls=self._num_calls, **fields)
             )
+
+
+def _is_in_backward() -> bool:
+    return torch._C._current_graph_task_id() != -1

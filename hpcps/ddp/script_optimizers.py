@@ -12,7 +12,7 @@ import torch
 from torch.optim import Optimizer
 
 from hpcps.core.patching import patch
-from hpcps.torch.intercept.optimizer_hooks import AFTER_STEP
+from hpcps.torch.intercept.optimizer_hooks import AFTER_STEP, BEFORE_STEP
 from hpcps.torch.model.trained_model import restore_dtypes_
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import WorkerClient
@@ -28,16 +28,20 @@ class ScriptOptimizers:
 
     Args:
         params: the model's.
-        after_step: runs after each step of an optimizer that has some of them.
+        before_step: runs before each step of an optimizer that has some of them.
+        after_step: runs after it.
     """
 
-    def __init__(self, params: Sequence[torch.Tensor], *, after_step: Callable[[], None]) -> None:
+    def __init__(
+        self, params: Sequence[torch.Tensor], *, before_step: Callable[[], None], after_step: Callable[[], None]
+    ) -> None:
         self._param_ids = set(map(id, params))
+        self._before_step = before_step
         self._after_step = after_step
         self._thread = threading.get_ident()
         self._is_own: weakref.WeakKeyDictionary[Optimizer, bool] = weakref.WeakKeyDictionary()
         self._scalers: list[torch.amp.GradScaler] = []
-        self._objection = ""
+        BEFORE_STEP.add(self._on_begin)
         AFTER_STEP.add(self._on_step)
         patch(torch.amp.GradScaler, "step", _noting_scaler)
 
@@ -50,7 +54,7 @@ class ScriptOptimizers:
         """Why groups cannot step these optimizers by themselves, or ""."""
         if self._is_own and not any(self._is_own.values()):
             return "the script's optimizer steps copies of the parameters, which would undo every merge"
-        return self._objection
+        return ""
 
     def share_state(self, client: WorkerClient) -> None:
         """Give all members of a new group the first one's states and loss scales. Collective over the group."""
@@ -69,12 +73,21 @@ class ScriptOptimizers:
 
     def close(self) -> None:
         """Stop watching."""
+        BEFORE_STEP.remove(self._on_begin)
         AFTER_STEP.remove(self._on_step)
+
+    def _on_begin(self, optimizer: Optimizer) -> None:
+        if threading.get_ident() != self._thread:
+            return
+        if optimizer not in self._is_own:
+            self._add(optimizer)
+        if self._is_own[optimizer]:
+            self._before_step()
 
     def _on_step(self, optimizer: Optimizer) -> None:
         if threading.get_ident() != self._thread:
             return
-        if optimizer not in self._is_own:
+        if optimizer not in self._is_own:  # its first step has run the first forward pass, in a closure
             self._add(optimizer)
         if self._is_own[optimizer]:
             self._after_step()
@@ -84,8 +97,6 @@ class ScriptOptimizers:
         self._is_own[optimizer] = any(id(param) in self._param_ids for param in params)
         if not self._is_own[optimizer]:
             return
-        if any(kind.__name__ == "ZeroRedundancyOptimizer" for kind in type(optimizer).__mro__):
-            self._objection = "ZeroRedundancyOptimizer divides one update among all workers"
         scaler = _scalers.get(optimizer)
         if scaler is not None and scaler not in self._scalers:
             self._scalers.append(scaler)

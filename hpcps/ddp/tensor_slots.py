@@ -12,7 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 
 import torch
 
-from hpcps.core.instances import instances
+from hpcps.core.instances import instances, subclasses
 from hpcps.ddp.fingerprints import Fingerprint, fingerprint, is_readable
 from hpcps.torch.trace.op_trace import untraced
 
@@ -108,12 +108,7 @@ class Census:
 
 def process_objects() -> list[Any]:
     """Return the tensors, modules and optimizers of this process."""
-    kinds: set[type] = set()
-    unvisited: list[type] = list(_KINDS)
-    while unvisited:
-        kinds.add(kind := unvisited.pop())
-        unvisited += set(type.__subclasses__(kind)) - kinds
-    return instances(kinds)
+    return instances(subclasses(_KINDS))
 
 
 def slots_of(objects: Iterable[Any]) -> list[Slot]:

@@ -280,6 +280,9 @@ class Pause(ControlMessage):
             collectives of some workers since the last of those.
         waits: it needs a `PauseEnd`; otherwise it has already left the point.
         wants_merge: its script is about to read the model.
+        num_calls: the collectives of all workers that it has called since the groups formed.
+        call: the name of the one that it is about to call, if any. The script's end counts as one.
+        site: the file and line of that call, unless it is a part of the training loop.
     """
 
     rank: int
@@ -287,15 +290,26 @@ class Pause(ControlMessage):
     place: list[int]
     waits: bool = False
     wants_merge: bool = False
+    num_calls: int = 0
+    call: str = ""
+    site: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PauseEnd(ControlMessage):
-    """Coordinator to a paused worker: continue, after a merge of all groups if ``merges``."""
+    """Coordinator to a paused worker: continue.
+
+    Args:
+        merges: all groups merge first.
+        steps: the steps at which the workers have stopped, ascending, if they differ.
+        is_overtaken: other groups train on, so it must let the servers know and wait for another response.
+    """
 
     sender = Sender.COORDINATOR
 
     merges: bool
+    steps: list[int] = field(default_factory=list)
+    is_overtaken: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,6 +30,7 @@ __all__ = [
     "HEADER_BYTES",
     "Kind",
     "MAGIC",
+    "Mark",
     "PROTOCOL_VERSION",
     "BulkKind",
     "PushHeader",
@@ -45,7 +46,7 @@ FULL = -1
 CURRENT = -1
 """The ``base_version`` of a change whose base all groups have agreed on: it is not stale, whatever its version."""
 
-_LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq ?")
+_LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq ??")
 
 
 class Kind(enum.IntEnum):
@@ -55,6 +56,19 @@ class Kind(enum.IntEnum):
     GRADIENT = 2
     ASK = 3
     """A pull without a push."""
+
+
+class Mark(enum.IntFlag):
+    """The presence byte of a piece in a push of local steps. A frozen piece has none of these."""
+
+    TRAINED = 1
+    """The payload is a change, or only its residual."""
+    MOVED = 2
+    """The group's optimizer has changed the piece, so the outer optimizer acts on it."""
+    VALUES = 4
+    """The payload has the values themselves."""
+    REPLACES = 8
+    """With those values, other groups' changes are discarded."""
 
 
 class BulkKind(enum.IntEnum):
@@ -96,6 +110,7 @@ class PushHeader:
         payload_bytes: size of the payload.
         checksum: checksum of the payload; 0 if checksums are off.
         is_change: the payload is a change from local steps, and ``clock`` counts the pushes of this shard alone.
+        assigns: some pieces of that change have `Mark.VALUES`; it is not compressed.
     """
 
     kind: Kind
@@ -117,6 +132,7 @@ class PushHeader:
     payload_bytes: int
     checksum: int = 0
     is_change: bool = False
+    assigns: bool = False
 
     def pack(self) -> bytes:
         """Serialize the header to ``HEADER_BYTES`` bytes."""
@@ -158,6 +174,7 @@ class PushHeader:
             and 0 <= self.share_frac <= 1
             and 0 <= self.sample_cost < float("inf")
             and self.payload_bytes >= 0
+            and (not self.assigns or (self.is_change and self.codec is Codec.NONE))
             and (1 <= self.since_clock <= self.clock if self.kind is Kind.GRADIENT else self.codec is Codec.NONE)
         )
         if not is_valid:

@@ -4,21 +4,31 @@ With local steps, groups push the change of their parameters instead of a gradie
 change like a negative gradient, so that momentum can carry progress from one period to the next. A window that holds
 only part of the global batch counts as that fraction of a step. Momentum costs one more copy of the shard.
 
+Rate and momentum act only on the pieces that an optimizer has moved. A piece that a script has written becomes the mean
+of the groups' values, and loses its momentum (``worker/assignments.py``).
+
 Source: A. Douillard et al., DiLoCo: Distributed Low-Communication Training of Language Models, 2023 (arXiv:2311.08105).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from hpcps.comm.channel import Array
+from hpcps.comm.channel import Array, Bytes
 from hpcps.core.config import MergeConfig
 from hpcps.core.layout import Shard
+from hpcps.protocol.messages import Mark
+from hpcps.server.actions import Close
 
 __all__ = ["OuterOptimizer"]
 
+logger = logging.getLogger(__name__)
+
+_ROUNDING_FRAC = 2**-7
+"""Workers return the servers' values rounded, at worst to bfloat16."""
 _NAME = "outer_momentum"
 """Checkpoints and migrations store the momentum under this name, like optimizer state."""
 
@@ -30,21 +40,42 @@ class OuterOptimizer:
         self._shard = shard
         self._config = config
         self._momentum: Array | None = None
+        self._ranges = [slice(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
+        self._assigned: dict[int, tuple[Array, list[float]]] = {}
+        """By piece: the mean of the values in the window, and their weights. Such a window closes at once."""
+        self._has_warned = False
 
-    def updated(self, values: Array, change: Array, *, step_frac: float) -> Array:
-        """Return the values after the mean change of groups that have ``step_frac`` of the global batch."""
-        decay = self._config.outer_momentum
+    def take_values(self, payload: Bytes, marks: Sequence[int], *, weight: float) -> Bytes:
+        """Keep the assigned pieces of a push for `updated`, and return the change of the others."""
+        change = payload.view(self._shard.dtype).copy()
+        for index, at in enumerate(self._ranges):
+            if marks[index] & Mark.VALUES:
+                mean, weights = self._assigned.setdefault(index, (change[at].copy(), []))
+                weights.append(weight)
+                _blend_(mean, change[at], weight / sum(weights))
+                change[at] = 0
+        return change.view(np.uint8)
+
+    def updated(self, values: Array, change: Array, *, marks: Sequence[int], window: Close) -> Array:
+        """Return the values after a window, given its mean change and the union of its pieces' marks."""
         with np.errstate(all="ignore"):
-            update: Array = change * step_frac
-            if decay:
-                if self._momentum is None:
-                    self._momentum = np.zeros_like(update)
-                self._momentum *= decay**step_frac
-                self._momentum += update
-                update += (decay * step_frac) * self._momentum
-            update *= self._config.outer_lr
-            update += values
-        return update
+            result: Array = change * window.step_frac
+            for index, at in enumerate(self._ranges):
+                if index in self._assigned:
+                    result[at] = self._assign(index, values[at], change[at], mark=marks[index], window=window)
+                    continue
+                if marks[index] & Mark.MOVED:
+                    self._accelerate_(result[at], at, step_frac=window.step_frac)
+                elif not marks[index]:
+                    result[at] = 0
+                result[at] += values[at]
+        return result
+
+    def before_load(self, old: Array, new: Array) -> None:
+        """Forget the momentum of the pieces that get other values from a worker."""
+        for at in self._ranges:
+            if self._momentum is not None and not np.allclose(new[at], old[at], rtol=_ROUNDING_FRAC, atol=1e-7):
+                self._momentum[at] = 0
 
     def state(self) -> dict[str, Array]:
         """Return the momentum by ``<piece>/<name>``, without a copy."""
@@ -63,3 +94,34 @@ class OuterOptimizer:
                     self._momentum = np.zeros(self._shard.numel, self._shard.dtype)
                 self._momentum[piece.offset : piece.offset + piece.numel] = saved
         return others
+
+    def _accelerate_(self, update: Array, at: slice, *, step_frac: float) -> None:
+        if decay := self._config.outer_momentum:
+            if self._momentum is None:
+                self._momentum = np.zeros(self._shard.numel, update.dtype)
+            momentum = self._momentum[at]
+            momentum *= decay**step_frac
+            momentum += update
+            update += (decay * step_frac) * momentum
+        update *= self._config.outer_lr
+
+    def _assign(self, index: int, values: Array, change: Array, *, mark: int, window: Close) -> Array:
+        mean, weights = self._assigned.pop(index)
+        if self._momentum is not None:
+            self._momentum[self._ranges[index]] = 0
+        others_frac = 1 - sum(weights) / window.total_weight
+        if mark & Mark.TRAINED and not mark & Mark.REPLACES and others_frac > 0:
+            _blend_(mean, values + change / others_frac, others_frac)
+        elif mark & Mark.MOVED and not self._has_warned:
+            self._has_warned = True
+            logger.info(
+                "the script has written to a parameter of shard %d in some groups only; all groups take those values",
+                self._shard.key,
+            )
+        return mean
+
+
+def _blend_(mean: Array, values: Array, frac: float) -> None:
+    """Move a mean towards some values. Equal elements keep their bits, even infinite ones."""
+    with np.errstate(all="ignore"):
+        np.add(mean, frac * (values - mean), out=mean, where=values != mean)

@@ -63,6 +63,20 @@ class ShardState:
     """Pushes of groups that already have one in the window."""
     early: dict[tuple[int, int], tuple[PushHeader, Token]] = field(default_factory=dict)
     """By (group, clock): pushes that arrived before their predecessor."""
+    assignments: dict[int, tuple[PushHeader, Token]] = field(default_factory=dict)
+    """By group: pushes with values, which wait until no older change can follow. They are not ``received``."""
+    assign_by_s: float | None = None
+    """When they stop waiting for a stalled group."""
+
+    def is_behind(self, header: PushHeader) -> bool:
+        """Return whether another group's push with this clock has already been applied."""
+        return any(clock - (group in self.window.groups) >= header.clock for group, clock in self.received.items())
+
+    def lagging(self, num_groups: int) -> list[int]:
+        """Return the groups for which the assignments wait."""
+        clock = min(header.clock for header, _ in self.assignments.values())
+        others = (each for each in range(num_groups) if each not in self.assignments and each not in self.finished)
+        return [each for each in others if self.received.get(each, 0) < clock]
 
     def credit(self, share_frac: float, *, lost_frac: float) -> float:
         """Credit a push with part of the deficit, add its own loss, and return the increment to its weight factor."""

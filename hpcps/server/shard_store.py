@@ -187,11 +187,14 @@ class ShardStore:
         state.window_bytes += state.shard.num_bytes
         for index, present in enumerate(frame.presence):
             state.presence[index] |= present
-        state.total.add(frame.payload, action.weight, codec=header.codec)
+        payload = frame.payload
+        if header.assigns:
+            payload = state.outer.take_values(payload, frame.presence, weight=header.weight)
+        state.total.add(payload, action.weight, codec=header.codec)
         if state.total.num_pending == 1:
             self._free_pending(state)
         state.pending.append(frame)
-        self._agreement.add(header, frame.payload)
+        self._agreement.add(header, payload)
 
     def close(self, action: Close) -> None:
         """Update the shard. A window without weight only advances the version."""
@@ -207,7 +210,9 @@ class ShardStore:
             self._copy_on_write(state)
             mean = state.total.mean(action.total_weight)
             if action.is_change:
-                state.rule.load(state.outer.updated(state.rule.values, np.asarray(mean), step_frac=action.step_frac))
+                state.rule.load(
+                    state.outer.updated(state.rule.values, np.asarray(mean), marks=state.presence, window=action)
+                )
             else:
                 self._step(state, mean, step_frac=action.step_frac)
         else:
@@ -315,6 +320,7 @@ class ShardStore:
         self.before_change(key)
         state = self._states[key]
         self._copy_on_write(state)
+        state.outer.before_load(state.rule.values, values)
         state.rule.load(values)
         state.rule.restore(state.outer.take_state(memory))
         self._reset_responses(key)
@@ -381,7 +387,7 @@ class ShardStore:
         rule.load(values)
         if not self._channel.shares_memory:
             self._allocate_values(state)
-        state.presence = bytearray(bool(mark) for mark in given.presence)
+        state.presence = bytearray(mark & 0xFF for mark in given.presence)
         state.options = tuple(given.options)
         state.options_clock = given.options_clock
         state.window_bytes = given.window_bytes

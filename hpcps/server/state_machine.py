@@ -25,6 +25,10 @@ from hpcps.server.shard_state import ShardState, Window, restore_shard_state
 
 __all__ = ["ServerProtocol"]
 
+_ASSIGN_WAIT_S = 30.0
+_ASSIGN_WAIT_PERIODS = 16
+"""An assignment waits for the other groups this long, and so many periods in addition."""
+
 
 class ServerProtocol:
     """The protocol state of one server's shards.
@@ -79,6 +83,7 @@ class ServerProtocol:
     def next_deadline_s(self) -> float | None:
         """When `on_timer` must be called next, or None."""
         deadlines = [state.window.deadline_s for state in self._keys.values() if state.window.deadline_s is not None]
+        deadlines += [state.assign_by_s for state in self._keys.values() if state.assign_by_s is not None]
         return min(deadlines, default=None)
 
     def on_push(self, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
@@ -105,7 +110,7 @@ class ServerProtocol:
         self._num_groups = self._num_groups or header.num_groups
         if header.generation < self.generation or header.num_groups != self._num_groups:
             return [*actions, Reject(key, token, f"old grouping: generation {header.generation}")]
-        if header.clock <= state.received.get(header.group, 0):
+        if header.clock <= state.received.get(header.group, 0) + (header.group in state.assignments):
             return [*actions, Reject(key, token, f"duplicate: clock {header.clock}")]
         if header.clock > state.received.get(header.group, 0) + 1:
             if (header.group, header.clock) in state.early:
@@ -115,11 +120,38 @@ class ServerProtocol:
         following: tuple[PushHeader, Token] | None = (header, token)
         while following is not None:
             actions += self._take(state, *following, now_s=now_s)
-            following = state.early.pop((header.group, state.received[header.group] + 1), None)
+            following = state.early.pop((header.group, state.received.get(header.group, 0) + 1), None)
         return actions
 
     def _take(self, state: ShardState, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
         """Admit a group's next push to the window, or hold it for the next window."""
+        if header.is_change and not header.share_frac and not header.weight and state.is_behind(header):
+            state.received[header.group] = header.clock  # it passes a turn that it has missed
+            self._update_finished(state, [header.group])
+            response = Response(header.key, state.version, ((header.sender, header.clock),))
+            return [Reject(header.key, token, "an empty change"), response, *self._close_due(state, now_s=now_s)]
+        if not header.assigns:
+            return self._receive(state, header, token, now_s=now_s) + self._close_due(state, now_s=now_s)
+        state.assignments[header.group] = header, token
+        _, slowest_s = state.paces.recent(range(self._num_groups))
+        state.assign_by_s = now_s + _ASSIGN_WAIT_S + _ASSIGN_WAIT_PERIODS * slowest_s
+        return self._close_due(state, now_s=now_s)
+
+    def _assign_due(self, state: ShardState, *, now_s: float) -> list[Action]:
+        """Apply the waiting assignments in one window, once every group has come as far or has stalled."""
+        if state.assign_by_s is None or (state.lagging(self._num_groups) and now_s < state.assign_by_s):
+            return []
+        state.finished.update(state.lagging(self._num_groups))  # until they push again
+        state.assign_by_s = None
+        actions: list[Action] = []
+        for group in sorted(state.assignments):
+            actions += self._receive(state, *state.assignments.pop(group), now_s=now_s)
+        while state.window.groups:
+            actions += self._close(state)
+            actions += self._drain(state, now_s=now_s)
+        return actions
+
+    def _receive(self, state: ShardState, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
         actions: list[Action] = []
         state.received[header.group] = header.clock
         self._update_finished(state, [header.group])
@@ -128,7 +160,7 @@ class ServerProtocol:
             state.held.append((header, token))
         else:
             actions += self._admit(state, header, token, now_s=now_s)
-        return actions + self._close_due(state, now_s=now_s)
+        return actions
 
     def on_timer(self, *, now_s: float) -> list[Action]:
         """Close the windows that are due."""
@@ -187,7 +219,8 @@ class ServerProtocol:
             ended=[list(end) for end in sorted(ended)],
             is_change=state.is_change,
         )
-        return given, [token for _, token in state.held] + [state.early[name][1] for name in sorted(state.early)]
+        waiting = [*state.held, *state.assignments.values()]
+        return given, [token for _, token in waiting] + [state.early[name][1] for name in sorted(state.early)]
 
     def take_over(self, shard: Shard, given: KeyState, *, now_s: float) -> list[Action]:
         """Add a shard that migrated from another server.
@@ -286,7 +319,8 @@ class ServerProtocol:
     ) -> list[Action]:
         """Admit a push unless it is too stale. A push that ``waited`` here records no arrival offset."""
         counts = self.counts.setdefault((header.generation, header.group), GroupCounts())
-        staleness = 0 if header.is_change and header.base_version == CURRENT else state.version - header.base_version
+        is_current = header.assigns or (header.is_change and header.base_version == CURRENT)
+        staleness = 0 if is_current else state.version - header.base_version
         alone = self._num_groups == 1  # no other group to compare with
         usual = staleness if alone else statistics.median_low(state.staleness or [0])
         # A change that only misses its round's window is too rare to be usual, and too large to lose.
@@ -316,7 +350,7 @@ class ServerProtocol:
 
     def _close_due(self, state: ShardState, *, now_s: float) -> list[Action]:
         """Close the window and admit held pushes, repeatedly while a window is due."""
-        actions: list[Action] = []
+        actions = self._assign_due(state, now_s=now_s)
         while state.window.groups:
             decision = self._window_policy.decide(self._facts(state, now_s=now_s))
             state.window.deadline_s = decision.deadline_s
@@ -363,7 +397,7 @@ class ServerProtocol:
 
     def _facts(self, state: ShardState, *, now_s: float) -> WindowFacts:
         """The live groups are those that are in the window or still expected to push."""
-        gone = state.finished.difference(state.window.groups)
+        gone = state.finished.union(state.assignments).difference(state.window.groups)
         step_s, slowest_s = state.paces.recent(group for group in range(self._num_groups) if group not in gone)
         newest = max((clock for _, clock in state.window.groups.values()), default=0)
         absent = state.received.keys() - state.window.groups.keys() - gone if state.is_change else ()

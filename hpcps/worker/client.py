@@ -26,7 +26,7 @@ from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
 from hpcps.protocol.control import Done, DrainTo, EndOfData, Register, RouteChange
 from hpcps.protocol.layout_wire import frame_shape, to_json
-from hpcps.protocol.messages import Kind
+from hpcps.protocol.messages import Kind, Mark
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.telemetry.event_log import EventLog
@@ -82,6 +82,8 @@ class WorkerClient(WorkerCollectives):
         """Recent pushes that read an encoder's buffer instead of the gradient."""
         self.num_skipped_steps = 0
         """Steps by which regroupings have advanced this worker's clock."""
+        self.num_dropped = 0
+        """Summed gradients that the script has discarded."""
         self.merge_wait_s = 0.0
         """Time for which steps have waited for the responses to changes, since the last report."""
         self._route: Route | None = None
@@ -221,6 +223,7 @@ class WorkerClient(WorkerCollectives):
 
     def drop_step(self, number: int, *, adds: bool = False) -> None:
         """Tell the group that this member will not push summed gradient ``number``; ``adds``: it accumulates more."""
+        self.num_dropped += not adds
         self._send_dropped(number=number, accumulates=adds)
 
     def skip_batch(self, number: int, place: float) -> None:
@@ -292,9 +295,10 @@ class WorkerClient(WorkerCollectives):
         weight: float = 0.0,
         share_frac: float = 0.0,
         sample_cost: float = 1.0,
+        marks: Sequence[Mark] = (),
     ) -> RequestHandle:
-        """Send one frame; without ``meta`` its options and presence flags are zero."""
-        meta = bytes(self._shapes[shard.key].meta_bytes) if meta is None else meta
+        """Send one frame; without ``meta`` its options are zero, and its presence flags are zero or ``marks``."""
+        meta = bytes(marks).rjust(self._shapes[shard.key].meta_bytes, b"\0") if meta is None else meta
         header = self.protocol.header(
             shard,
             kind,
@@ -307,6 +311,7 @@ class WorkerClient(WorkerCollectives):
             meta_bytes=len(meta),
             payload_bytes=encoded.payload.size,
             codec=encoded.codec,
+            assigns=any(Mark.VALUES in mark for mark in marks),
             checksum=checksum(encoded.payload) if self.config.comm.checksum and not self.channel.shares_memory else 0,
         )
         return self.channel.push(shard.server, header.pack() + meta, encoded.payload)

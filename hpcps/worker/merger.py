@@ -9,15 +9,19 @@ For each shard a worker keeps a *base*: the values up to which the servers know 
 A group merges a response in the first step in which all its members have it, so they stay bit-identical, and waits for
 it only after ``merge.max_delay_frac`` of a period. The module holds no tensors.
 
+What the script writes itself is an *assignment* (``assignments.py``). A response in flight skips such a tensor.
+At its next turn the group pushes its values instead of a change, and waits for the groups' mean.
+
 Source: A. Douillard et al., Streaming DiLoCo with Overlapping Communication, 2025 (arXiv:2501.18512).
 """
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -25,18 +29,23 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from hpcps.compression.encoder import plain
+from hpcps.compression.encoder import Encoded, plain
 from hpcps.core.layout import Shard
 from hpcps.kernels import checksum
 from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
 from hpcps.protocol.control import EndOfData
-from hpcps.protocol.messages import CURRENT, Kind
+from hpcps.protocol.messages import CURRENT, Kind, Mark
 from hpcps.protocol.shard_upload import VALUES
+from hpcps.worker.assignments import Assignments
 from hpcps.worker.client import Array, WorkerClient
 from hpcps.worker.server_state import upload_shards
 
 __all__ = ["Merger", "Parameters"]
 
+logger = logging.getLogger(__name__)
+
+_IDLE_WEIGHT = 1e-9
+"""Of the assignment of a group that has had no samples."""
 _REPLACED_FRAC = 0.5
 """Loading weights changes more of the values than this, and clamping them changes fewer."""
 
@@ -53,8 +62,14 @@ class Parameters(Protocol):
     def add(self, shard: Shard, values: Array) -> None:
         """Add to them."""
 
-    def note_values(self) -> None:
-        """Remember a sample of all values."""
+    def frozen(self) -> list[int]:
+        """Return the indices of the frozen tensors."""
+
+    def note_values(self, indices: Iterable[int] | None = None) -> None:
+        """Remember signatures of all tensors or of some, and a sample of all values."""
+
+    def changed(self) -> dict[int, float]:
+        """Return the tensors that have changed since, each with the changed fraction of its signature."""
 
     def changed_frac(self) -> float:
         """Return the fraction of that sample that has changed since."""
@@ -113,22 +128,45 @@ class Merger:
         self._pushed_work: list[_Work] = []
         self._has_stepped = False
         """A step has followed the last `merge`."""
+        self._has_ended = False
+        """`end_pushes` has followed the last `flush`."""
+        self._touched: set[int] = set()
+        """The tensors that responses have changed in this step."""
         self.restart()
 
     def restart(self) -> None:
         """Start from the present parameters, which are equal on all workers. Collective over them."""
         self._bases = [self._parameters.read(shard) for shard in self._client.route.shards]
+        self._assignments = Assignments(self._client.route.shards, self._parameters.frozen())
         self._publish()
         self.note_values()
 
     def note_values(self) -> None:
-        """Record that the present parameters are the result of training, for `find_replaced`."""
+        """Run after an optimizer's step: the present parameters are the result of training."""
         self._parameters.note_values()
 
+    def find_writes(self) -> None:
+        """Run before an optimizer's step: what has changed since `note_values` is an assignment."""
+        written = self._parameters.changed()
+        had_constraints = self._assignments.has_constraints
+        self._assignments.record(written, self._parameters.frozen())
+        if written:
+            self._parameters.note_values(written)
+        if self._assignments.has_constraints > had_constraints and self._client.rank == self._client.group.workers[0]:
+            logger.warning(
+                "the script writes to parameters in every step, outside an optimizer; this group therefore waits for"
+                " their merges, which are plain means without compression or the outer optimizer"
+            )
+
     def find_replaced(self) -> NDArray[np.bool_]:
-        """Return for each worker whether its script has put other weights into the model. Collective over them."""
-        changed = self._client.gather([self._parameters.changed_frac()], "the other groups to merge")
-        return changed[:, 0] > _REPLACED_FRAC
+        """Return for each worker whether its script has put in weights that another has not. Collective over them."""
+        changed = self._parameters.changed()
+        tensors = sorted({piece.tensor for shard in self._client.route.shards for piece in shard.pieces})
+        fracs = [math.nan if self._assignments.is_constrained(each) else changed.get(each, 0.0) for each in tensors]
+        rows = self._client.gather([self._parameters.changed_frac(), *fracs], "the other groups to merge")
+        is_kept = rows == 0
+        is_kept[:, 0] = rows[:, 0] <= _REPLACED_FRAC
+        return np.asarray(((rows > _REPLACED_FRAC) & is_kept.any(axis=0)).any(axis=1))
 
     def begin_generation(self) -> None:
         """Start the schedules of the current group."""
@@ -150,7 +188,24 @@ class Merger:
             counts.append(schedule.num_merged + next(missing, len(schedule.pending)))
         return counts
 
-    def after_step(self, optimizer_index: int, *, weight: float, batch_frac: float, num_arrived: int) -> float:
+    def count_step(self, optimizer_index: int, *, weight: float, batch_frac: float) -> None:
+        """Like `after_step`, but leave all pushes to the `merge` that follows."""
+        schedule = self._schedules[optimizer_index]
+        if schedule.num_steps == max(each.num_steps for each in self._schedules):
+            self._assignments.end_step()
+        schedule.num_steps += 1
+        schedule.is_flushed = False
+        self._has_stepped = True
+        for key in schedule.keys:
+            work = self._work[key]
+            work.num_steps += 1
+            work.num_weighted += weight > 0
+            work.weight += weight
+            work.batch_frac += batch_frac
+
+    def after_step(
+        self, optimizer_index: int, *, weight: float, batch_frac: float, num_arrived: int, num_missed: int = 0
+    ) -> float:
         """Merge and push what is due after a step of the group, and return the seconds that this took.
 
         Args:
@@ -158,41 +213,44 @@ class Merger:
             weight: the samples, or the script's own weights, of the group's gradient.
             batch_frac: the group's fraction of the global batch.
             num_arrived: the smallest of the members' `count_arrived`.
+            num_missed: earlier steps without this call. A loss scaler skips some, and groups need the same turns.
         """
         began_s = time.monotonic()
+        self.count_step(optimizer_index, weight=weight, batch_frac=batch_frac)
         schedule = self._schedules[optimizer_index]
-        schedule.num_steps += 1
-        schedule.is_flushed = False
-        self._has_stepped = True
+        schedule.num_steps += num_missed
         client = self._client
         period = client.grouping.period or client.config.fixed_period or LEAST_AUTO_PERIOD
         max_delay = math.ceil(client.config.merge.max_delay_frac * period)
         self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay, num_arrived=num_arrived)
+        assigned = []
         for turn, key in enumerate(schedule.keys):
-            work = self._work[key]
-            work.num_steps += 1
-            work.num_weighted += weight > 0
-            work.weight += weight
-            work.batch_frac += batch_frac
-            if (schedule.num_steps - 1) % period == turn * period // len(schedule.keys):
+            if (schedule.num_steps - 1 - turn * period // len(schedule.keys)) % period <= num_missed:
                 # After a change of the period, a turn may come before the last response is due.
                 self._merge_responses(schedule, pushed_by=dict(schedule.pending).get(key, 0))
+                if self._assignments.assigned(key):
+                    assigned.append(key)
                 self._push(key, is_exact=False)
                 schedule.pending.append((key, schedule.num_steps))
-        self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay)
-        self.note_values()
+        self._merge_responses(schedule, pushed_by=schedule.num_steps - (0 if assigned else max_delay), exact=assigned)
+        if self._touched:
+            self._parameters.note_values(self._touched)
+            self._touched.clear()
         return time.monotonic() - began_s
 
     def flush(self) -> None:
-        """Push all that the group has changed, with its residuals, and take the responses. Collective over the group.
-
-        Once all groups have flushed, the servers hold the merged model.
-        """
+        """Give the servers the merged model: push all changes with their residuals. Collective over the workers."""
+        self.find_writes()
+        self._level_schedules()
         schedules = [each for each in self._schedules if not each.is_flushed]
         for schedule in schedules:
             schedule.is_flushed = True
             self._merge_responses(schedule, pushed_by=schedule.num_steps)
         self._round_trip([key for schedule in schedules for key in schedule.keys])
+        # The script may have written without a step since the last flush, and perhaps not on all workers.
+        own = [bool(self._assignments.assigned(key)) for key in self._keys]
+        if keys := np.flatnonzero(self._client.gather([*own, False], "the other groups to merge").any(axis=0)).tolist():
+            self._round_trip(keys)
         self.note_values()
 
     def merge(self) -> None:
@@ -204,7 +262,7 @@ class Merger:
         shards = client.route.shards
         before = [self._parameters.read(shard) for shard in shards]
         digest = hash(tuple(checksum(each.view(np.uint8)) for each in before)) % (1 << 52)
-        is_edited = self._parameters.changed_frac() > 0
+        is_edited = self._parameters.changed_frac() > _REPLACED_FRAC
         self.flush()
         versions = [client.protocol.used(key) if client.responses.is_exact(key) else CURRENT for key in self._keys]
         rows = client.gather([digest, self._has_stepped, is_edited, *versions], "the other groups to merge")
@@ -240,19 +298,52 @@ class Merger:
 
     def end_pushes(self) -> None:
         """Tell the servers that no window should wait for the group until it pushes again."""
+        self._has_ended = True
+        self._send_end()
+
+    # --- internals -------------------------------------------------------------------------------------
+
+    def _send_end(self, *, num_left: int = 0) -> None:
         client = self._client
         if client.rank == client.group.workers[0]:
-            clocks = list(client.protocol.clocks)
+            clocks = [clock + num_left for clock in client.protocol.clocks]
             generation = client.grouping.generation
             client.control.send_to_servers(
                 EndOfData(generation=generation, group=client.group.index, clock=0, shard_clocks=clocks)
             )
 
-    # --- internals -------------------------------------------------------------------------------------
-
     @property
     def _keys(self) -> range:
         return range(len(self._bases))
+
+    def _level_schedules(self) -> None:
+        """Let groups with different numbers of steps take the same turns again. Collective over the workers."""
+        own = [*(each.num_steps for each in self._schedules), *self._client.protocol.clocks, self._has_ended]
+        self._has_ended = False
+        rows = self._client.gather(own, "the other groups to merge")
+        if not (np.ptp(rows, axis=0).any() or rows[:, -1].any()):
+            return
+        most = rows.max(axis=0).astype(int).tolist()
+        for schedule in self._schedules:
+            schedule.num_steps = most.pop(0)
+        clocks = self._client.protocol.clocks
+        for key in self._keys:
+            while clocks[key] < most[key]:
+                self._pass_turn(key)
+        self._send_end(num_left=1)  # the windows must wait for this group's flush
+        self._client.wait_for_workers("the other groups to merge")
+
+    def _pass_turn(self, key: int) -> None:
+        """Push nothing, and merge the response."""
+        client = self._client
+        shard = client.route.shards[key]
+        schedule = self._schedules[shard.part]
+        self._merge_responses(schedule, pushed_by=schedule.num_steps)
+        client.protocol.advance(key)
+        if client.owns(key):
+            client.send(shard, Kind.GRADIENT, encoded=client.compression.encode(shard, self._bases[key], counts=False))
+        schedule.pending.append((key, schedule.num_steps))
+        self._merge_responses(schedule, pushed_by=schedule.num_steps)
 
     def _publish(self) -> None:
         """Give the servers the first worker's bases. Collective over the workers."""
@@ -274,22 +365,41 @@ class Merger:
         self._work[key] = _Work()
         client.protocol.advance(key)
         client.responses.note_overwritten(key)
+        marks = self._assignments.take(key)
         if not client.owns(key):
             return
         with np.errstate(all="ignore"):
             np.subtract(self._bases[key], change, out=change)
-        if is_exact:
+        for index, piece in enumerate(shard.pieces):
+            if marks[index] is Mark.TRAINED and change[piece.offset : piece.offset + piece.numel].any():
+                marks[index] |= Mark.MOVED
+        weight = work.weight
+        if any(Mark.VALUES in mark for mark in marks):
+            encoded = self._with_values(shard, change, marks)
+            weight = weight or _IDLE_WEIGHT
+        elif is_exact:
             encoded = client.compression.encode_exactly(shard, change) if work.weight else plain(change)
         else:
             encoded = client.compression.encode(shard, change, counts=work.weight > 0)
         num_steps = max(1, work.num_weighted)  # weights are per step: a window may join changes of unequal periods
         batch_frac = min(1.0, work.batch_frac / num_steps)
-        client.send(shard, Kind.GRADIENT, encoded=encoded, weight=work.weight / num_steps, share_frac=batch_frac)
+        client.send(
+            shard, Kind.GRADIENT, encoded=encoded, weight=weight / num_steps, share_frac=batch_frac, marks=marks
+        )
+
+    def _with_values(self, shard: Shard, change: Array, marks: Sequence[Mark]) -> Encoded:
+        """The assigned pieces lose their residuals."""
+        mixed = self._client.compression.encode_exactly(shard, change).payload.view(change.dtype)
+        for piece, mark in zip(shard.pieces, marks, strict=True):
+            if Mark.VALUES in mark:
+                at = slice(piece.offset, piece.offset + piece.numel)
+                mixed[at] = self._bases[shard.key][at]
+        return plain(mixed)
 
     def _round_trip(self, keys: Sequence[int]) -> None:
         for key in keys:
             self._push(key, is_exact=True)
-        self.end_pushes()
+        self._send_end()
         for key in keys:
             self._take_response(key)
             self._parameters.write(self._client.route.shards[key], self._bases[key])
@@ -297,8 +407,13 @@ class Merger:
     def _has_response(self, key: int) -> bool:
         return self._client.protocol.has_responses((key,))
 
-    def _merge_responses(self, schedule: _Schedule, *, pushed_by: int, num_arrived: int = 0) -> None:
-        """Merge the responses that all members have, and wait for those to the pushes up to step ``pushed_by``."""
+    def _merge_responses(
+        self, schedule: _Schedule, *, pushed_by: int, num_arrived: int = 0, exact: Sequence[int] = ()
+    ) -> None:
+        """Merge the responses that all members have, and wait for those to the pushes up to step ``pushed_by``.
+
+        The shards in ``exact`` have not changed since their push, and take the response without rounding.
+        """
         while schedule.pending and (schedule.num_merged < num_arrived or schedule.pending[0][1] <= pushed_by):
             key, _ = schedule.pending.popleft()
             schedule.num_merged += 1
@@ -306,16 +421,24 @@ class Merger:
             self._client.control.wait(
                 f"the response to the change of shard {key}", until=partial(self._has_response, key)
             )
-            self._client.merge_wait_s += (time.monotonic() - began_s) * (not schedule.is_flushed)
+            self._client.merge_wait_s += (time.monotonic() - began_s) * (not (schedule.is_flushed or exact))
             correction = -self._bases[key]
             self._take_response(key)
             with np.errstate(all="ignore"):
                 correction += self._bases[key]
-            self._parameters.add(self._client.route.shards[key], correction)
+            shard = self._client.route.shards[key]
+            for piece in shard.pieces:
+                if piece.tensor in self._assignments.assigned(key):
+                    correction[piece.offset : piece.offset + piece.numel] = 0
+            if key in exact:
+                self._parameters.write(shard, self._bases[key])
+            else:
+                self._parameters.add(shard, correction)
 
     def _take_response(self, key: int) -> None:
         client = self._client
         clock = client.protocol.clocks[key]
+        self._touched.update(piece.tensor for piece in client.route.shards[key].pieces)
         # Not the newest one: the shard's owner may be ahead of this member, and have pushed again.
         take = partial(client.responses.take, key, self._bases[key], clock=clock)
         client.control.wait(f"the response to the change of shard {key}", until=take)

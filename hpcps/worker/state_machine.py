@@ -132,6 +132,7 @@ class WorkerProtocol:
         payload_bytes: int,
         codec: Codec = Codec.NONE,
         checksum: int = 0,
+        assigns: bool = False,
     ) -> PushHeader:
         """Build the header of this step's push of a shard."""
         clock = self.clocks[self._parts[shard.key]]
@@ -157,4 +158,5 @@ class WorkerProtocol:
             payload_bytes=payload_bytes,
             checksum=checksum,
             is_change=self.pushes_changes,
+            assigns=assigns,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
 SCRIPT = """
 import os, signal, sys
@@ -42,3 +43,61 @@ def test_every_change_is_applied_once_although_a_rank_is_killed(run_mpi):
     job = run_mpi.launch(5, *flags, run_mpi.script(SCRIPT), timeout_s=240)
     assert job.rc == 0 and "worker groups are now 1, 2; 3, 4" in job.output, job.output
     assert job.output.count("applied 60.00 to 60.00 steps; resumed True") == 4, job.output
+
+
+AVERAGES = """
+import copy, sys
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+torch.manual_seed(0)
+data = torch.randn(640, 12)
+model = torch.nn.Sequential(torch.nn.Linear(12, 12), torch.nn.Linear(12, 12))
+params = list(model.parameters())
+
+def train(rank, wrapped, optimizer, loader, finish):
+    slow = copy.deepcopy(model).requires_grad_(False)
+    own = [torch.randn(each.shape, generator=torch.Generator().manual_seed(7 + rank)) for each in params]
+    alone = params[0].detach().clone()
+    for step, x in zip(range(30), loader):
+        optimizer.zero_grad()
+        (wrapped(x) - x).square().mean().backward()
+        optimizer.step()
+        if step == 10:
+            late = {str(at): each.detach().clone() for at, each in enumerate(params)}
+        for at, each in enumerate(slow.parameters()):
+            each.lerp_(params[at].data, 0.01)
+            if step > 10:
+                late[str(at)].lerp_(params[at].data, 0.2)
+        alone.lerp_(params[0].data, 0.1)
+    read = lambda: [each.flatten().tolist() for each in (slow[1].bias, late["0"], own[0])]
+    before = read()
+    finish()
+    torch.save([before, read()], f"{sys.argv[2]}/{rank}.pt")
+
+optimizer = torch.optim.SGD(params, lr=0.3)
+if sys.argv[1] == "ddp":
+    torch.distributed.init_process_group("gloo")
+    loader = DataLoader(data, 8, sampler=DistributedSampler(data))
+    train(torch.distributed.get_rank(), torch.nn.parallel.DistributedDataParallel(model), optimizer, loader, model.eval)
+    torch.distributed.destroy_process_group()
+else:
+    import hpcps, hpcps.torch as ht
+    with hpcps.init() as job:
+        optimizer = ht.DistributedOptimizer(optimizer, model, job)
+        train(job.worker_index, model, optimizer, ht.DistributedLoader(data, 16, job), job.finish)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["ddp", "native"])
+def test_moving_averages_get_the_groups_mean_and_state_of_a_rank_stays(run_mpi, tmp_path, kind):
+    flags = ["--sync-mode=hybrid", "--sync-group-size=1", "--heterogeneous=off", *["--ddp"] * (kind == "ddp")]
+    job = run_mpi.launch(3, *flags, run_mpi.script(AVERAGES), kind, str(tmp_path), timeout_s=100)
+    assert job.rc == 0 and "a tensor of shape [12, 12] differs between the groups" in job.output, job.output
+    before, after = zip(*(torch.load(tmp_path / f"{rank}.pt") for rank in range(2)), strict=True)
+    for at in range(2):
+        assert before[0][at] != before[1][at] and after[0][at] == after[1][at]
+        torch.testing.assert_close(torch.tensor(after[0][at]), torch.tensor([each[at] for each in before]).mean(0))
+    assert [each[2] for each in after] == [each[2] for each in before]

@@ -38,7 +38,7 @@ class _Watchers(threading.local):
 
     own: WaitWatcher | None = None
     in_backward: WaitWatcher | None = None
-    before_collective: Callable[[str, Any], None] | None = None
+    before_collective: Callable[[str, Any, Any], None] | None = None
     router: Router | None = None
 
 
@@ -53,8 +53,8 @@ def watch_waits(watcher: WaitWatcher) -> None:
         _install()
 
 
-def watch_collectives(watcher: Callable[[str, Any], None] | None) -> None:
-    """Call ``watcher(name, group)`` before this thread's collectives and a group's ``shutdown``; None ends that."""
+def watch_collectives(watcher: Callable[[str, Any, Any], None] | None) -> None:
+    """Call ``watcher(name, group, args)`` before this thread's collectives and any ``shutdown``; None ends that."""
     _watchers.before_collective = watcher
     _install()
 
@@ -109,7 +109,7 @@ def _routed(original: Callable[..., Any], name: str) -> Callable[..., Any]:
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     def call(process_group: Any, *args: Any, **kwargs: Any) -> Any:  # the functions take it by this keyword too
         if _watchers.before_collective is not None and isinstance(process_group, dist.ProcessGroup):
-            _watchers.before_collective(name, process_group)
+            _watchers.before_collective(name, process_group, (args, kwargs))
         watcher = _watchers.own
         if watcher is None and torch._C._current_graph_task_id() != -1:
             watcher = _watchers.in_backward

@@ -8,6 +8,7 @@ import torch
 
 from hpcps.core.layout import Piece, Shard
 from hpcps.torch.model.flat import wire_dtype
+from hpcps.torch.model.write_watch import WriteWatch
 from hpcps.torch.state.parameter_copies import ParameterCopies
 from hpcps.worker.client import Array
 
@@ -31,6 +32,7 @@ class ShardParameters:
         self._params = params
         self._copies = ParameterCopies(optimizers)
         self._sample: list[torch.Tensor] = []
+        self._watch: WriteWatch | None = None
 
     def read(self, shard: Shard) -> Array:
         """Return a copy of a shard's values on the host."""
@@ -61,8 +63,20 @@ class ShardParameters:
             for tensor in (param, *self._copies.of(param)):
                 _change(tensor, piece, given, _add)
 
-    def note_values(self) -> None:
-        """Remember a sample of the values. It stays on the device, so nothing waits."""
+    def frozen(self) -> list[int]:
+        """Return the indices of the parameters that get no gradient."""
+        return [index for index, param in enumerate(self._params) if not param.requires_grad]
+
+    def changed(self) -> dict[int, float]:
+        """Return the parameters that have changed since `note_values`; see `WriteWatch.changed`."""
+        return {} if self._watch is None else self._watch.changed()
+
+    def note_values(self, indices: Iterable[int] | None = None) -> None:
+        """Remember signatures of all parameters or of some, and a sample. They stay on the device, so nothing waits."""
+        if self._watch is None:
+            self._watch = WriteWatch(self._params)
+        else:
+            self._watch.note(indices)
         self._sample = [each.clone() for each in self._sampled()]
 
     def changed_frac(self) -> float:

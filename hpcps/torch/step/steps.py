@@ -233,6 +233,7 @@ class Steps:
 
     def leave_loop(self) -> None:
         """End the step of a loop that the script has left, unless its gradient is still being accumulated."""
+        self.site.leave_loop()
         state = self.gradients.state
         if state.may_abandon:
             self.gradients.abandon_step()
@@ -241,6 +242,7 @@ class Steps:
 
     def before_barrier(self) -> None:
         """End an open step: members without samples wait for its outcome, and would never reach the barrier."""
+        self.site.before_collective()
         self.micro_loops.join_reduction()
         if self.gradients.reducer.decisions.is_open:
             self.gradients.discard_reduced()
@@ -284,7 +286,7 @@ class Steps:
         self.site.enter_group(self.gradients)
 
     def flush(self) -> None:
-        """Let the servers apply all that the group's local steps have changed. Collective over the group."""
+        """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
         self.site.flush()
 
     def before_close(self) -> None:

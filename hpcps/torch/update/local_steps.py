@@ -6,12 +6,16 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import torch
+
 from hpcps.core.layout import TensorSpec
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.shard_reducer import group_reducer
+from hpcps.torch.update.derived_state import DerivedState, is_whole
 from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.merger import Merger
@@ -20,8 +24,12 @@ __all__ = ["LocalUpdate"]
 
 logger = logging.getLogger(__name__)
 
-_FIRST_COUNT = 3
-"""The first column of `Merger.count_arrived` in a summary row: behind the step count and `WorkerUpdate.facts`."""
+_FRAC_STEPS = 16
+"""Steps over which the group's fraction of the batch is averaged: an epoch's last batch is split differently."""
+_SKIPPED = 3
+"""The column of the skipped steps in a summary row: behind the step count and `WorkerUpdate.facts`."""
+_FIRST_COUNT = 4
+"""The first column of `Merger.count_arrived`."""
 
 
 class LocalUpdate(WorkerUpdate):
@@ -35,6 +43,7 @@ class LocalUpdate(WorkerUpdate):
 
     Attributes:
         merger: exchanges the group's changes.
+        may_be_behind: the group has left a loop early since the last merge, and others may have made more steps.
     """
 
     def __init__(
@@ -48,6 +57,15 @@ class LocalUpdate(WorkerUpdate):
         super().__init__(worker, models, group_reducer(worker, params, specs), hooks)
         parameters = ShardParameters(params, lambda: [model.optimizer for model in models])
         self.merger = Merger(worker.client, parameters, num_optimizers=len(models))
+        untrained = BufferSync(torch.nn.ModuleList([model.module for model in models]), params, worker)
+        self._derived = DerivedState(
+            worker.client, params, untrained=lambda: untrained.tensors, warn=self._warn, may_merge=self._is_derived
+        )
+        self.may_be_behind = False
+        self._batch_frac = 0.0
+        self._num_dropped = worker.client.num_dropped
+        self._batches: list[object] = []
+        """Those with a reduction since the last step."""
 
     def enter_group(self, states: Sequence[Mapping[str, Any]] = ()) -> None:
         """Start stepping in a new group, with its first member's optimizer state. Collective over the group.
@@ -66,31 +84,50 @@ class LocalUpdate(WorkerUpdate):
         return [{name: value for name, value in each.items() if name != "param_groups"} for each in states]
 
     def facts(self) -> list[float]:
-        return [*(super().facts() or [0.0, 0.0]), *self.merger.count_arrived()]
+        if not self._batches or self._batches[-1] is not self._worker.batch.assignment:
+            self._batches.append(self._worker.batch.assignment)
+        num_skipped = min(len(self._batches) - 1, self._client.num_dropped - self._num_dropped)
+        return [*(super().facts() or [0.0, 0.0]), num_skipped, *self.merger.count_arrived()]
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
-        waited_s = super().apply(gradients, optimizer_index, num_steps=num_steps, run=run)
         summed = gradients.state.last
+        self._batches.clear()
+        self._num_dropped = self._client.num_dropped
+        if run is None or summed.total_weight <= 0 or not gradients.state.gradient.computed:
+            self.merger.find_writes()
+        waited_s = super().apply(gradients, optimizer_index, num_steps=num_steps, run=run)
+        self.merger.note_values()
+        self._batch_frac += (self._worker.batch_frac - self._batch_frac) / _FRAC_STEPS
         return waited_s + self.merger.after_step(
             optimizer_index,
             weight=summed.step_weight,
             batch_frac=self._worker.batch_frac,
             num_arrived=int(summed.rows[:, _FIRST_COUNT + optimizer_index].min()),
+            num_missed=int(summed.rows[:, _SKIPPED].max()),
         )
 
     def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None] | None:
         return lambda: self.begin(params=False)
 
+    def before_collective(self) -> None:
+        """Let the groups that are still in a loop finish it without this one."""
+        if self.may_be_behind and not any(epoch.trains for epoch in self._worker.batch.open_epochs):
+            self.merger.end_pushes()
+
+    def flush(self) -> None:
+        """Give the servers the merged model, for a checkpoint. Collective over the workers."""
+        self._level_replicas()
+        self.merger.flush()
+        self._derived.merge(self._batch_frac)
+
     def finish(self) -> None:
-        """Merge the groups. As in sync mode, weights that the script has loaded on the first worker replace all."""
-        has_replaced = self.merger.find_replaced()
-        if has_replaced[0] and not has_replaced.all():
-            self.begin()
-        else:
-            super().finish()
+        """Merge the groups."""
+        self._level_replicas()
         self.merger.merge()
+        self.may_be_behind = False
+        self._derived.merge(self._batch_frac)
 
     def close(self) -> None:
         """Stop pushing, and warn if the script's model is not the merged one."""
@@ -100,3 +137,26 @@ class LocalUpdate(WorkerUpdate):
                 "the job ends without a merge, so each group keeps its own parameters; call job.finish() on all workers"
                 " after the last step (job.epochs calls it after the last epoch)"
             )
+
+    def _step(self, run: Callable[[], object]) -> None:
+        self.merger.find_writes()  # only now, when the replicas have been repaired
+        super()._step(run)
+
+    def _level_replicas(self) -> None:
+        """As in sync mode, weights that the script has loaded on the first worker replace all."""
+        if self.may_be_behind:
+            self.merger.end_pushes()
+        if self.merger.find_replaced()[0]:
+            self.begin()
+        else:
+            super().finish()
+
+    def _is_derived(self, tensor: torch.Tensor) -> bool:
+        """``data.buffers`` merges the buffers, but the mean of the groups' masks would be no mask."""
+        if isinstance(tensor, torch.nn.Parameter):
+            return True
+        return self._worker.config.data.buffers == "mean" and tensor.dim() > 1 and is_whole(tensor)
+
+    def _warn(self, text: str) -> None:
+        if self._worker.worker_index == 0:
+            logger.warning("%s", text)

@@ -224,9 +224,19 @@ class UpdateSite:
         self._choose_shard_sums()
 
     def flush(self) -> None:
-        """With local steps, let the servers apply all that the group has changed. Collective over the group."""
+        """With local steps, let the servers apply all that the group has changed. Collective over the workers."""
         if isinstance(self.update, LocalUpdate):
-            self.update.merger.flush()
+            self.update.flush()
+
+    def leave_loop(self) -> None:
+        """Run when the script has left a training loop early."""
+        if isinstance(self.update, LocalUpdate):
+            self.update.may_be_behind = True
+
+    def before_collective(self) -> None:
+        """Run before the script waits for all workers."""
+        if isinstance(self.update, LocalUpdate):
+            self.update.before_collective()
 
     def before_close(self) -> None:
         """Run before the worker leaves the job."""

@@ -14,7 +14,6 @@ from torch import nn
 from torch.nn import functional
 
 from hpcps.ddp import pauses
-from hpcps.ddp.script_optimizers import ScriptOptimizers
 
 CAPACITY = {"prior": [3, 3, 1, 1], "rebalance": False, "warmup_steps": 1000}
 run = partial(with_hpcps, num_workers=4, sync_mode="hybrid", sync_group_size=2, local_steps=4, capacity=CAPACITY)
@@ -254,14 +253,6 @@ def test_an_optimizer_that_steps_copies_of_the_parameters_keeps_one_group():
     found = run(script)
     assert "the script's optimizer steps copies of the parameters" in found.warnings
     torch.testing.assert_close(found.results[3], with_torch(script, 4)[0], rtol=0, atol=1e-9)
-
-
-def test_a_sharded_optimizer_prevents_local_steps():
-    params = list(make_model().parameters())
-    optimizers = ScriptOptimizers(params, after_step=lambda: None)
-    type("ZeroRedundancyOptimizer", (torch.optim.SGD,), {})(params).step()
-    optimizers.close()
-    assert "divides one update among all workers" in optimizers.objection
 
 
 @pytest.mark.slow

@@ -460,3 +460,40 @@ def test_once_all_groups_have_flushed_a_window_waits_for_all_again() -> None:
         protocol.on_push(change(group, 1), "", now_s=0.0)
         protocol.on_end_of_changes(group, [1], generation=0, now_s=0.0)
     assert closes(protocol.on_push(change(0, 2, base=1), "a", now_s=1.0)) == []
+
+
+# --- assignments of local steps ------------------------------------------------------------------------
+
+
+def responded(actions):
+    """The (rank, clock) pairs of each response. Group g has rank g + 1."""
+    return [each.to for each in actions if isinstance(each, Response)]
+
+
+def send_change(protocol, group, clock, *, assigns=False, **options):
+    header = dataclasses.replace(push("", group, clock, **options), is_change=True, assigns=assigns)
+    return responded(protocol.on_push(header, f"{group}/{clock}", now_s=0.0))
+
+
+def test_an_assignment_follows_all_older_changes_and_counts_once():
+    protocol = server()
+    send_change(protocol, 0, 1)
+    assert responded(protocol.on_timer(now_s=2.0)) == [((1, 1),)]
+    assert send_change(protocol, 0, 2, assigns=True) == send_change(protocol, 0, 2, assigns=True) == []
+    assert send_change(protocol, 1, 1) == [((2, 1),)]
+    assert send_change(protocol, 1, 2, assigns=True) == [((1, 2), (2, 2))]
+
+
+def test_assignments_wait_only_once_for_a_stalled_group():
+    protocol = server()
+    assert send_change(protocol, 0, 1, assigns=True) == []
+    assert responded(protocol.on_timer(now_s=protocol.next_deadline_s)) == [((1, 1),)]
+    assert send_change(protocol, 0, 2, assigns=True) == [((1, 2),)]
+    assert send_change(protocol, 1, 1, weight=0.0, batch_frac=0.0) == [((2, 1),)]
+    assert protocol.version(0) == 2
+
+
+def test_a_waiting_assignment_migrates():
+    protocol = server()
+    send_change(protocol, 0, 1, assigns=True)
+    assert protocol.hand_over(0, now_s=0.0)[1] == ["0/1"]

@@ -1,0 +1,170 @@
+"""Merges what a script has computed from its group's parameters, and what is thus equal on all workers in one group.
+
+    frozen parameters   if they were equal when the groups formed; an adapter may have been added to them since
+    buffers             the same, if the members of each group agree on them, or they are copies of parameters
+    copies of the model found by ``torch/model/model_copies.py``, if every worker has them
+
+They get the groups' weighted mean, which is right for whatever is linear in the parameters. Whole numbers, such as
+masks, get the first worker's values. A warning names what differs and cannot be merged.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import os
+import uuid
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+from hpcps.torch.model.model_copies import ModelCopies, ModelCopy, is_plain, sample
+from hpcps.torch.model.write_watch import signature
+from hpcps.torch.update.replicas import broadcast_tensors
+from hpcps.worker.client import WorkerClient
+
+__all__ = ["DerivedState", "is_whole"]
+
+_PROCESS = uuid.uuid4().hex
+_WHAT = "the other groups to merge"
+_CHUNK_ELEMS = 1 << 22
+_ROUNDING_FRAC = 1e-5
+_DISTANCE_FACTOR = 1.5
+"""Copies of one form are told apart by their distances from the model, if those differ by this factor."""
+
+
+class DerivedState:
+    """One worker's part. Construction, when the groups form, and `merge` are collective over the workers.
+
+    Args:
+        client: this worker's client.
+        params: the parameters that the servers merge.
+        untrained: returns the model's other parameters and its buffers, by name.
+        warn: logs a warning that all workers share.
+        may_merge: selects among the untrained tensors.
+    """
+
+    def __init__(
+        self,
+        client: WorkerClient,
+        params: Sequence[torch.Tensor],
+        *,
+        untrained: Callable[[], Mapping[str, torch.Tensor]],
+        warn: Callable[[str], None],
+        may_merge: Callable[[torch.Tensor], bool] = lambda _: True,
+    ) -> None:
+        self._client = client
+        self._untrained = untrained
+        self._warn = warn
+        self._may_merge = may_merge
+        self._warned: set[str] = set()
+        self._copies = ModelCopies(params)
+        own = {name: _digest([each]) for name, each in self._named().items()}
+        processes, digests = zip(*self._gather([[_PROCESS, os.getpid()], own]), strict=True)
+        self._has_own_process = len(set(map(tuple, processes))) == len(processes)
+        self._local = {name for name in digests[0] if len({each.get(name) for each in digests}) > 1}
+        """The tensors that have differed within one group."""
+
+    def merge(self, batch_frac: float) -> None:
+        """Make the state equal on all workers, given this group's fraction of the global batch."""
+        named = self._named()
+        copies = self._copies.find(self._untrained().values()) if self._has_own_process else []
+        copies.sort(key=lambda each: each.distance)
+        own = [
+            batch_frac / len(self._client.group.workers),
+            {name: [f"{each.shape} {each.dtype}", _digest([each])] for name, each in named.items()},
+            [[each.form, _digest(each.tensors), each.distance, each.name] for each in copies],
+        ]
+        weights, names, forms = zip(*self._gather(own), strict=True)
+        tensors = self._choose_named(named, names) + self._choose_copies(copies, forms)
+        if not tensors:
+            return
+        frac = weights[self._index] / sum(weights) if sum(weights) else 1 / len(weights)
+        with torch.inference_mode():  # a copy may have been made in that mode
+            are_whole = self._client.gather([is_whole(each) for each in tensors], _WHAT).all(axis=0)
+            broadcast_tensors(self._client, list(itertools.compress(tensors, are_whole)))
+            for tensor in itertools.compress(tensors, ~are_whole):
+                self._average(tensor.data, frac)
+
+    @property
+    def _index(self) -> int:
+        return self._client.roles.workers.index(self._client.rank)
+
+    def _named(self) -> dict[str, torch.Tensor]:
+        """One with a gradient is trained by each rank for itself."""
+        leaves = {name: each for name, each in self._untrained().items() if is_plain(each) and each.is_leaf}
+        return {name: each for name, each in leaves.items() if each.grad is None and self._may_merge(each)}
+
+    def _choose_named(self, named: Mapping[str, torch.Tensor], found: Sequence[Any]) -> list[torch.Tensor]:
+        workers = self._client.roles.workers
+        groups = [[workers.index(rank) for rank in group.workers] for group in self._client.grouping.groups]
+        chosen = []
+        for name in found[0]:
+            forms, digests = zip(*(each.get(name, ("", 0)) for each in found), strict=True)
+            if name in self._local or len(set(forms)) > 1 or len(set(digests)) == 1:
+                continue
+            tensor = named[name]
+            is_weight = isinstance(tensor, torch.nn.Parameter) or self._copies.resembles(tensor)
+            rows = self._client.gather([is_weight, *np.nan_to_num(sample(tensor), posinf=0, neginf=0)], _WHAT)
+            values = rows[:, 1:]
+            if any(np.ptp(values[each], axis=0).max() > _ROUNDING_FRAC * np.abs(values).max() for each in groups):
+                self._local.add(name)
+            elif rows[:, 0].all() or len(groups) < len(workers):
+                chosen.append(tensor)
+            else:
+                self._say_unmerged(f"the buffer {name}", "groups of one worker do not show whether it should be equal")
+        return chosen
+
+    def _choose_copies(self, copies: list[ModelCopy], found: Sequence[Any]) -> list[torch.Tensor]:
+        equal = set.intersection(*({row[1] for row in rows} for rows in found))
+        chosen = []
+        for form, name in sorted({(row[0], row[3]) for row in found[0]}):
+            places = [
+                [at for at, row in enumerate(rows) if (row[0], row[3]) == (form, name) and row[1] not in equal]
+                for rows in found
+            ]
+            if not all(places):
+                continue
+            pairs = (
+                (rows[near][2], rows[far][2])
+                for rows, own in zip(found, places, strict=True)
+                for near, far in itertools.pairwise(own)
+            )
+            if form and len(set(map(len, places))) == 1 and all(_DISTANCE_FACTOR * near < far for near, far in pairs):
+                chosen += [tensor for at in places[self._index] for tensor in copies[at].tensors]
+            else:
+                self._say_unmerged(name, "it is computed from the weights, and cannot be matched across ranks")
+        return chosen
+
+    def _say_unmerged(self, name: str, reason: str) -> None:
+        if reason not in self._warned:
+            self._warned.add(reason)
+            self._warn(
+                f"{name} differs between the groups after their merge, as others like it may: {reason}; if all ranks"
+                " need the same values, broadcast them or pass --sync-mode sync"
+            )
+
+    def _average(self, tensor: torch.Tensor, frac: float) -> None:
+        """The sum is in float64, so that elements that are equal everywhere stay so."""
+        whole = tensor.contiguous()
+        for part in (torch.view_as_real(whole) if whole.is_complex() else whole).view(-1).split(_CHUNK_ELEMS):
+            total = part.cpu().double() * frac
+            self._client.control.wait(_WHAT, handles=[self._client.allreduce(total.numpy(), everyone=True)])
+            part.copy_(total.to(part.dtype))
+        if whole is not tensor:
+            tensor.copy_(whole)
+
+    def _gather(self, value: object) -> list[Any]:
+        return [json.loads(each) for each in self._client.gather_bytes(json.dumps(value).encode(), _WHAT)]
+
+
+def is_whole(tensor: torch.Tensor) -> bool:
+    """Return whether all elements are whole numbers."""
+    return not (tensor.is_complex() or (tensor.is_floating_point() and tensor.data.float().frac().any()))
+
+
+def _digest(tensors: Sequence[torch.Tensor]) -> int:
+    return hash(tuple(zlib.crc32(signature(each).cpu().numpy().tobytes()) for each in tensors))

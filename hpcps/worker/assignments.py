@@ -1,0 +1,73 @@
+"""Records what a script does to its parameters outside the optimizer's step, for the pushes of local steps.
+
+    the script                      the tensor's next push
+    writes to a tensor              its values, which replace the changes of the groups that have not written
+    writes to it in every step      its values, averaged with all groups', also while the writes change nothing
+    freezes it                      the same once, and then nothing
+
+A mean of values keeps whatever all groups have in common: loaded weights, the zeros of a mask, the bounds of a clamp.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from hpcps.core.layout import Shard
+from hpcps.protocol.messages import Mark
+
+__all__ = ["Assignments"]
+
+_CONSTRAINT_STEPS = 128
+"""Steps for which a constraint is assumed to last after it has changed a value."""
+
+
+class Assignments:
+    """The unpushed writes of one worker, given the shard layout and the indices of the frozen tensors."""
+
+    def __init__(self, shards: Sequence[Shard], frozen: Collection[int]) -> None:
+        self._tensors = [[piece.tensor for piece in shard.pieces] for shard in shards]
+        self._marks: list[dict[int, Mark]] = [{} for _ in shards]
+        """By key and tensor."""
+        self._frozen = set(frozen)
+        self._step = 0
+        self._written_at: dict[int, int] = {}
+        self._constrained_until: dict[int, int] = {}
+
+    @property
+    def has_constraints(self) -> bool:
+        """Whether the script has ever written to a tensor in consecutive steps."""
+        return bool(self._constrained_until)
+
+    def is_constrained(self, tensor: int) -> bool:
+        """Return whether it has recently done so with this tensor."""
+        return self._constrained_until.get(tensor, -1) >= self._step
+
+    def end_step(self) -> None:
+        """Count a step of the group."""
+        self._step += 1
+        self._mark(filter(self.is_constrained, self._constrained_until), Mark.VALUES)
+
+    def record(self, written: Collection[int], frozen: Collection[int]) -> None:
+        """Record the tensors that have been written since the last call, and all that are frozen now."""
+        for tensor in written:
+            if self._written_at.get(tensor) == self._step - 1 or self.is_constrained(tensor):
+                self._constrained_until[tensor] = self._step + _CONSTRAINT_STEPS
+            self._written_at[tensor] = self._step
+        self._mark({*written, *(set(frozen) - self._frozen)}, Mark.VALUES)
+        self._mark((each for each in written if not self.is_constrained(each)), Mark.REPLACES)
+        self._frozen = set(frozen)
+
+    def assigned(self, key: int) -> Collection[int]:
+        """Return the tensors whose values the next push of a shard carries."""
+        return self._marks[key].keys()
+
+    def take(self, key: int) -> list[Mark]:
+        """Return the marks of a shard's pieces for a push, and forget its writes."""
+        marks = self._marks[key]
+        self._marks[key] = {}
+        return [marks.get(each, Mark(0) if each in self._frozen else Mark.TRAINED) for each in self._tensors[key]]
+
+    def _mark(self, tensors: Iterable[int], mark: Mark) -> None:
+        if chosen := set(tensors):
+            for held, marks in zip(self._tensors, self._marks, strict=True):
+                marks.update({each: marks.get(each, mark) | mark for each in chosen.intersection(held)})

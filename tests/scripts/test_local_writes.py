@@ -1,0 +1,332 @@
+"""Local steps respect what a script does to its weights, in native scripts and in DDP scripts."""
+
+from __future__ import annotations
+
+import copy
+import math
+import shutil
+from functools import partial
+
+import pytest
+import torch
+from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
+from faults import Faults
+from ranks import run_ranks
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import hpcps.torch as ht
+from hpcps.core.settings import nested_layer, resolve
+from hpcps.errors import ConfigError, DataError
+
+pytestmark = pytest.mark.slow
+
+NUM_STEPS = 24
+DILOCO = {"outer_lr": 0.7, "outer_momentum": 0.9}
+AT_ONCE = {"local_steps": 1, "merge": {"max_delay_frac": 0}}
+SETTINGS = {
+    "sync_mode": "hybrid",
+    "sync_group_size": 2,
+    "local_steps": 4,
+    "merge": DILOCO,
+    "capacity": {"prior": [3, 3, 1, 1], "rebalance": False, "warmup_steps": 1000},
+    "comm": {"shard_bytes": 1024, "reduce": "servers"},
+}
+EVEN = {"heterogeneous": False, "capacity": {}}
+TOPK = {"compression": {"rules": ["*=topk:0.2"], "responses": "on"}, "dtype": torch.float32}
+
+
+class Script:
+    """What ``after_step(script, number)`` works on. It returns True to leave the loop."""
+
+    def __init__(self, index, dtype, make_optimizer=None):
+        self.index = index
+        self.dtype = dtype
+        self.model = make_model(nn.Identity()).to(dtype)
+        self.model.frozen = nn.Parameter(torch.zeros(4, 12, dtype=dtype), requires_grad=False)
+        self.params = [param for param in self.model.parameters() if param.requires_grad]
+        self.initial = copy.deepcopy(self.model.state_dict())
+        self.optimizer = (make_optimizer or partial(torch.optim.SGD, lr=0.1))(self.params)
+        self.history = []
+        self.skips = False
+
+    def values(self):
+        return torch.cat([param.detach().flatten() for param in self.params])
+
+    def train(self, model, batches, after_step, backward=torch.Tensor.backward):
+        for number, (x, y) in enumerate(batches, 1):
+            self.optimizer.zero_grad()
+            backward(cross_entropy(model(x.to(self.dtype)), y))
+            self.history.append(self.values())
+            if not self.skips:
+                self.optimizer.step()
+            if after_step(self, number):
+                break
+
+
+def native(after_step, *, dtype=torch.float64, folder=None, faults=None, **changes):
+    def worker(job):
+        script = Script(job.worker_index, dtype)
+        script.job = job
+        script.optimizer = ht.DistributedOptimizer(script.optimizer, script.model, job)
+        loader = ht.DistributedLoader(make_dataset(32 * NUM_STEPS), 32, job, shuffle=False)
+        if folder:
+            job.checkpoint(str(folder), every=11, keep=100)
+        for _ in job.epochs(1):
+            script.train(script.model, loader, after_step)
+        return script
+
+    config = resolve([nested_layer("test", SETTINGS | changes)]).config
+    return run_ranks(worker, num_workers=4, num_servers=2 if faults else 1, config=config, faults=faults).results
+
+
+def ddp_script(rank, after_step, dtype=torch.float64, make_optimizer=None):
+    script = Script(rank.index, dtype, make_optimizer and partial(make_optimizer, rank=rank))
+    script.rank = rank
+    script.train(rank.wrap(script.model), rank.loader(make_dataset(32 * NUM_STEPS)), after_step, rank.backward)
+    rank.group.barrier().wait()
+    return script
+
+
+def ddp(after_step, *, dtype=torch.float64, make_optimizer=None, **changes):
+    script = partial(ddp_script, after_step=after_step, dtype=dtype, make_optimizer=make_optimizer)
+    return with_hpcps(script, 4, **SETTINGS | changes).results
+
+
+def warnings_of(scripts):
+    return "\n".join(scripts[0].rank.session.notices.warnings)
+
+
+def final(scripts):
+    assert all(torch.equal(flat(each.model), flat(scripts[0].model)) for each in scripts)
+    return scripts[0].values()
+
+
+both = pytest.mark.parametrize("run", [native, ddp])
+
+# --- assignments ---------------------------------------------------------------------------------------
+
+
+def roll_back(script, number, *, at=14):
+    if number == at:
+        for param, values in zip(script.params, list(script.initial.values())[1:], strict=True):
+            param.data.copy_(values)
+        script.optimizer.param_groups[0]["lr"] = 0.0
+
+
+@pytest.mark.full(ci=2)
+@both
+@pytest.mark.parametrize(("rate", "changes"), [(5.0, TOPK), (math.nan, {})], ids=["compressed", "from NaN"])
+def test_a_rollback_while_merges_are_in_flight_holds_exactly(run, rate, changes):
+    def after_step(script, number):
+        if number == 7:
+            script.optimizer.param_groups[0]["lr"] = rate
+        roll_back(script, number)
+
+    scripts = run(after_step, **changes)
+    for script in scripts:
+        assert all(torch.equal(each, script.history[0]) for each in [*script.history[14:], final(scripts)])
+
+
+@pytest.mark.full
+def test_a_rollback_holds_across_migration_and_lost_messages():
+    def after_step(script, number):
+        if script.index == 0 and number % 2:
+            script.job.use_servers([number // 2 % 2])
+        roll_back(script, number)
+
+    faults = Faults(seed=1, delay_s=0.002, drop_frac=0.2, repeat_frac=0.3)
+    scripts = native(after_step, faults=faults, window={"deadline": "fixed", "fixed_s": 0.0001})
+    assert torch.equal(final(scripts), scripts[0].history[0])
+
+
+@pytest.mark.full
+def test_a_checkpoint_holds_a_rollback_without_the_old_momentum(tmp_path):
+    def after_step(script, number):
+        roll_back(script, number, at=10)
+        if number == 10:
+            script.optimizer.param_groups[0]["lr"] = 1e-9
+
+    initial = native(after_step, folder=tmp_path)[0].history[0]
+    for each in sorted(tmp_path.glob("step-*"))[1:]:
+        shutil.rmtree(each)
+    scripts = native(lambda *_: None, folder=tmp_path)
+    assert 0 < len(scripts[0].history) < NUM_STEPS
+    torch.testing.assert_close(final(scripts), initial, rtol=0, atol=1e-7)
+
+
+@pytest.mark.full
+def test_weights_that_the_first_worker_loads_during_training_reach_all_as_in_sync_mode():
+    def after_step(script, number):
+        if number == 14:
+            script.optimizer.param_groups[0]["lr"] = 0.0
+            if script.index == 0:
+                script.model.load_state_dict(script.initial)
+
+    scripts = native(after_step)
+    torch.testing.assert_close(final(scripts), scripts[0].history[0], rtol=0, atol=1e-12)
+
+
+@pytest.mark.full(ci=1)
+@both
+def test_a_clamp_and_a_mask_that_begin_late_hold_in_every_step(run):
+    def after_step(script, number):
+        if number >= 10:
+            script.params[0].data.clamp_(-0.125, 0.125)[3] = 0
+
+    scripts = run(after_step, **TOPK)
+    for values in [*scripts[0].history[10:], *scripts[3].history[10:], final(scripts)]:
+        assert values[:72].abs().max() <= 0.125 and not values[18:24].any()
+
+
+@pytest.mark.full
+@both
+def test_a_linear_write_in_every_step_equals_sync_mode_with_a_period_of_one(run):
+    def decay(script, number):
+        for param in script.params[1:]:
+            param.data.mul_(0.9)
+
+    expected = run(decay, sync_mode="sync", sync_group_size=0, local_steps="auto", merge={}, **EVEN)
+    torch.testing.assert_close(final(run(decay, **AT_ONCE)), final(expected), rtol=0, atol=1e-9)
+
+
+@pytest.mark.full
+@both
+def test_an_average_that_is_swapped_in_and_back_leaves_no_trace(run):
+    def swap(script, number):
+        if number == 14:
+            kept = [param.data for param in script.params]
+            for param in script.params:
+                param.data = torch.full_like(param, 100)
+            script.model.eval().train()
+            assert (script.values() == 100).all()
+            for param, values in zip(script.params, kept, strict=True):
+                param.data = values
+
+    scripts = run(swap)
+    assert max(each.abs().max() for each in [*scripts[3].history, final(scripts)]) < 2
+
+
+@pytest.mark.full(ci=1)
+@both
+def test_a_frozen_parameter_stays_at_the_groups_mean_until_it_is_unfrozen(run):
+    def after_step(script, number):
+        script.params[0].requires_grad_(not 8 <= number < 21)
+
+    scripts = run(after_step, **TOPK, **EVEN)
+    mean = (scripts[0].history[8] + scripts[3].history[8])[:72] / 2
+    settled = scripts[0].history[13][:72]
+    torch.testing.assert_close(settled, mean)
+    assert all(torch.equal(each[:72], settled) for script in scripts for each in script.history[13:21])
+    assert not torch.equal(final(scripts)[:72], settled)
+
+
+@pytest.mark.full
+def test_the_outer_momentum_leaves_a_parameter_that_a_new_optimizer_lacks():
+    def after_step(script, number):
+        if number == 8:
+            script.optimizer = torch.optim.Adam(script.params[1:], lr=0.01)
+
+    scripts = ddp(after_step, merge=DILOCO | {"max_delay_frac": 0}, **EVEN)
+    assert torch.equal(final(scripts)[:72], scripts[0].history[12][:72])
+
+
+@pytest.mark.full
+def test_groups_keep_the_same_turns_if_one_skips_a_step():
+    def after_step(script, number):
+        script.skips = number == 5 and script.index > 1
+        script.params[0].data.mul_(0.99)
+        script.job.mean(1.0)
+
+    scripts = native(after_step, comm={})
+    assert torch.equal(scripts[0].history[21], scripts[3].history[21])
+
+
+@pytest.mark.full(ci=1)
+@both
+def test_a_frozen_weight_into_which_the_script_merges_an_adapter_gets_the_groups_mean(run):
+    def after_step(script, number):
+        if number % 7 == 0:
+            script.model.frozen.data += script.params[2].data
+            script.params[2].data.zero_()
+            script.own = script.model.frozen.clone()
+
+    scripts = run(after_step, **EVEN)
+    final(scripts)
+    assert not torch.equal(scripts[0].own, scripts[3].own)
+    torch.testing.assert_close(scripts[0].model.frozen.data, (scripts[0].own + scripts[3].own) / 2)
+
+
+# --- divided updates -----------------------------------------------------------------------------------
+
+
+class Divided(torch.optim.Optimizer):
+    """Each rank steps one parameter. The ranks exchange them in the step, or the script does after it."""
+
+    def __init__(self, params, *, rank, exchanges=True):
+        super().__init__(params, {})
+        self.rank = rank
+        self.exchanges = exchanges
+
+    def step(self):
+        own = self.param_groups[0]["params"][self.rank.index]
+        own.data -= 0.1 * own.grad
+        if self.exchanges:
+            self.exchange()
+
+    def exchange(self):
+        for index, param in enumerate(self.param_groups[0]["params"]):
+            param.data.copy_(self.rank.total(param * (index == self.rank.index)))
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("in_step", [True, False])
+def test_a_divided_update_keeps_one_group(in_step):
+    def after_step(script, number):
+        if not in_step:
+            script.optimizer.exchange()
+
+    scripts = ddp(after_step, make_optimizer=partial(Divided, exchanges=in_step))
+    assert "one group, like sync mode: the script divides one update among all workers" in warnings_of(scripts)
+    expected = with_torch(partial(ddp_script, after_step=lambda *_: None), 4)
+    torch.testing.assert_close(final(scripts), final(expected), rtol=0, atol=1e-9)
+
+
+@pytest.mark.full
+def test_a_divided_update_that_begins_late_ends_the_job_with_the_cause():
+    def after_step(script, number):
+        if number == 12:
+            script.optimizer = Divided(script.params, rank=script.rank)
+
+    with pytest.raises(ConfigError, match="divides one update among all workers.*--sync-mode sync"):
+        ddp(after_step)
+
+
+# --- loops that end at different steps -----------------------------------------------------------------
+
+
+def stop_apart(script, number):
+    script.params[0].data.mul_(0.99)
+    script.last = script.values()[:72]
+    return number == (10 if script.index < 2 else 21)
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("ssp", [0, 2])
+def test_groups_of_a_ddp_script_that_stop_at_different_steps_merge(ssp):
+    scripts = ddp(stop_apart, staleness={"ssp": ssp}, **EVEN)
+    assert "left the training loop at different steps, from 10 to 21" in warnings_of(scripts)
+    torch.testing.assert_close(final(scripts)[:72], (scripts[0].last + scripts[3].last) / 2)
+
+
+@pytest.mark.full
+def test_groups_that_stop_at_different_steps_and_need_each_other_end_with_the_cause():
+    with pytest.raises(DataError, match="has reached barrier at .* after step 10, but rank . trains on.*all_reduce"):
+        ddp(stop_apart)
+
+
+@pytest.mark.full
+def test_groups_of_a_native_script_that_stop_at_different_steps_merge():
+    scripts = native(stop_apart, **EVEN)
+    assert [len(each.history) for each in scripts] == [10, 10, 21, 21]
+    torch.testing.assert_close(final(scripts)[:72], (scripts[0].last + scripts[3].last) / 2)
