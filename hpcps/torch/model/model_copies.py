@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 import zlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -21,9 +21,11 @@ from hpcps.worker.client import Array
 
 __all__ = ["ModelCopies", "ModelCopy", "is_plain", "sample"]
 
+_MODULE = "a module"
 _NUM_SAMPLED = 256
 _MAX_RESIDUAL_FRAC = 0.6
 """Of a copy's norm, that the parameters do not explain. For unrelated values it is near 1."""
+_MAX_SOUGHT = 256
 _MAX_COPIES = 64
 """More tensors of one shape for each parameter that has it are data."""
 
@@ -34,7 +36,8 @@ class ModelCopy:
 
     Args:
         name: for messages.
-        form: a digest of its names and shapes, by which other workers find theirs; 0 for a tensor by itself.
+        form: a digest of its names and shapes, by which other workers find theirs; 0 for a tensor by itself
+            and for a history of snapshots.
         tensors: those of its tensors that have the shapes of parameters.
         distance: from the present parameters.
     """
@@ -61,7 +64,7 @@ class ModelCopies:
         present = self._sample_by_shape()
         left = {each.data_ptr() for each in loose}
         copies = []
-        for name, entries in _holders(objects, loose):
+        for name, entries in _holders(objects, loose, left):
             own = {
                 each.data_ptr(): (key, each) for key, each in entries if self._fits(each) and each.data_ptr() in left
             }
@@ -69,7 +72,8 @@ class ModelCopies:
             left -= own.keys()
             if tensors and (distance := self._distance(tensors, present)) is not None:
                 form = repr([(key, each.shape, each.dtype) for key, each in own.values()])
-                digest = 1 + zlib.crc32((name + form).encode()) if name else 0
+                is_history = not name.startswith(_MODULE) and self._exceeds_model(tensors)
+                digest = 1 + zlib.crc32((name + form).encode()) if name and not is_history else 0
                 name = name or f"a tensor of shape {list(tensors[0].shape)}"
                 copies.append(ModelCopy(name=name, form=digest, tensors=tensors, distance=distance))
         return copies
@@ -77,6 +81,11 @@ class ModelCopies:
     def resembles(self, tensor: torch.Tensor) -> bool:
         """Return whether a tensor is a copy of one parameter."""
         return self._fits(tensor) and self._distance([tensor], self._sample_by_shape()) is not None
+
+    def _exceeds_model(self, tensors: list[torch.Tensor]) -> bool:
+        return any(
+            count > len(self._initial[shape]) for shape, count in Counter(each.shape for each in tensors).items()
+        )
 
     def _fits(self, tensor: Any) -> bool:
         return is_plain(tensor) and tensor.shape in self._initial and tensor.is_floating_point()
@@ -154,18 +163,26 @@ def _stride(numel: int) -> int:
     return numel // _NUM_SAMPLED | 1
 
 
-def _holders(objects: list[Any], loose: list[torch.Tensor]) -> Iterator[tuple[str, list[tuple[str, Any]]]]:
-    """Yield the outermost modules, then containers of tensors, then each tensor without a name."""
+def _holders(
+    objects: list[Any], loose: list[torch.Tensor], left: set[int]
+) -> Iterator[tuple[str, list[tuple[str, Any]]]]:
+    """Yield the outermost modules, then containers of tensors, then each tensor without a name.
+
+    The caller removes from ``left`` the addresses of the tensors that it has dealt with.
+    """
     modules = [each for each in objects if issubclass(type(each), torch.nn.Module) and "_modules" in vars(each)]
     inner = {id(child) for each in modules for child in each._modules.values()}
     for module in (each for each in modules if id(each) not in inner):
         layers = list(torch.nn.Module.named_modules(module))
         for table in ("_parameters", "_buffers"):
             entries = [(f"{path}.{key}", each) for path, layer in layers for key, each in vars(layer)[table].items()]
-            yield f"a module {type(module).__name__}", entries
-    ids = set(map(id, loose))
-    containers = [each for each in instances(subclasses([dict]) | {list}) if each is not loose and each is not objects]
-    found = [each for each in containers if not ids.isdisjoint(map(id, gc.get_referents(each)))]
+            yield f"{_MODULE} {type(module).__name__}", entries
+    # The search takes longer with each tensor. Views are mostly those of a buffer of gradients.
+    sought = tuple(each for each in loose if each.data_ptr() in left and each._base is None)
+    referrers = gc.get_referrers(*sought[:: 1 + len(sought) // _MAX_SOUGHT]) if sought else []
+    found = [
+        each for each in referrers if issubclass(type(each), dict | list) and each is not loose and each is not objects
+    ]
     for each in sorted(found, key=lambda each: (-len(each), type(each).__name__)):
         pairs = list(dict.items(each) if isinstance(each, dict) else enumerate(each))
         if all(issubclass(type(value), torch.Tensor) for _, value in pairs):

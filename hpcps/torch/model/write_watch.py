@@ -5,9 +5,12 @@ A tensor's signature has the sum of the bits of each block of elements. It stays
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Sequence
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from hpcps.torch.device.host_bridge import read_together
 
@@ -48,9 +51,19 @@ class WriteWatch:
 
 def signature(tensor: torch.Tensor) -> torch.Tensor:
     """Return numbers that change with the values of a tensor."""
+    if tensor.is_cpu and tensor.dtype is torch.float32 and tensor.numel():  # numpy has less overhead per call
+        array = tensor.detach().numpy().ravel().view(np.int32)
+        return torch.from_numpy(np.add.reduceat(array, _starts(array.size), dtype=np.int32))
     values = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
     words = values.reshape(-1).view(_AS_INTEGERS[values.itemsize])
     end = words.numel() - words.numel() % _BLOCK_ELEMS
     if not end:
         return words.clone()
     return torch.cat([words[:end].view(-1, _BLOCK_ELEMS).sum(dim=1, dtype=words.dtype), words[end:]])
+
+
+@functools.cache
+def _starts(numel: int) -> NDArray[np.intp]:
+    """Of the blocks, and of each element behind the last one."""
+    end = numel - numel % _BLOCK_ELEMS
+    return np.concatenate([np.arange(0, end, _BLOCK_ELEMS), np.arange(end, numel)])

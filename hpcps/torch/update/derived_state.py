@@ -84,7 +84,7 @@ class DerivedState:
             return
         frac = weights[self._index] / sum(weights) if sum(weights) else 1 / len(weights)
         with torch.inference_mode():  # a copy may have been made in that mode
-            are_whole = self._client.gather([is_whole(each) for each in tensors], _WHAT).all(axis=0)
+            are_whole = self._client.gather([is_whole(each) for each in tensors], _WHAT).min(axis=0) > 0
             broadcast_tensors(self._client, list(itertools.compress(tensors, are_whole)))
             for tensor in itertools.compress(tensors, ~are_whole):
                 self._average(tensor.data, frac)
@@ -150,7 +150,7 @@ class DerivedState:
     def _average(self, tensor: torch.Tensor, frac: float) -> None:
         """The sum is in float64, so that elements that are equal everywhere stay so."""
         whole = tensor.contiguous()
-        for part in (torch.view_as_real(whole) if whole.is_complex() else whole).view(-1).split(_CHUNK_ELEMS):
+        for part in torch.split((torch.view_as_real(whole) if whole.is_complex() else whole).view(-1), _CHUNK_ELEMS):
             total = part.cpu().double() * frac
             self._client.control.wait(_WHAT, handles=[self._client.allreduce(total.numpy(), everyone=True)])
             part.copy_(total.to(part.dtype))

@@ -1,0 +1,36 @@
+"""Which of a script's tensors count as copies of its model, and which writes are noticed."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+
+from hpcps.torch.model.model_copies import ModelCopies
+from hpcps.torch.model.write_watch import WriteWatch
+
+
+@pytest.mark.slow
+def test_averages_are_copies_and_a_history_or_unrelated_state_is_not_merged():
+    torch.manual_seed(0)
+    model = torch.nn.Linear(23, 19)
+    copies = ModelCopies(list(model.parameters()))
+    teacher = copy.deepcopy(model)
+    average = {name: 0.9 * each for name, each in model.state_dict().items()}
+    history = [model.weight.detach().clone() for _ in range(3)]
+    unrelated = [torch.randn_like(each) for each in model.parameters()]
+    found = {id(each.tensors[0]): bool(each.form) for each in copies.find([])}
+    assert found == {id(teacher.weight): True, id(average["weight"]): True, id(history[0]): False}
+    assert not copies.resembles(unrelated[0])
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.complex128])
+@pytest.mark.parametrize(
+    "write", [torch.Tensor.neg_, lambda x: x.mul_(0.5), lambda x: x[5, 7].zero_(), lambda x: x.copy_(x.flip(0))]
+)
+def test_a_write_through_data_is_noticed(dtype, write):
+    tensors = [torch.randn(510, 64, dtype=dtype, generator=torch.Generator().manual_seed(0)).T for _ in range(2)]
+    watch = WriteWatch(tensors)
+    write(tensors[1].data)
+    assert list(watch.changed()) == [1]
