@@ -8,6 +8,8 @@ The target of a task and seed is the lowest validation loss of lossless sync mod
 that run is stored, else on another. Inexact contestants get 600 steps. stale_training.py says how a curve is made.
 
     contestant              what it is
+    plain                   DDP with equal batches
+    article, article-auto   the article's command; the same with --compression auto
     ddp, fp16               DDP with local batch sizes in proportion to the speeds; the same with the fp16 hook
     hierarchical, diloco    torch's hierarchical model averaging and torchft's DiLoCo, as tuned in stale_peers.py
     lossless, int8          hpcps in sync mode
@@ -50,7 +52,10 @@ from race import some_of
 from runs import ROOT, Figure
 from stale_training import COURSES, MOST_STEPS, SYNC_STEPS, TASKS, score
 
+ARTICLE_FLAGS = "--worker_num 6 --heterogeneous --sync_mode hybrid --sync_group_size 3"
 HPCPS_FLAGS = {
+    "article": ARTICLE_FLAGS,
+    "article-auto": f"{ARTICLE_FLAGS} --compression auto",
     "lossless": "--heterogeneous on",
     "int8": "--heterogeneous on --compression *=int8",
     "hybrid": "--sync-mode hybrid",
@@ -61,7 +66,7 @@ HPCPS_FLAGS = {
     "script": "--ddp --sync-mode hybrid",
 }
 RACK_PEERS = ("hierarchical", "diloco")
-CONTESTANTS = ("ddp", "fp16", *RACK_PEERS, *HPCPS_FLAGS)
+CONTESTANTS = ("plain", "ddp", "fp16", *RACK_PEERS, *HPCPS_FLAGS)
 BARS = {
     "two-racks": {("hybrid", "ddp"): 2.0, ("hybrid", "lossless"): 1.3},
     "two-sites": {
@@ -115,7 +120,7 @@ def needed_on(course: str) -> list[str]:
 
 
 def steps_of(course: str, contestant: str) -> int:
-    if contestant in ("ddp", "lossless"):
+    if contestant in ("plain", "ddp", "lossless"):
         return SYNC_STEPS
     is_hybrid = "hybrid" in HPCPS_FLAGS.get(contestant, "")
     return ONE_GROUP_STEPS if is_hybrid and course in ("mixed", "even") else MOST_STEPS
@@ -157,10 +162,10 @@ def measure(task: str, course: str, contestant: str, *, seeds: Sequence[int], nu
 # --- figures -----------------------------------------------------------------------------------------
 
 
-def read_outcome(folder: Path, contestant: str, seed: int) -> Outcome | None:
+def read_outcome(folder: Path, contestant: str, seed: int, *, sync: str = "lossless") -> Outcome | None:
     """From the folder of a task and course; None: the run or its target is not stored."""
     path = folder / f"{contestant}-{seed}.json"
-    sync_paths = [folder.with_name(course) / f"lossless-{seed}.json" for course in (folder.name, *COURSES)]
+    sync_paths = [folder.with_name(course) / f"{sync}-{seed}.json" for course in (folder.name, *COURSES)]
     sync_path = next(filter(Path.exists, sync_paths), None)
     if sync_path is None or not path.exists():
         return None
@@ -236,26 +241,37 @@ def seed_list(text: str) -> list[int]:
     return [int(word) for word in text.split(",")]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description="Time to sync mode's validation loss, beside DDP and its peers.")
-    parser.add_argument("--tasks", type=some_of(TASKS), default="all", help=f"all, or of {','.join(TASKS)}")
-    parser.add_argument("--courses", type=some_of(BARS), default="all", help=f"all, or of {','.join(BARS)}")
-    parser.add_argument("--contestants", type=some_of(CONTESTANTS), help=f"all, or of {','.join(CONTESTANTS)}")
+def check_data(task: str) -> None:
+    if not (data := IMAGES if task == "mnist" else TEXT).exists():
+        sys.exit(f"bench: cannot train: there is no {data}; set HPCPS_DATA")
+
+
+def parse_run_arguments(parser: argparse.ArgumentParser, *, out: Path) -> argparse.Namespace:
+    """Add the options of the runs, read the command line, and prepare this process for a lab."""
     parser.add_argument("--seeds", type=seed_list, default="0,1,2", help="the seeds themselves, not their number")
     parser.add_argument("--steps", type=int, help="of every run, for a short trial; give it an --out of its own")
     parser.add_argument("--judge", action="store_true", help="run nothing, and print the stored results")
     parser.add_argument("--lab", default="stale", help="letters and digits; labs of different names run side by side")
-    parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-stale", help="folder of logs and results")
+    parser.add_argument("--out", type=Path, default=out, help="folder of logs and results")
     args = parser.parse_args()
     if not args.lab.isalnum():  # netns.sh would take the nodes of lab-2 for those of lab
         parser.error(f"cannot name a lab {args.lab!r}: need letters and digits only")
     os.environ["HPCPS_NET_NAME"] = args.lab
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
     torch.set_num_threads(1)
-    out = args.out.resolve()
+    args.out = args.out.resolve()
+    return args
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Time to sync mode's validation loss, beside DDP and its peers.")
+    parser.add_argument("--tasks", type=some_of(TASKS), default="all", help=f"all, or of {','.join(TASKS)}")
+    parser.add_argument("--courses", type=some_of(BARS), default="all", help=f"all, or of {','.join(BARS)}")
+    parser.add_argument("--contestants", type=some_of(CONTESTANTS), help=f"all, or of {','.join(CONTESTANTS)}")
+    args = parse_run_arguments(parser, out=ROOT / "out" / "bench-stale")
+    out = args.out
     for task, course in () if args.judge else itertools.product(args.tasks, args.courses):
-        if not (data := IMAGES if task == "mnist" else TEXT).exists():
-            sys.exit(f"bench: cannot train: there is no {data}; set HPCPS_DATA")
+        check_data(task)
         for name in args.contestants or needed_on(course):
             if name in RACK_PEERS and not COURSES[course].num_far_hosts:
                 continue

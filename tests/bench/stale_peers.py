@@ -1,4 +1,4 @@
-"""One rank of stale.py's contestants that are not hpcps. All have local batch sizes in proportion to the speeds.
+"""One rank of stale.py's contestants that are not hpcps. All but ``plain`` split batches by the speeds.
 
 Both local-step peers run DDP within each rack, and end with an average of the racks' models. Neither can weight the
 racks by their samples.
@@ -81,17 +81,18 @@ class Racks:
         self.firsts = dist.new_group([0, self.size])
 
 
-def wrap(run: Run, group: dist.ProcessGroup) -> tuple[nn.Module, dict[str, Any]]:
+def wrap(run: Run, group: dist.ProcessGroup, *, is_tuned: bool = True) -> tuple[nn.Module, dict[str, Any]]:
     """DDP within a group, and the arguments of `Run.train` for this worker's part of each batch."""
-    parts = {rank: local_part(BATCH, run.course.speeds, rank) for rank in dist.get_process_group_ranks(group)}
+    weights = run.course.speeds if is_tuned else [1] * len(run.course.speeds)
+    parts = {rank: local_part(BATCH, weights, rank) for rank in dist.get_process_group_ranks(group)}
     sizes = {rank: part.stop - part.start for rank, part in parts.items()}
     loss_scale = sizes[dist.get_rank()] * len(sizes) / sum(sizes.values())  # DDP averages over ranks, not samples
     ddp = nn.parallel.DistributedDataParallel(run.model, process_group=group, bucket_cap_mb=BUCKET_MB)
     return ddp, {"optimizer": run.optimizer, "batches": run.batches(parts[dist.get_rank()]), "loss_scale": loss_scale}
 
 
-def run_ddp(run: Run, *, is_fp16: bool) -> None:
-    ddp, training = wrap(run, dist.group.WORLD)
+def run_ddp(run: Run, *, is_fp16: bool, is_tuned: bool) -> None:
+    ddp, training = wrap(run, dist.group.WORLD, is_tuned=is_tuned)
     if is_fp16:
         ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
     dist.barrier()
@@ -199,7 +200,7 @@ def run_contestant(run: Run, args: argparse.Namespace) -> None:
     elif args.contestant == "diloco":
         run_diloco(run, Racks(run.course), MERGES[args.task])
     else:
-        run_ddp(run, is_fp16=args.contestant == "fp16")
+        run_ddp(run, is_fp16=args.contestant == "fp16", is_tuned=args.contestant != "plain")
 
 
 def main() -> None:

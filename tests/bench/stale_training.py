@@ -35,7 +35,7 @@ MOST_STEPS = 600
 SNAPSHOT_STEPS = 8
 EARLY_VALIDATION_STEPS = 40
 
-COURSES = {name: race_courses.COURSES[name] for name in ("two-racks", "jitter", "mixed", "even")}
+COURSES = {name: race_courses.COURSES[name] for name in ("two-racks", "jitter", "mixed", "even", "article")}
 COURSES["two-sites"] = replace(COURSES["two-racks"], uplink_mbit=COURSES["two-racks"].uplink_mbit // 10)
 
 

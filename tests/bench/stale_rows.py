@@ -1,0 +1,101 @@
+"""Hybrid mode's speed to sync mode's validation loss, with the article's command and across two racks. As root.
+
+Tasks, targets and whole-run timing are those of stale.py. Each seed is one round in which the contestants alternate,
+and a figure is the median of the rounds' ratios. A run that never reaches the target has speed 0.
+
+    figure                      what it is
+    loss_article_TASK           the article's command on ``article``, over DDP with equal batches
+    loss_article-auto_TASK      the same with --compression auto
+    loss_two-racks_shakespeare  hybrid mode over sync mode on ``two-racks``
+
+A speed is about the ratio of the step times, divided by that of the steps. The limit is the speed that hybrid mode
+would have with its measured steps if each took only the time of the emulated devices and the links. It leaves out the
+model's real arithmetic, for which all workers share this host's cores.
+
+    python tests/bench/stale_rows.py [--rows article_mnist] [--seeds 0] [--missing] [--judge]
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import statistics
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from race import some_of
+from runs import ROOT, Figure
+from stale import LINK_FRAC, check_data, measure, parse_run_arguments, read_outcome, steps_of
+from stale_training import BATCH, COURSES, SAMPLE_S, TASKS, make_problem
+
+from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
+
+BAR = 1.3
+GROUP_SIZE = 3
+
+
+class Row(NamedTuple):
+    """``theirs`` makes sync mode's steps, so it also sets the target."""
+
+    task: str
+    course: str
+    ours: str
+    theirs: str
+
+
+ROWS = {f"{ours}_{task}": Row(task, "article", ours, "plain") for task in TASKS for ours in ("article", "article-auto")}
+ROWS["two-racks_shakespeare"] = Row("shakespeare", "two-racks", "hybrid", "lossless")
+
+
+def least_step_s(row: Row) -> float:
+    """A group's sum can begin after the forward pass, and a merge at any time. Compression is taken to be int8."""
+    course = COURSES[row.course]
+    num_elems = sum(param.numel() for param in make_problem(row.task, 0).model.parameters())
+    model_mbit = num_elems * (8 if row.ours == "article-auto" else 32) / 1e6
+    compute_s = BATCH * SAMPLE_S / sum(course.speeds)
+    sum_s = 2 * (GROUP_SIZE - 1) / GROUP_SIZE * model_mbit / (LINK_FRAC * min(course.worker_mbit))
+    merge_s = model_mbit / (LINK_FRAC * (course.uplink_mbit or min(course.server_mbit))) / LEAST_AUTO_PERIOD
+    return max(compute_s, compute_s / 3 + sum_s, merge_s)
+
+
+def judge(name: str, out: Path, seeds: Sequence[int]) -> tuple[str, Figure | None]:
+    """A row's measurements and its figure, from the stored results."""
+    row = ROWS[name]
+    folder = out / row.task / row.course
+    least_s = least_step_s(row)
+    lines = [name]
+    speeds = []
+    limits = []
+    for seed in seeds:
+        ours, theirs = (read_outcome(folder, each, seed, sync=row.theirs) for each in (row.ours, row.theirs))
+        if ours is None or theirs is None:
+            return f"{name}: seed {seed} is not stored", None
+        speeds.append(theirs.seconds / ours.seconds * ours.is_reached)
+        limits.append(theirs.step_s / least_s / ours.steps_frac)
+        lines.append(
+            f"  seed {seed}: {'' if ours.is_reached else '>'}{ours.seconds:.1f} s against {theirs.seconds:.1f} s;"
+            f" {ours.steps_frac:.2f} times the steps, of {1e3 * ours.step_s:.0f} ms against"
+            f" {1e3 * theirs.step_s:.0f} ms; {ours.closing_s:.2f} s to close"
+        )
+    lines.append(f"  limit {statistics.median(limits):.2f}, with steps of {1e3 * least_s:.0f} ms")
+    return "\n".join(lines), Figure(name=f"loss_{name}", value=statistics.median(speeds), bar=BAR)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Hybrid mode's speed to sync mode's validation loss.")
+    parser.add_argument("--rows", type=some_of(ROWS), default="all", help=f"all, or of {','.join(ROWS)}")
+    parser.add_argument("--missing", action="store_true", help="run only what is not stored")
+    args = parse_run_arguments(parser, out=ROOT / "out" / "bench-loss")
+    rows = [ROWS[name] for name in args.rows]
+    runs = dict.fromkeys((row.task, row.course, each) for row in rows for each in (row.theirs, row.ours))
+    for seed, (task, course, name) in () if args.judge else itertools.product(args.seeds, runs):
+        check_data(task)
+        if not (args.missing and (args.out / task / course / f"{name}-{seed}.json").exists()):
+            measure(task, course, name, seeds=[seed], num_steps=args.steps or steps_of(course, name), out=args.out)
+    texts, figures = zip(*(judge(name, args.out, args.seeds) for name in args.rows), strict=True)
+    print(*texts, *(each.line() for each in figures if each), sep="\n")
+
+
+if __name__ == "__main__":
+    main()
