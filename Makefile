@@ -104,6 +104,9 @@ bench-flights: build #> each mode against DDP on 327,346 flights and four emulat
 bench-race: build #> as root: throughput on uneven clusters against plain and tuned DDP; about two hours (ARGS=--help)
 	$(PY) tests/bench/race.py $(ARGS)
 
+bench-article: build #> as root: groups of three, the servers' optimizer and the exchange's cost against DDP; 25 minutes (ARGS=--help)
+	$(PY) tests/bench/article.py $(ARGS)
+
 bench-converge: build #> as root: time to a validation loss against DDP and its hooks (ARGS=--help)
 	$(PY) tests/bench/converge.py $(ARGS)
 

@@ -26,6 +26,7 @@ from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.core.names import plain_name
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import read_file
+from hpcps.protocol.shard_upload import PUSH_RESIDUAL
 
 __all__ = ["CheckpointReader", "Parts", "SavedShard", "copy_shard", "file_layout", "tensor_mismatches"]
 
@@ -149,11 +150,12 @@ class CheckpointReader:
             kind, _, name = word.partition("/")
             if word == "values":
                 found.values[target] = array[source]
-            elif word == "owed":
+            elif kind in ("owed", "residual"):
                 found.residual_sum[target] += array[source]
-            elif kind == "residual":
-                found.residual_sum[target] += array[source]
-                found.residuals.setdefault(word, np.zeros_like(found.residual_sum))[target] = array[source]
+                own = found.residuals.setdefault(
+                    PUSH_RESIDUAL if kind == "owed" else word, np.zeros_like(found.residual_sum)
+                )
+                own[target] += array[source]
             elif kind == "memory" and self._saved_arrays(old)[f"marks/{name}"][old_index]:
                 whole = found.optimizer_state.setdefault(f"{index}/{name}", np.zeros(piece.numel, array.dtype))
                 whole[target.start - piece.offset : target.stop - piece.offset] = array[source]

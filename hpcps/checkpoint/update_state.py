@@ -15,7 +15,7 @@ from typing import Any
 from hpcps.checkpoint.reader import file_layout
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.layout import Shard
-from hpcps.protocol.shard_upload import RESIDUAL, VALUES
+from hpcps.protocol.shard_upload import PUSH_RESIDUAL, RESIDUAL, VALUES
 from hpcps.torch.reduce.chunk_reducer import Residuals
 from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.step.steps import Steps
@@ -23,6 +23,7 @@ from hpcps.torch.update.local_steps import LocalUpdate
 from hpcps.torch.update.on_servers import ServerUpdate
 from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.torch.update.state_transfer import StateTransfer, shard_range
+from hpcps.worker.client import Array
 from hpcps.worker.server_state import download_shard
 
 __all__ = ["restore_update", "save_update", "staged_shards"]
@@ -48,7 +49,11 @@ def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
     if not isinstance(update, WorkerUpdate):
         update.settle()
         numbers = [list(map(list, model.rule.numbers)) for model in steps.models]
-        return {"numbers": numbers} if any(numbers) else {}
+        rest: dict[str, Any] = {"numbers": numbers} if any(numbers) else {}
+        if isinstance(update, ServerUpdate) and update.reducer.may_have_residuals:
+            _stage_residuals(steps, stage, update.reducer.residuals())
+            rest["num_summing"] = worker.num_workers
+        return rest
     is_local = isinstance(update, LocalUpdate)
     members = worker.client.group.workers
     if isinstance(update, LocalUpdate) and worker.roles.workers[0] not in members:
@@ -57,12 +62,8 @@ def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
         return {"optimizers": None, "group": group if is_first else None}
     transfer = update.transfer
     residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
-    named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _RESPONSE: residuals.response}
     remainders = _stage_state(stage, transfer, None if is_local else update.source, with_values=not is_local)
-    for shard in worker.client.route.shards:
-        for name, by_tensor in named.items():
-            if any(piece.tensor in by_tensor for piece in shard.pieces):
-                stage.add(shard, name, [(0, shard_range(shard, by_tensor))])
+    named = _stage_residuals(steps, stage, residuals)
     late = _late_params(steps, transfer)
     return {
         "optimizers": remainders if worker.worker_index == 0 else None,
@@ -96,9 +97,15 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             steps.site.enter_group(steps.gradients)
         return
     assert isinstance(update, ServerUpdate)
+    # Unless the same group sums again, the pushes take over the residuals of its sum.
+    sums_again = update.reducer.may_have_residuals and saved.get("num_summing") == steps.worker.num_workers
+    name = PUSH_RESIDUAL if sums_again else "owed"
+    if sums_again:
+        transfer = StateTransfer(steps.worker, steps.models, update.reducer)
+        update.reducer.restore_residuals(_download_residuals(steps, transfer, {}))
     for shard in client.route.shards:
         if client.owns(shard.key) and client.compression.may_have_residual(shard):
-            residual = download_shard(client, shard).get("owed")
+            residual = download_shard(client, shard, name).get(name)
             if residual is not None:
                 client.compression.set_residual(shard, residual)
     update.refresh()
@@ -107,6 +114,17 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             rest = saved["optimizers"][index]["state"] if steps.worker.worker_index == 0 else {}
             held = update.state_of(model) if rest else {}
             update.prepare_load(model, {number: {**held.get(number, {}), **each} for number, each in rest.items()})()
+
+
+def _stage_residuals(steps: Steps, stage: ShardStage, residuals: Residuals) -> dict[str, Mapping[int, Array]]:
+    """Stage the residuals of the group's sum, and return them by their names in the checkpoint."""
+    worker = steps.worker
+    named = {f"{RESIDUAL}{worker.worker_index}": residuals.push, _RESPONSE: residuals.response}
+    for shard in worker.client.route.shards:
+        for name, by_tensor in named.items():
+            if any(piece.tensor in by_tensor for piece in shard.pieces):
+                stage.add(shard, name, [(0, shard_range(shard, by_tensor))])
+    return named
 
 
 def _stage_state(
@@ -140,14 +158,21 @@ def _restore_on_workers(steps: Steps, transfer: StateTransfer, saved: Mapping[st
     if saved.get("num_workers") != worker.num_workers:
         reducer.restore_residuals(Residuals(total, {}))
         return
+    reducer.restore_residuals(_download_residuals(steps, transfer, saved["late_residuals"]))
+
+
+def _download_residuals(steps: Steps, transfer: StateTransfer, saved_late: Mapping[str, Any]) -> Residuals:
+    """Return this worker's own residuals of the group's sum."""
+    worker = steps.worker
+    is_first = worker.worker_index == 0
     late = {key: index for index, key in _late_params(steps, transfer).items()}
     residuals = []
     for name in (f"{RESIDUAL}{worker.worker_index}", _RESPONSE):
         shards = transfer.lossy_shards() if is_first or name != _RESPONSE else []
         own = transfer.by_tensor({shard.key: download_shard(worker.client, shard, name).get(name) for shard in shards})
-        own |= {late[key]: each for key, each in saved["late_residuals"].get(name, {}).items() if key in late}
+        own |= {late[key]: each for key, each in saved_late.get(name, {}).items() if key in late}
         residuals.append(own)
-    reducer.restore_residuals(Residuals(*residuals))
+    return Residuals(*residuals)
 
 
 def _late_params(steps: Steps, transfer: StateTransfer) -> dict[int, tuple[int, int]]:

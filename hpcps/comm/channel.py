@@ -21,14 +21,15 @@ from typing import Any
 import numpy as np
 
 from hpcps.comm.bulk_queue import BulkQueue
+from hpcps.comm.early_payloads import EarlyPayloads, early_head
 from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
 from hpcps.exchange.small_sums import MAX_BYTES, MAX_MEMBERS, SmallSums
-from hpcps.exchange.sums import Sums
 from hpcps.transport.base import Array, Bytes, Message, Transport
+from hpcps.transport.in_order import InOrder
 from hpcps.transport.link import LinkMeter, LinkUse
 from hpcps.transport.tags import Tag
 
@@ -46,8 +47,6 @@ __all__ = [
     "RequestHandle",
 ]
 
-_MAX_INFLIGHT_PARTS = 4
-"""Unreleased partial sums that a member may hold from another; more would only fill its memory."""
 _ROOT = struct.Struct("<i")
 """Prefix of a pull response's header: the member that received it first, or -1 when it comes from the server."""
 
@@ -108,7 +107,7 @@ class Channel(Inbox):
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
         self._bulk_queues: dict[int, BulkQueue] = defaultdict(BulkQueue)
-        self._sums = Sums(transport)
+        self._sums = InOrder(transport)
         self._small_sums: dict[bool, SmallSums] = {}
         """By ``everyone``. A fault-tolerant job keeps MPI's collectives, which fail when a member dies."""
         if 1 < len(workers) <= MAX_MEMBERS and all(map(self._is_local, workers)) and not transport.is_fault_tolerant:
@@ -117,8 +116,9 @@ class Channel(Inbox):
         if self.rank in workers:
             self._join(workers)
         transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._on_message)
+        transport.handlers[Tag.EARLY_PUSH] = EarlyPayloads(self._put_into_inbox).on_message
         transport.kinds |= {Tag.PUSH: Push, Tag.RESPONSE: PullResponse, Tag.BULK: BulkMessage}
-        transport.max_inflight |= {Tag.PUSH: max_inflight_pushes, Tag.PART: _MAX_INFLIGHT_PARTS}
+        transport.max_inflight[Tag.PUSH] = max_inflight_pushes
         transport.start(is_awaited=lambda: bool(self.waits_for), on_error=self._fail)
 
     @property
@@ -194,28 +194,19 @@ class Channel(Inbox):
         *,
         all_members: bool,
         is_ready: Callable[[], bool] | None = None,
-        by_mpi: bool = False,
+        by_mpi: bool = True,
     ) -> RequestHandle:
-        """Sum a shard over the group, into the buffer of one member or of all.
+        """Sum floats over the group by MPI, into all buffers or only into that of the world rank ``root``.
 
-        On members that do not get the sum, the buffer is undefined afterwards. Collective: all members start their sums
-        in the same order.
-
-        Args:
-            buffer: this member's contribution.
-            root: world rank of the member that gets the sum.
-            all_members: all other members get it too.
-            is_ready: thread-safe; returns whether a device has filled the buffer. None if it is already filled.
-            by_mpi: use an MPI collective on the group's communicator instead of the ring.
+        The sum starts once ``is_ready`` says that a device has filled the buffer. ``by_mpi`` has no effect.
+        Collective: all members start their sums in the same order, while no gradient is being exchanged.
         """
-        handle = RequestHandle(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
         self.counters.reduced_bytes += buffer.nbytes
-        if buffer.size == 0 or (len(self._group) == 1 and is_ready is None):
-            handle.done = True
-            return handle
-        finish = partial(self.finish, handle)
-        queue = partial(self._sums.queue, buffer, root, all_members=all_members, is_ready=is_ready, finish=finish)
-        self.transport.call(partial(queue, by_mpi=by_mpi and len(self._group) > 1))
+        handle = RequestHandle(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
+        start = partial(self.finish, handle)
+        if buffer.size and len(self._group) > 1:
+            start = partial(self.transport.reduce, buffer, start, root=None if all_members else root)
+        self.transport.call(partial(self._sums.call, start, when=is_ready))
         return handle
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
@@ -254,6 +245,21 @@ class Channel(Inbox):
 
     def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
         """Send a frame to a server (by index). The payload may be reused once the handle is done."""
+        return self._push(server, Tag.PUSH, head, payload)
+
+    def push_early(self, server: int, key: int, payload: Bytes) -> None:
+        """Send a shard's gradient to a server on another host, which holds it until `commit_push`. Thread-safe."""
+        self._push(server, Tag.EARLY_PUSH, early_head(key), payload)
+
+    def commit_push(self, server: int, key: int, head: bytes) -> RequestHandle:
+        """Like `push`, with the payload of the shard's last `push_early`."""
+        handle = RequestHandle()
+        handle.done = True
+        send = partial(self.transport.send, self.servers[server], Tag.EARLY_PUSH, early_head(key, head))
+        self.transport.call(partial(self.transport.link.upload, len(head), send))
+        return handle
+
+    def _push(self, server: int, tag: Tag, head: bytes, payload: Bytes) -> RequestHandle:
         meter = self._pushes[server]
         rank = self.servers[server]
         num_bytes = len(head) + payload.size
@@ -266,7 +272,7 @@ class Channel(Inbox):
             self.counters.pushed_bytes += num_bytes
             if is_shared:  # a shared-memory push takes time only on an emulated link
                 meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
-            self.transport.send(rank, Tag.PUSH, head, payload, on_sent, one_sided=one_sided)
+            self.transport.send(rank, tag, head, payload, on_sent, one_sided=one_sided)
 
         def on_sent(began_s: float) -> None:
             if not is_shared:
@@ -394,7 +400,6 @@ class Channel(Inbox):
         # A response that a newer one overtook may outlive its group. Nobody waits for it then.
         next_ranks = self._ring.next_ranks(self.rank, root) if root in self._group else []
         response.hold(len(next_ranks))
-        turn = self._sums.num_begun  # after the partial sums that others wait for, before those of the next step
 
         def on_sent(end_span: Callable[[], None], _: float) -> None:
             end_span()
@@ -402,7 +407,7 @@ class Channel(Inbox):
 
         for member in next_ranks:
             end_span = self.timeline.begin("share", to=member, num_bytes=response.body.size)
-            self.transport.send(member, Tag.RESPONSE, header, response.body, partial(on_sent, end_span), turn=turn)
+            self.transport.send(member, Tag.RESPONSE, header, response.body, partial(on_sent, end_span))
         if not first:
             self._put_into_inbox(response)
             return
@@ -424,7 +429,6 @@ class Channel(Inbox):
     def _join(self, group: Sequence[int]) -> None:
         self._ring = Ring(sorted(group), {rank: self.transport.host_of(rank) for rank in group})
         self._group = frozenset(group)
-        self._sums.join(self._ring)
 
 
 def _bytes(array: Array) -> Bytes:

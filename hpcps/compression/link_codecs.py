@@ -13,10 +13,12 @@ from hpcps.compression.tuner import Candidate, CodecTuner, ExchangeTime
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.racks import place_in_racks
 
-__all__ = ["LinkCodecs", "ExchangeFacts", "choose_link_codecs"]
+__all__ = ["LinkCodecs", "ExchangeFacts", "choose_link_codecs", "fit_slowdown"]
 
 FREE_STEP_FRAC = 0.005
 """A less lossy push codec may cost this fraction of the step time."""
+_MAX_SLOWDOWN = 1.5
+"""A longer wait has another cause than the bytes, such as a straggler."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,6 +40,7 @@ class ExchangeFacts:
         backlog: for each time at which chunks became ready, the seconds until the end of backward and the fraction of
             the gradient still unsent.
         compute_s: step time without the wait for the exchange.
+        slowdown: the result of `fit_slowdown`.
     """
 
     hosts: Sequence[HostRates]
@@ -45,6 +48,16 @@ class ExchangeFacts:
     candidates: Sequence[Candidate]
     backlog: Sequence[tuple[float, float]]
     compute_s: float
+    slowdown: float = 1.0
+
+
+def fit_slowdown(backlog: Sequence[tuple[float, float]], *, busy_s: float, wait_s: float) -> float:
+    """Return the factor on an uncompressed plan's predicted ``busy_s`` that explains the measured wait.
+
+    Pacing, other traffic and busy CPUs keep an exchange below the links' rates.
+    """
+    transfer_s = min((wait_s + left_s) / fraction for left_s, fraction in backlog)
+    return min(_MAX_SLOWDOWN, max(1.0, transfer_s / busy_s))
 
 
 def choose_link_codecs(tuner: CodecTuner, facts: ExchangeFacts, *, step: int) -> tuple[LinkCodecs, str]:
@@ -81,5 +94,6 @@ def _seconds(facts: ExchangeFacts, push: Sequence[Candidate], response: Candidat
         push_bytes=tuple(fixed + each.num_bytes for fixed, each in zip(facts.others.push_bytes, push, strict=True)),
         response_bytes=facts.others.response_bytes + response.num_bytes,
     )
-    transfer_s = place_in_racks(facts.hosts, volume).seconds + max(each.seconds for each in (*push, response))
+    transfer_s = facts.slowdown * place_in_racks(facts.hosts, volume).seconds
+    transfer_s += max(each.seconds for each in (*push, response))
     return ExchangeTime(transfer_s, max(transfer_s * fraction - left_s for left_s, fraction in facts.backlog))

@@ -350,11 +350,9 @@ class PathEvent(Event, frozen=True, kw_only=True):
     optimizer_on: str = ""
 
     def __str__(self) -> str:
-        other = (
-            "within a host" if self.reason == ONE_HOST else "a ring" if self.optimizer_on == "servers" else "two hops"
-        )
+        other = "within a host" if self.reason == ONE_HOST else "two hops"
         ways = {"rma": "one-sided pushes", "p2p": "messages between hosts", "mpi": "MPI collectives", "servers": other}
-        ways["torch"] = "the script's process group"
+        ways["torch"] = "NCCL or gloo"
         way = f" ({ways[self.chosen]})" if self.chosen in ways else ""
         rates = ", ".join(f"{name} {format_bit_rate(rate)}" for name, rate in self.bytes_per_s.items())
         return f"{self.what}: {self.chosen}{way}: {self.reason}{f'; measured {rates}' if rates else ''}"
@@ -404,7 +402,7 @@ class TopologyEvent(Event, frozen=True, kw_only=True):
 
 
 class ExchangeEvent(Event, frozen=True, kw_only=True):
-    """The plan of the gradient exchange when the optimizer runs on the workers.
+    """The plan of the gradient exchange in the first worker's group.
 
     Args:
         hosts: participating world ranks by host: worker nodes first, then server hosts.
@@ -417,8 +415,9 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
         reply_codec: codec of the responses, in the same format.
         predicted_s: busy time per step of the busiest link or CPU.
         reason: why this plan was chosen.
-        is_collective: an MPI collective reduces the chunks, and no host is an aggregator.
+        is_collective: a collective reduces the chunks, and no host is an aggregator.
         num_racks: number of racks that reduce internally first; 0: none do.
+        library: ``mpi``, ``gloo`` or ``nccl`` if it sums over the whole group.
     """
 
     hosts: tuple[tuple[int, ...], ...]
@@ -433,12 +432,14 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
     reason: str
     is_collective: bool = False
     num_racks: int = 0
+    library: str = ""
 
     def __str__(self) -> str:
         if self.is_collective:
-            return (
-                f"gradients are summed by MPI_Iallreduce: {self.num_chunks} buckets of {format_bytes(self.chunk_bytes)}"
-            )
+            name = "gloo" if self.library == "gloo" else "MPI_Iallreduce"
+            return f"gradients are summed by {name}: {self.num_chunks} buckets of {format_bytes(self.chunk_bytes)}"
+        if self.library == "nccl":
+            return "gradients are summed by NCCL, uncompressed"
         if self.num_nodes == 1:
             return "gradients are summed within one host, uncompressed"
         rates = [format_bit_rate(pick(self.link_bytes_per_s)) for pick in (min, max) if self.link_bytes_per_s]

@@ -20,18 +20,17 @@ from hpcps.ddp.micro.collectives import num_collectives, unintercepted
 from hpcps.ddp.models import Model, ModelState
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.pauses import Pauses
-from hpcps.ddp.reduction import Reduction, describe_params
+from hpcps.ddp.reduction import Reduction, describe_params, make_reduction
 from hpcps.ddp.script_optimizers import ScriptOptimizers
 from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.stored_rule import stored_spec
 from hpcps.torch.model.aliasing import describe_shared_memory
 from hpcps.torch.model.shard_parameters import ShardParameters
-from hpcps.torch.reduce.shard_reducer import group_reducer
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.update.derived_state import DerivedState
 from hpcps.worker.merger import Merger
-from hpcps.worker.path_trials import choose_push_transport, choose_shard_sums, survey_links
+from hpcps.worker.path_trials import choose_push_transport, survey_links
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["LocalSteps"]
@@ -317,10 +316,7 @@ class LocalSteps:
         params = list(state.params.values())
         if self._group_reduction is None:
             choose_push_transport(client)
-            if len(client.grouping.groups) < self._worker.num_workers:
-                choose_shard_sums(client, sum(param.nbytes for param in params), all_members=True)
-            reducer = group_reducer(self._worker, params, self._specs)
-            self._group_reduction = Reduction(client, list(state.params), reducer)
+            self._group_reduction = self._whole_reduction or make_reduction(client, state.params, self._specs)
             self._carried = CarriedGradient(params)
             self._notices.say(
                 "each group steps the script's optimizer by itself. The groups merge when all workers have left the"

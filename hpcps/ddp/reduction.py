@@ -16,7 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.layout import TensorSpec
 from hpcps.errors import DataError
-from hpcps.torch.device.devices import accelerator, available_memory, pin
+from hpcps.torch.device.devices import accelerator, available_memory
+from hpcps.torch.device.stage import copy_trial
 from hpcps.torch.intercept.autograd import add_weighted_
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
@@ -27,7 +28,7 @@ from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import Staging, choose_exchange
 from hpcps.worker.step_state import Floats, GroupSum
 
-__all__ = ["Reduction", "choose_reduction", "describe_params", "needs_torch"]
+__all__ = ["Reduction", "choose_reduction", "describe_params", "make_reduction", "needs_torch"]
 
 _HEADROOM = 5
 """Free device memory that the exchange needs before the first step, in gradient buffers: its own, the gradients, two
@@ -62,9 +63,16 @@ def choose_reduction(
     on_gpu = device.type != "cpu"
     staging = _staging(device, params.values(), model_bytes) if on_gpu else None
     choose_exchange(client, model_bytes, on_gpu=on_gpu, torch_trial=torch_trial, staging=staging)
-    if client.reductions["workers"] == "torch":
+    if client.reductions.get("workers") == "torch":
         return None
-    codecs = [spec.codec for spec in describe_params(client, model.module, params)]
+    return make_reduction(client, params, describe_params(client, model.module, params))
+
+
+def make_reduction(
+    client: WorkerClient, params: Mapping[str, torch.nn.Parameter], specs: Sequence[TensorSpec]
+) -> Reduction:
+    """Return a reduction over this worker's group, whichever that is at the time of a gradient."""
+    codecs = [spec.codec for spec in specs]
     return Reduction(client, list(params), ChunkReducer(list(params.values()), codecs, client, GroupExchange(client)))
 
 
@@ -81,20 +89,8 @@ def _staging(device: torch.device, params: Iterable[torch.Tensor], model_bytes: 
     buffer_bytes = sum(param.numel() * max(4, param.element_size()) for param in params)
     spare_bytes = available_memory(device, int, at_peak=True)
 
-    def trial(num_bytes: int) -> Callable[[], None]:
-        host = torch.zeros(num_bytes // 4, dtype=torch.float32, device="cpu")
-        pin(host, device)
-        mirror = torch.zeros_like(host, device=device)
-
-        def copy_both_ways() -> None:
-            host.copy_(mirror, non_blocking=True)
-            mirror.copy_(host, non_blocking=True)
-            accelerator(device).synchronize()
-
-        return copy_both_ways
-
     fits = spare_bytes is None or spare_bytes >= _HEADROOM * buffer_bytes
-    return Staging(trial=trial, widening=buffer_bytes / max(1, model_bytes), fits=fits)
+    return Staging(trial=partial(copy_trial, device), widening=buffer_bytes / max(1, model_bytes), fits=fits)
 
 
 def _all_reduce(tensor: torch.Tensor, model: DistributedDataParallel) -> None:
@@ -144,7 +140,7 @@ class Reduction:
         Raises:
             DataError: part of that gradient has already been sent.
         """
-        if self._reducer.buckets.count == 1:
+        if self._reducer.buckets.count == 1 and self._reducer.may_overlap:
             return  # a single chunk cannot overlap with backward, and one copy of all gradients is faster
         if self._readiness.is_late(index):
             raise DataError(

@@ -251,9 +251,12 @@ class Aggregator:
             if num_left == 0:
                 free.append(buffer)
 
+        # An empty response still tells a sender that it may push this chunk of the next gradient.
+        sent = NO_BYTES if self._plan.is_sharded else payload
         for target in slot.targets:
-            self._transport.write(target, self.hop.response, payload, on_sent)
-        self._traffic.note_sent(len(slot.targets) * payload.size, raw_bytes=len(slot.targets) * slot.raw_bytes)
+            self._transport.write(target, self.hop.response, sent, on_sent)
+        if sent.size:
+            self._traffic.note_sent(len(slot.targets) * sent.size, raw_bytes=len(slot.targets) * slot.raw_bytes)
         if len(slot.targets) < len(slot.sources):
             self._on_response(slot.number, payload)
         if not slot.targets:

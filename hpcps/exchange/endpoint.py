@@ -28,7 +28,7 @@ from hpcps.transport.probe import Bandwidth, LinkProbe, flood
 from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.timeline import Timeline
 
-__all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "Request", "SetResiduals"]
+__all__ = ["Endpoint", "GetResiduals", "GetValue", "Install", "Measure", "Request", "SetResiduals", "SetValue"]
 
 
 class Install(msgspec.Struct, frozen=True, tag=True):
@@ -60,6 +60,18 @@ class SetResiduals(msgspec.Struct, frozen=True, tag=True):
     of_relay: bool = False
 
 
+class SetValue(msgspec.Struct, frozen=True, tag=True):
+    """Store the message body, through which the members of a gloo group find each other."""
+
+    key: str
+
+
+class GetValue(msgspec.Struct, frozen=True, tag=True):
+    """Request what `SetValue` has stored; the body is empty if there is nothing yet."""
+
+    key: str
+
+
 class _Flood(msgspec.Struct, frozen=True, tag=True):
     piece_bytes: int
     seconds: float
@@ -70,7 +82,7 @@ class _Response(msgspec.Struct, frozen=True, tag=True):
     """The response to a request; the message body is the result."""
 
 
-Request: TypeAlias = Install | Measure | GetResiduals | SetResiduals
+Request: TypeAlias = Install | Measure | GetResiduals | SetResiduals | SetValue | GetValue
 _Respond: TypeAlias = Callable[[Bytes], None]
 _DECODER = msgspec.msgpack.Decoder(tuple[int, Request | _Flood | _Response])
 
@@ -93,6 +105,7 @@ class Endpoint:
         self._has_racks = False
         self._numbers = itertools.count()
         self._waiting: dict[int, _Respond] = {}
+        self._values: dict[str, Bytes] = {}
         self._summed = 0, 0.0
         """The summing counters at the last measurement."""
         transport.handlers[Tag.REQUEST] = self._on_incoming
@@ -157,6 +170,11 @@ class Endpoint:
             case SetResiduals(segment, of_relay):
                 (self._relay if of_relay else self._sums).set_residuals(segment, body)
                 respond(NO_BYTES)
+            case SetValue(key):
+                self._values[key] = body
+                respond(NO_BYTES)
+            case GetValue(key):
+                respond(self._values.get(key, NO_BYTES))
             case Measure():
                 self._measure(request, respond)
 

@@ -4,8 +4,8 @@
     delegate    sums the node's gradients in shared memory in rank order, encodes, and pushes to the aggregator
     response    the delegate decodes it and copies it into every gradient of the node, or passes it to its device
 
-With one node there is only the intra-node sum. In a collective plan MPI sums each chunk in place. Runs on the progress
-thread only.
+With one node there is only the intra-node sum. In a collective plan MPI or gloo sums each chunk in place. Runs on the
+progress thread only.
 """
 
 from __future__ import annotations
@@ -29,10 +29,12 @@ from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream, Tag
 
-__all__ = ["Batch", "Member", "NodeMemory", "Payloads", "Round"]
+__all__ = ["AllReduce", "Batch", "Member", "NodeMemory", "Payloads", "Round"]
 
 Payloads: TypeAlias = Mapping[int, Callable[[], tuple[Bytes, int]]]
 """For each chunk encoded on a device, by number: a function that returns its payload and non-finite count."""
+AllReduce: TypeAlias = Callable[[Array, Callable[[], None]], None]
+"""Starts an in-place sum over the group, and calls back on the progress thread."""
 
 _PROGRESS = struct.Struct("<qq")
 """The sender's counts since the plan began: ready chunks, and gradients whose delegated chunks it has finished."""
@@ -71,6 +73,7 @@ class Round:
         finish: called when this worker's gradient holds the sum.
         is_node_sum: the devices have already summed the node's gradients, and each delegate holds its chunks.
         target: receives this delegate's sums, which the node's devices then share; None to deliver them on the host.
+        on_sum: gets the number of each of this delegate's chunks whose sum has reached its host gradient.
         ready: the time and ``stop`` of each batch.
         ended_s: end time.
         num_not_finite: by segment, the non-finite elements that this delegate's codec found.
@@ -79,6 +82,7 @@ class Round:
     finish: Callable[[], None]
     is_node_sum: bool = False
     target: ResponseTarget | None = None
+    on_sum: Callable[[int], None] | None = None
     ready: list[tuple[float, int]] = field(default_factory=list)
     ended_s: float = 0.0
     num_not_finite: dict[int, int] = field(default_factory=dict)
@@ -92,6 +96,8 @@ class _Task:
     segment: int
     aggregator: int
     """The relay of this worker's rack, if the plan has racks."""
+    root: int | None
+    """The only member that gets the sum; None if all do."""
     push_stream: Stream
     response_stream: Stream
     gradients: list[Array]
@@ -122,6 +128,7 @@ class Member:
         self._is_only_node = True
         self._collective_size = 0
         """Number of workers in a collective plan, else 0."""
+        self._all_reduce: AllReduce | None = None
         self._on_device: dict[int, Array] = {}
         self._peers: dict[int, tuple[int, int]] = {}
         """The last progress report of each other worker on the node."""
@@ -132,8 +139,16 @@ class Member:
         self._payloads: dict[int, Callable[[], tuple[Bytes, int]]] = {}
         transport.handlers[Tag.PROGRESS] = self._on_progress
 
-    def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory]) -> None:
-        """Switch to a new plan. No worker on the node may have a gradient in flight."""
+    def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory], all_reduce: AllReduce | None = None) -> None:
+        """Switch to a new plan. No worker on the node may have a gradient in flight.
+
+        Args:
+            plan: the plan.
+            memory: the node's memory, by segment.
+            all_reduce: sums the chunks of a collective plan in place of MPI.
+        """
+        self._all_reduce = all_reduce
+        self._transport.wake_interval_s = plan.wake_interval_s
         rank = self._transport.rank
         node = plan.node_of(rank)
         self._local_index = plan.nodes[node].index(rank)
@@ -204,7 +219,7 @@ class Member:
 
     def _push(self, task: _Task, round_: Round) -> None:
         if self._collective_size:
-            self._all_reduce(task)
+            self._start_collective(task)
             return
         if self._peers and not round_.is_node_sum:
             others = task.raw[1:]
@@ -223,14 +238,16 @@ class Member:
         self._transport.write(task.aggregator, task.push_stream, payload)
         self._traffic.note_sent(payload.size, raw_bytes=raw.size)
 
-    def _all_reduce(self, task: _Task) -> None:
+    def _start_collective(self, task: _Task) -> None:
         on_device = self._on_device.pop(task.number, None)
-        if on_device is None:
-            self._transport.reduce(task.gradients[0], partial(self._distribute, task))
-        else:
+        if on_device is not None:
             self._transport.reduce(on_device, self._close_task)
-        # lower bound for all-reduce
-        moved = 2 * task.raw[0].size * (self._collective_size - 1) // self._collective_size
+        elif self._all_reduce is not None:
+            self._all_reduce(task.gradients[0], partial(self._distribute, task))
+        else:
+            self._transport.reduce(task.gradients[0], partial(self._distribute, task), root=task.root)
+        num_passes = 2 if task.root is None else 1  # the library's traffic is unknown, so count the lower bound
+        moved = num_passes * task.raw[0].size * (self._collective_size - 1) // self._collective_size
         self._traffic.note_sent(moved, raw_bytes=moved)
         self._traffic.received_bytes += moved
 
@@ -256,14 +273,19 @@ class Member:
             self.on_response(task.number, task.incoming[:size])
 
     def _distribute(self, task: _Task) -> None:
-        """Copy the sum of a chunk to all workers of the node."""
+        """Copy the sum of a chunk to the workers of the node that need it."""
+        if task.root not in (None, self._transport.rank):
+            self._close_task()
+            return
         if self._target is not None:
             self._target.upload(task.number)
         elif self._peers:
             total = task.raw[self._holder]
-            for raw in task.raw:
+            for raw in task.raw if task.root is None else (task.raw[self._local_index],):
                 if raw is not total:
                     np.copyto(raw, total)
+        if self._round is not None and self._round.on_sum is not None:
+            self._round.on_sum(task.number)
         self._close_task()
 
     def _close_task(self) -> None:
@@ -302,6 +324,7 @@ def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[Node
         number=number,
         segment=chunk.segment,
         aggregator=target,
+        root=chunk.owner if plan.is_sharded else None,
         push_stream=hop.push_stream(plan, plan.delegate(node, number), target),
         response_stream=hop.response,
         gradients=gradients,

@@ -107,4 +107,6 @@ def push_format(plan: ExchangePlan, chunk: Chunk, node: int) -> Format:
 def response_format(plan: ExchangePlan, chunk: Chunk) -> Format:
     """Return the format of a chunk's sum."""
     segment = plan.segments[chunk.segment]
+    if plan.is_sharded:  # the sum crosses no link
+        return _format("none", chunk.end - chunk.begin, segment.dtype, False)
     return _format(segment.response, chunk.end - chunk.begin, segment.dtype, plan.checksum)

@@ -5,7 +5,10 @@ sends the result. The chunk's *aggregator*, a server or a delegate, adds the nod
 with the sum. The sum therefore depends neither on a chunk's placement nor on the arrival order.
 
 If nodes share an uplink, a *relay* in each rack sums the rack's parts first, and the aggregator sums those of the
-relays. In a *collective* plan every worker is a node, and MPI sums each chunk.
+relays. In a *collective* plan every worker is a node, and MPI or gloo sums each chunk.
+
+If the sum is pushed to the servers' optimizer, each chunk lies within a shard, and the member that pushes that shard is
+the chunk's *owner*. In a *sharded* plan the owner is also the aggregator, and no other member gets the sum.
 """
 
 from __future__ import annotations
@@ -37,13 +40,26 @@ class Segment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """Elements ``begin:end`` of a segment, the world rank that sums them (-1: MPI), and the relay of each rack."""
+    """Elements ``begin:end`` of a segment.
+
+    Args:
+        aggregator: the world rank that sums them; -1 in a collective plan.
+        relays: the relay of each rack.
+        shard: the key of the shard that they belong to; -1 if the sum is not pushed.
+        owner: the world rank that pushes that shard.
+    """
 
     segment: int
     begin: int
     end: int
-    aggregator: int
+    aggregator: int = -1
     relays: tuple[int, ...] = ()
+    shard: int = -1
+    owner: int = -1
+
+    def delegate(self, ranks: Sequence[int], number: int) -> int:
+        """Return the rank of a host that handles this chunk, given the chunk's number in the plan."""
+        return self.owner if self.owner in ranks else ranks[number % len(ranks)]
 
 
 class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,7 +74,10 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
         checksum: payloads carry a checksum.
         racks: the nodes of each rack; empty if there are no relays.
         one_sided: workers push to servers through RMA windows.
-        is_collective: MPI sums all chunks.
+        is_collective: MPI or gloo sums all chunks.
+        is_sharded: only its owner gets the sum of a chunk.
+        busy_s: the predicted busy time of the busiest link or CPU per gradient.
+        wake_interval_s: see `Transport`; it applies to the workers.
     """
 
     nodes: tuple[tuple[int, ...], ...]
@@ -70,6 +89,9 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
     racks: tuple[tuple[int, ...], ...] = ()
     one_sided: bool = False
     is_collective: bool = False
+    is_sharded: bool = False
+    busy_s: float = 0.0
+    wake_interval_s: float = 0.0
 
     def is_put(self, source: int, target: int) -> bool:
         """Whether a push from one rank to another is one-sided."""
@@ -86,7 +108,7 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
 
     def delegate(self, node: int, chunk: int) -> int:
         """World rank that sends and receives a chunk on behalf of a node."""
-        return self.nodes[node][chunk % len(self.nodes[node])]
+        return self.chunks[chunk].delegate(self.nodes[node], chunk)
 
     def node_of(self, rank: int) -> int:
         """The node of a worker."""

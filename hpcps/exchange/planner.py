@@ -12,17 +12,34 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.layout import WIRE_DTYPES
 from hpcps.core.units import KiB, MiB
 from hpcps.exchange.plan import Chunk, ExchangePlan, Segment, assign_chunks, cut_segment
-from hpcps.policy.chunk_placement import HostRates, Placement, Volume, chunk_bytes, in_flight_bytes
+from hpcps.policy.chunk_placement import (
+    HostRates,
+    Placement,
+    Volume,
+    in_flight_bytes,
+    place_chunks,
+    plan_chunk_bytes,
+    wake_interval_s,
+)
+from hpcps.policy.paths import MARGIN_FRAC
 from hpcps.policy.racks import MAX_FAN_IN, RackPlacement, place_in_racks
 
-__all__ = ["Topology", "find_topology", "make_collective_plan", "make_plan", "payload_bytes", "volume_of"]
+__all__ = [
+    "Topology",
+    "find_topology",
+    "group_topology",
+    "make_collective_plan",
+    "make_plan",
+    "payload_bytes",
+    "volume_of",
+]
 
 _LOCAL_BYTES = MiB
 """Chunk size within one node: the parts stay in cache between the sum and the copies."""
@@ -70,6 +87,20 @@ def find_topology(
     return Topology(nodes=tuple(map(tuple, hosts.values())), servers=tuple(map(tuple, server_hosts.values())))
 
 
+def group_topology(
+    groups: Sequence[Sequence[int]], index: int, servers: Collection[int], memory_of: Callable[[int], int]
+) -> Topology:
+    """Return the topology of one of some groups.
+
+    A rank follows one plan at a time, so the server hosts are divided among the groups that span hosts.
+    """
+    nodes = [find_topology(group, (), memory_of).nodes for group in groups]
+    spanning = [number for number, own in enumerate(nodes) if len(own) > 1]
+    hosts = find_topology([rank for group in groups for rank in group], servers, memory_of).servers
+    assigned = hosts[spanning.index(index) :: len(spanning)] if index in spanning else ()
+    return Topology(nodes=nodes[index], servers=assigned)
+
+
 def payload_bytes(codec: str, numel: int, dtype: str) -> int:
     """Return the payload size of ``numel`` elements, capped at their uncompressed size."""
     itemsize = WIRE_DTYPES[dtype]
@@ -98,6 +129,8 @@ def make_plan(
     error_feedback: bool = True,
     checksum: bool = False,
     one_sided: bool = False,
+    shards: Sequence[Chunk] = (),
+    is_sharded: bool = False,
 ) -> tuple[ExchangePlan, Placement]:
     """Split the segments into chunks, order them, and assign an aggregator to each.
 
@@ -110,6 +143,8 @@ def make_plan(
         error_feedback: see `ExchangePlan`.
         checksum: see `ExchangePlan`.
         one_sided: see `ExchangePlan`.
+        shards: the range, key and owner of every shard, if the sum is pushed.
+        is_sharded: see `ExchangePlan`.
     """
     hosts = topology.hosts
     volume = volume_of(segments, len(topology.nodes))
@@ -118,24 +153,19 @@ def make_plan(
         placement = Placement(fractions=(1.0, *[0.0] * (len(hosts) - 1)), seconds=0.0)
         wire_bytes = _LOCAL_BYTES
     else:
-        placement = place_in_racks(rates, volume)
-        wire_bytes = chunk_bytes(min(_bottleneck_rate(rates, host, placement) for host in range(len(topology.nodes))))
+        placement = _place_on_owners(rates, volume) if is_sharded else _place_sums(rates, volume, one_sided=one_sided)
+        wire_bytes = plan_chunk_bytes(
+            min(_bottleneck_rate(rates, host, placement) for host in range(len(topology.nodes)))
+        )
     spread = len(hosts[0]) if is_local else _CHUNKS_PER_HOST * min(len(hosts), MAX_FAN_IN)
     min_bytes = _MIN_LOCAL_BYTES if is_local else _MIN_PAYLOAD_BYTES
     whole_bytes = max(volume.raw_bytes, min_bytes) if is_local else volume.raw_bytes  # `_cut` rounds sizes down
     spread_bytes = max(min_bytes, -(-volume.raw_bytes // spread))
-    ranges = _cut(segments, min(wire_bytes, spread_bytes), most_bytes or whole_bytes, ready_at)
-    sizes = [end - begin for _, begin, end in ranges]
-    racks: tuple[tuple[int, ...], ...] = ()
-    if isinstance(placement, RackPlacement):
-        racks = placement.racks
-        weights = np.array(placement.fractions) * len(placement.racks)
-        by_rack = [_assign_ranks(sizes, [hosts[host] for host in rack], weights[list(rack)].tolist()) for rack in racks]
-        assigned = zip(ranges, zip(*by_rack, strict=True), assign_chunks(sizes, placement.rack_fractions), strict=True)
-        chunks = [Chunk(*each, relays[rack], relays) for each, relays, rack in assigned]
-    else:
-        aggregators = _assign_ranks(sizes, hosts, placement.fractions)
-        chunks = [Chunk(*each, rank) for each, rank in zip(ranges, aggregators, strict=True)]
+    chunks = _cut(segments, shards, min(wire_bytes, spread_bytes), most_bytes or whole_bytes, ready_at)
+    chunks = (
+        [replace(each, aggregator=each.owner) for each in chunks] if is_sharded else _place(chunks, hosts, placement)
+    )
+    racks = placement.racks if isinstance(placement, RackPlacement) else ()
     sharing = {host: len(rack) for rack in racks for host in rack}
     limits = {
         rank: in_flight_bytes(_bottleneck_rate(rates, host, placement, sharing.get(host, 1)) / len(ranks), wire_bytes)
@@ -151,6 +181,9 @@ def make_plan(
         checksum=checksum,
         racks=tuple(tuple(host for host in rack if host < len(topology.nodes)) for rack in racks),
         one_sided=one_sided,
+        is_sharded=is_sharded,
+        busy_s=placement.seconds,
+        wake_interval_s=0.0 if is_local else wake_interval_s(max(each.link_bytes_per_s for each in rates)),
     )
     return plan, placement
 
@@ -161,34 +194,77 @@ def make_collective_plan(
     *,
     ready_at: Callable[[int, int, int], int],
     most_bytes: int = 0,
+    shards: Sequence[Chunk] = (),
+    is_sharded: bool = False,
+    busy_s: float = 0.0,
 ) -> ExchangePlan:
-    """Split uncompressed segments into ordered buckets for MPI. See `make_plan` for the arguments."""
+    """Split uncompressed segments into ordered buckets for MPI or gloo. See `make_plan` for the arguments."""
     wanted = max(_MIN_BUCKET_BYTES, -(-int(volume_of(segments, 0).raw_bytes) // _NUM_BUCKETS))
     size = min(wanted, most_bytes or _MAX_BUCKET_BYTES)
     return ExchangePlan(
         nodes=tuple((rank,) for rank in workers),
-        segments=tuple(msgspec.structs.replace(each, push=("none",) * len(workers)) for each in segments),
-        chunks=tuple(Chunk(*each, -1) for each in _cut(segments, size, size, ready_at)),
+        segments=tuple(replace(each, push=("none",) * len(workers)) for each in segments),
+        chunks=tuple(_cut(segments, shards, size, size, ready_at)),
         in_flight_bytes={},
         is_collective=True,
+        is_sharded=is_sharded,
+        busy_s=busy_s,
     )
 
 
 def _cut(
-    segments: Sequence[Segment], wire_bytes: float, bound_bytes: float, ready_at: Callable[[int, int, int], int]
-) -> list[tuple[int, int, int]]:
-    """Return the (segment, begin, end) of each chunk, in send order."""
-    ranges = [
-        (number, begin, end)
-        for number, segment in enumerate(segments)
-        for begin, end in cut_segment(segment.numel, _chunk_elems(segment, wire_bytes, bound_bytes))
+    segments: Sequence[Segment],
+    shards: Sequence[Chunk],
+    wire_bytes: float,
+    bound_bytes: float,
+    ready_at: Callable[[int, int, int], int],
+) -> list[Chunk]:
+    """Cut the shards, or else the segments, into chunks without aggregators, in send order."""
+    max_elems = [_chunk_elems(segment, wire_bytes, bound_bytes) for segment in segments]
+    chunks = [
+        replace(whole, begin=whole.begin + begin, end=whole.begin + end)
+        for whole in shards or [Chunk(number, 0, segment.numel) for number, segment in enumerate(segments)]
+        for begin, end in cut_segment(whole.end - whole.begin, max_elems[whole.segment])
     ]
-    return sorted(ranges, key=lambda each: (ready_at(*each), -each[0], -each[1]))
+    return sorted(chunks, key=lambda each: (ready_at(each.segment, each.begin, each.end), -each.segment, -each.begin))
 
 
-def _assign_ranks(sizes: Sequence[int], hosts: Sequence[tuple[int, ...]], fractions: Sequence[float]) -> list[int]:
+def _place(chunks: Sequence[Chunk], hosts: Sequence[tuple[int, ...]], placement: Placement) -> list[Chunk]:
+    """Give each chunk its aggregator and its relays."""
+    if not isinstance(placement, RackPlacement):
+        ranks = _assign_ranks(chunks, hosts, placement.fractions)
+        return [replace(each, aggregator=rank) for each, rank in zip(chunks, ranks, strict=True)]
+    weights = np.array(placement.fractions) * len(placement.racks)
+    by_rack = [
+        _assign_ranks(chunks, [hosts[host] for host in rack], weights[list(rack)].tolist()) for rack in placement.racks
+    ]
+    racks = assign_chunks([each.end - each.begin for each in chunks], placement.rack_fractions)
+    assigned = zip(chunks, zip(*by_rack, strict=True), racks, strict=True)
+    return [replace(each, aggregator=relays[rack], relays=relays) for each, relays, rack in assigned]
+
+
+def _place_sums(rates: Sequence[HostRates], volume: Volume, *, one_sided: bool) -> Placement:
+    """Two nodes each send one gradient wherever it is summed, so a server that saves no time only adds traffic."""
+    placement = place_in_racks(rates, volume)
+    if len(volume.push_bytes) > 2 or one_sided or isinstance(placement, RackPlacement):
+        return placement
+    direct = place_chunks(rates[:2], volume)
+    if direct.seconds > (1 + MARGIN_FRAC) * placement.seconds:
+        return placement
+    return Placement(fractions=(*direct.fractions, *[0.0] * (len(rates) - 2)), seconds=direct.seconds)
+
+
+def _place_on_owners(rates: Sequence[HostRates], volume: Volume) -> Placement:
+    """Describe a sharded plan: each node sends all but its own part, once."""
+    own_frac = 1 / len(rates)
+    slowest = min(min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in rates)
+    return Placement(fractions=(own_frac,) * len(rates), seconds=(1 - own_frac) * max(volume.push_bytes) / slowest)
+
+
+def _assign_ranks(chunks: Sequence[Chunk], hosts: Sequence[tuple[int, ...]], fractions: Sequence[float]) -> list[int]:
     """Assign a rank to each chunk; on a node of workers that is the chunk's delegate."""
-    return [hosts[host][number % len(hosts[host])] for number, host in enumerate(assign_chunks(sizes, fractions))]
+    assigned = assign_chunks([each.end - each.begin for each in chunks], fractions)
+    return [chunks[number].delegate(hosts[host], number) for number, host in enumerate(assigned)]
 
 
 def _bottleneck_rate(rates: Sequence[HostRates], host: int, placement: Placement, num_sharing: int = 1) -> float:

@@ -1,11 +1,10 @@
-"""Routes a group's shards around a ring of hosts: each host sends to one other, and its link carries a shard once.
+"""Routes a group's pull responses around a ring of hosts, so that each link carries a shard once.
 
-reduce       b + c + d -> root      each host adds its parts before it forwards the sum
-broadcast    root -> b -> c -> d    in the same direction
+    root -> b -> c -> d
 
-The *root* is the member that pushes a shard and receives its response. On each host one *leader* sums the local
-members' parts and talks to the next host, so the traffic of a link does not grow with the group. The latency does: a
-shard visits the hosts one after the other. This module only computes the routes.
+The *root* is the member that pushes a shard and receives its response. On each host one *leader* passes it to the local
+members and to the next host, so the traffic of a link does not grow with the group. The latency does: a shard visits
+the hosts one after the other. This module only computes the routes.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ __all__ = ["Ring"]
 
 
 class Ring:
-    """The reduce and broadcast routes for each root of a group, the same on all members.
+    """The broadcast route for each root of a group, the same on all members.
 
     Args:
         members: world ranks of the group, ascending.
@@ -30,22 +29,6 @@ class Ring:
         self._by_host: dict[str, list[int]] = {}
         for rank in members:
             self._by_host.setdefault(hosts[rank], []).append(rank)
-
-    def reduce_target(self, rank: int, root: int) -> int:
-        """Return the rank to which a non-root member sends its partial sum."""
-        leaders = self._leaders(root)
-        if rank in leaders:
-            return leaders[(leaders.index(rank) + 1) % len(leaders)]
-        return next(leader for leader in leaders if self._hosts[leader] == self._hosts[rank])
-
-    def sources(self, rank: int, root: int) -> tuple[int, ...]:
-        """Return the ranks whose partial sums a member adds to its own, in summation order."""
-        leaders = self._leaders(root)
-        if rank not in leaders:
-            return ()
-        index = leaders.index(rank)
-        before = () if index == 1 or len(leaders) == 1 else (leaders[index - 1],)
-        return (*self._local_peers(rank), *before)
 
     def next_ranks(self, rank: int, root: int) -> tuple[int, ...]:
         """Return the ranks to which a member forwards the root's broadcast, the next host first."""

@@ -18,7 +18,16 @@ import numpy as np
 
 from hpcps.core.units import KiB, MiB
 
-__all__ = ["HostRates", "Placement", "Volume", "chunk_bytes", "in_flight_bytes", "place_chunks"]
+__all__ = [
+    "HostRates",
+    "Placement",
+    "Volume",
+    "chunk_bytes",
+    "in_flight_bytes",
+    "place_chunks",
+    "plan_chunk_bytes",
+    "wake_interval_s",
+]
 
 CHUNK_S = 0.002
 """Transfer time of a chunk on the slowest link. A step waits for at least two chunks after backward."""
@@ -26,6 +35,10 @@ IN_FLIGHT_S = 0.016
 """Transfer time of the writes that a rank keeps in flight. Measured by ``make bench-race``."""
 SMALLEST_BYTES, LARGEST_BYTES = 62 * KiB, 4 * MiB
 """The lower bound and its doublings stay below MPI eager limits; chunks above the upper bound gain nothing."""
+_WAKE_INTERVAL_S = 0.003
+"""A wakeup of the progress thread finds cold caches, and costs more than the chunk that it handles."""
+_BUFFERED_BYTES = 512 * KiB
+"""What the kernel's socket buffers hold between two wakeups."""
 _HALVINGS = 40
 """Bisection steps on the time of the exchange; the remaining error is far below that of the measured rates."""
 
@@ -100,6 +113,16 @@ def chunk_bytes(link_bytes_per_s: float) -> int:
     """Return the maximum chunk payload for the slowest link, in power-of-two steps so that runs are repeatable."""
     doublings = round(math.log2(max(1.0, link_bytes_per_s * CHUNK_S / SMALLEST_BYTES)))
     return min(LARGEST_BYTES, SMALLEST_BYTES << doublings)
+
+
+def plan_chunk_bytes(link_bytes_per_s: float) -> int:
+    """Like `chunk_bytes`, but the smallest chunks may take twice as long, because their fixed cost dominates."""
+    return max(chunk_bytes(link_bytes_per_s), min(2 * SMALLEST_BYTES, chunk_bytes(2 * link_bytes_per_s)))
+
+
+def wake_interval_s(link_bytes_per_s: float) -> float:
+    """Return for how long a worker may leave arrivals in its socket buffers; 0 if its link would fill them."""
+    return _WAKE_INTERVAL_S if link_bytes_per_s * _WAKE_INTERVAL_S <= _BUFFERED_BYTES else 0.0
 
 
 def in_flight_bytes(link_bytes_per_s: float, payload_bytes: int) -> int:

@@ -254,7 +254,8 @@ class CostModel:
             volume = Volume(raw_bytes=cluster.raw_bytes, push_bytes=pushes, response_bytes=cluster.push_bytes)
             sum_s = cluster.exchange_factor * _two_hop_seconds(cluster.rates, volume)
             return self._tail_s(group, compute_s, sum_s), sum_s, False
-        sum_s = ring_seconds(hosts, cluster.raw_bytes)
+        # A group's sum has the pushes' codec, but at most int8's compression.
+        sum_s = ring_seconds(hosts, max(cluster.push_bytes, cluster.raw_bytes / 4))
         link = min(host.link_bytes_per_s for host in hosts)
         if period:
             busy_s = sum_s + cluster.response_bytes / (link * MAX_CHANGE_LOAD_FRAC * period)

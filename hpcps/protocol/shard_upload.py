@@ -18,10 +18,12 @@ from hpcps.errors import ProtocolError
 from hpcps.protocol.arrays import Array, Bytes, describe_arrays, unpack_arrays
 from hpcps.protocol.messages import BulkKind
 
-__all__ = ["RESIDUAL", "VALUES", "Upload", "unpack_upload", "upload_head"]
+__all__ = ["PUSH_RESIDUAL", "RESIDUAL", "VALUES", "Upload", "unpack_upload", "upload_head"]
 
 VALUES = "values"
 RESIDUAL = "residual/"
+PUSH_RESIDUAL = f"{RESIDUAL}pushes"
+"""Selects a checkpoint's residual of the pushes, without those of the group's sum."""
 _DECODER = msgspec.msgpack.Decoder(tuple[int, int, str, list[str], list[str], list[list[int]]])
 
 

@@ -28,7 +28,7 @@ from hpcps.core.emulation import check_emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.layout import Roles
 from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, given, nested_layer, resolve
-from hpcps.errors import ConfigError, LaunchError
+from hpcps.errors import LaunchError
 from hpcps.launch.descriptors import descriptors_needed, limit_problem, raise_limit
 from hpcps.launch.environment import (
     LauncherHint,
@@ -98,11 +98,6 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
     resolved = resolve([from_slurm, *process.default_layers, nested_layer(SCRIPT, settings), *process.overrides()])
     config = with_absolute_paths(resolved, process.start_dir)
     hint = launcher_hint(os.environ)
-    if config.comm.reduce == "torch" and not config.ddp:
-        raise ConfigError(
-            "cannot use comm.reduce=torch: the script has no process group of its own; use it with --ddp or"
-            " hpcps.integrations, or write comm.reduce=mpi"
-        )
     if resolved.sources["server_num"] == SLURM:
         check_step(os.environ)
     if hint is None or hint.size == 1:

@@ -34,7 +34,7 @@ class Backoff:
 
     def __init__(self, longest_s: float, *, has_wakeups: bool = False) -> None:
         self._longest_s = longest_s
-        self._has_wakeups = has_wakeups
+        self.has_wakeups = has_wakeups
         self._free_polls = 0 if has_wakeups else _FREE_POLLS
         self._polls = 0
         self._sleep_s = _FIRST_S
@@ -58,7 +58,7 @@ class Backoff:
         self._polls += 1
         if self._polls <= self._free_polls:
             return 0.0
-        if self._has_wakeups and not needs_polling:
+        if self.has_wakeups and not needs_polling:
             longest_s = _WAKEUP_INFLIGHT_S if has_inflight else _WAKEUP_LONGEST_S
             growth = 2.0 if has_inflight else _WAKEUP_GROWTH
             return min(_WAKEUP_FIRST_S * growth ** min(self._polls - self._free_polls - 1, 7), longest_s)

@@ -87,11 +87,13 @@ class Transport(abc.ABC):
         is_single_process: this rank is the whole job, and passes pushes and pull responses by reference.
         is_fault_tolerant: the job continues when a rank dies.
         may_reduce_on_device: `reduce` accepts device memory wherever `reads_devices` holds.
+        wake_interval_s: while the script computes, arrivals of streams may be handled in batches this far apart.
     """
 
     is_single_process = False
     is_fault_tolerant = False
     may_reduce_on_device = False
+    wake_interval_s = 0.0
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
@@ -155,7 +157,6 @@ class Transport(abc.ABC):
         body: Bytes = NO_BYTES,
         done: Done | None = None,
         *,
-        turn: int = 0,
         one_sided: bool = False,
     ) -> None:
         """Send a message to another rank. Messages with the same sender, receiver and tag arrive in order.
@@ -166,7 +167,6 @@ class Transport(abc.ABC):
             head: the header bytes.
             body: contiguous; must not change until ``done`` is called.
             done: called when the body may be reused.
-            turn: priority among queued large bodies; the lowest is sent first.
             one_sided: put a body in host memory into the RMA window of the receiving server.
         """
 

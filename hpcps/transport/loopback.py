@@ -139,7 +139,6 @@ class LoopbackTransport(Transport):
         body: Bytes = NO_BYTES,
         done: Done | None = None,
         *,
-        turn: int = 0,
         one_sided: bool = False,
     ) -> None:
         end = self.fabric.ends[rank]

@@ -62,7 +62,6 @@ class _Outgoing:
     head: bytes
     body: Bytes
     done: Done | None
-    turn: int
     is_put: bool
     began_s: float = 0.0
 
@@ -165,7 +164,6 @@ class Messenger:
         body: Bytes = NO_BYTES,
         done: Done | None = None,
         *,
-        turn: int = 0,
         one_sided: bool = False,
     ) -> None:
         """See `Transport.send`. A body for another host may be in device memory.
@@ -175,7 +173,7 @@ class Messenger:
         if len(head) > _INLINE_BYTES:
             body = np.concatenate([np.frombuffer(head, np.uint8), np.zeros(-len(head) % _ALIGN_BYTES, np.uint8), body])
         is_put = one_sided and body.size > 0 and isinstance(body, np.ndarray)
-        message = _Outgoing(rank, tag, head, body, done, turn, is_put)
+        message = _Outgoing(rank, tag, head, body, done, is_put)
         route = rank, tag
         if is_put or route in self._waiting or not (rank in self._local_ranks or message.fits_envelope):
             self._waiting.setdefault(route, deque()).append(message)
@@ -191,8 +189,7 @@ class Messenger:
         self._blocked_until_s = now_s + _RECHECK_S
         busy = {message.rank for message in self._sending if message.began_s > now_s - _STALL_S}
         any_started = False
-        for route in sorted(self._waiting, key=lambda route: self._waiting[route][0].turn):
-            queue = self._waiting[route]
+        for route, queue in list(self._waiting.items()):
             while queue and self._may_start(queue[0], busy):
                 message = queue.popleft()
                 if message.body.size >= _LARGE_BYTES:

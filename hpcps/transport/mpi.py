@@ -100,6 +100,7 @@ class MpiTransport(Transport):
             is_polled=self._is_polled,
             # within a host, each poll advances a collective by only a few small fragments
             is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and self._is_awaited(),
+            wake_interval_s=lambda: self.wake_interval_s if backoff.has_wakeups and self._is_behind_script() else 0.0,
             wakeup=wakeup,
             backoff=backoff,
             on_error=self._fail,
@@ -154,10 +155,9 @@ class MpiTransport(Transport):
         body: Bytes = NO_BYTES,
         done: Done | None = None,
         *,
-        turn: int = 0,
         one_sided: bool = False,
     ) -> None:
-        self.messenger.send(rank, tag, head, body, done, turn=turn, one_sided=one_sided)
+        self.messenger.send(rank, tag, head, body, done, one_sided=one_sided)
 
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
         if self._is_throttled:
@@ -266,6 +266,10 @@ class MpiTransport(Transport):
 
     def _is_writing(self) -> bool:
         return self.streams.has_inflight or (self.windows is not None and self.windows.has_inflight)
+
+    def _is_behind_script(self) -> bool:
+        """Return whether chunks stream while the script computes, so that nobody on this rank waits for them."""
+        return self.streams.has_inflight and not self._is_awaited()
 
     def _is_polled(self) -> bool:
         """Return whether intra-node MPI traffic is in flight; it triggers no wakeup."""

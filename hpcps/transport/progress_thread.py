@@ -35,6 +35,7 @@ class ProgressThread:
         has_inflight: returns whether a transfer needs polling to advance.
         is_polled: returns whether an operation is in flight whose completion triggers no wakeup.
         is_urgent: returns whether to only yield the CPU between polls instead of sleeping.
+        wake_interval_s: returns the least time between two wakeups by the network.
         wakeup: wakes the thread.
         backoff: its sleep schedule.
         on_error: called once with the exception of an operation or a poll; the thread then exits.
@@ -48,6 +49,7 @@ class ProgressThread:
         has_inflight: Callable[[], bool],
         is_polled: Callable[[], bool] = lambda: False,
         is_urgent: Callable[[], bool] = lambda: False,
+        wake_interval_s: Callable[[], float] = lambda: 0.0,
         wakeup: WakeupPipe,
         backoff: Backoff,
         on_error: Callable[[BaseException], None],
@@ -61,6 +63,8 @@ class ProgressThread:
         self._backoff = backoff
         self._queue: queue.SimpleQueue[Operation] = queue.SimpleQueue()
         self._calls: deque[Callable[[], None]] = deque()
+        self._wake_interval_s = wake_interval_s
+        self._woken_s = 0.0
         self._stopping = self._abandoned = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
@@ -110,13 +114,20 @@ class ProgressThread:
                 if self._is_urgent() and time.monotonic() < progressed_s + _URGENT_S:
                     os.sched_yield()
                     continue
-                sleep_s = self._backoff.next_s(
-                    needs_polling=bool(active) or self._is_polled(), has_inflight=self._has_inflight()
-                )
-                if sleep_s > 0 and self._wakeup.wait(sleep_s, unless=self._has_new):
+                needs_polling = bool(active) or self._is_polled()
+                sleep_s = self._backoff.next_s(needs_polling=needs_polling, has_inflight=self._has_inflight())
+                if sleep_s > 0 and self._sleep(sleep_s, 0.0 if needs_polling else self._wake_interval_s()):
                     self._backoff.on_wakeup()
         except BaseException as error:  # the main thread must learn of every failure
             self._on_error(error)
+
+    def _sleep(self, sleep_s: float, interval_s: float) -> bool:
+        """Return whether a wakeup has ended the sleep. The network's wakeups are ``interval_s`` apart."""
+        deaf_s = self._woken_s + interval_s - time.monotonic()
+        is_woken = deaf_s > 0 and self._wakeup.wait(deaf_s, unless=self._has_new, hears_network=False)
+        is_woken = is_woken or self._wakeup.wait(max(sleep_s, interval_s), unless=self._has_new)
+        self._woken_s = time.monotonic()
+        return is_woken
 
     def _has_new(self) -> bool:
         return bool(self._calls) or not self._queue.empty()

@@ -14,10 +14,8 @@ class Tag(enum.IntEnum):
     PUSH = 11
     RESPONSE = 12
     BULK = 13
-    PART = 14
-    """A member's partial sum in a ring reduction."""
-    TOTAL = 15
-    """The result of a ring reduction, for all members."""
+    EARLY_PUSH = 14
+    """A gradient that is sent before its step, or the header that commits it."""
     RELEASE = 16
     """Sequence numbers of the messages whose bodies the receiver has released."""
     PROBE = 17

@@ -50,21 +50,22 @@ class WakeupPipe:
             self._is_waiting = False
             _notify(self.write_fd)
 
-    def wait(self, longest_s: float, *, unless: Callable[[], object]) -> bool:
+    def wait(self, longest_s: float, *, unless: Callable[[], object], hears_network: bool = True) -> bool:
         """Sleep until a notification arrives; return False on timeout.
 
         Args:
             longest_s: the timeout.
             unless: returns whether work is pending, whose notification may have come before this call.
+            hears_network: the descriptors of `add` end the sleep too.
         """
         self._is_waiting = True
-        woken = unless() or self._sleep(longest_s)
+        woken = unless() or self._sleep(longest_s, hears_network and longest_s >= _SHORT_S)
         self._is_waiting = False
         return bool(woken)
 
-    def _sleep(self, longest_s: float) -> bool:
+    def _sleep(self, longest_s: float, hears_network: bool) -> bool:
         """Return False on timeout. select has sub-millisecond timeouts, but cannot watch high descriptors."""
-        if longest_s < _SHORT_S and self._read_fd < _SELECT_FILES:
+        if not hears_network and self._read_fd < _SELECT_FILES:
             found = select.select([self._read_fd], [], [], longest_s)[0]
         else:
             found = [file for file, _ in self._epoll.poll(longest_s, _MAX_EVENTS)]

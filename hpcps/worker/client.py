@@ -246,7 +246,7 @@ class WorkerClient(WorkerCollectives):
         part: int = 0,
         number: int = 0,
         encoded: Mapping[int, Encoded] = MappingProxyType({}),
-        wait: Callable[[int], None] = lambda key: None,
+        sent: Collection[int] = (),
     ) -> list[RequestHandle]:
         """Begin the next step and send the shards that this member owns. A buffer is free once its handle is done.
 
@@ -256,16 +256,15 @@ class WorkerClient(WorkerCollectives):
             part: the optimizer index.
             number: how many gradients the group has summed.
             encoded: payloads that are already encoded, by key; their gradients are not read.
-            wait: blocks until a shard's gradient is ready; called in reverse key order.
+            sent: the shards whose gradients the servers already hold from `Channel.push_early`.
         """
         self.commit_step(number)
         self.protocol.advance(part)
         self.compression.batch_frac = contribution.share_frac
         handles = []
         self.encoded_pushes = [each for each in self.encoded_pushes if not each.done]
-        for shard in reversed(self.route.shards):
+        for shard in self.route.shards:  # the next forward pass needs the first shards first
             if shard.part == part and self.owns(shard.key):
-                wait(shard.key)
                 payload = encoded.get(shard.key) or self.compression.encode(
                     shard, gradients[shard.key], counts=contribution.weight > 0
                 )
@@ -279,6 +278,7 @@ class WorkerClient(WorkerCollectives):
                         weight=contribution.weight,
                         share_frac=contribution.share_frac,
                         sample_cost=contribution.sample_cost,
+                        is_sent=shard.key in sent,
                     )
                 )
                 if payload.codec is not Codec.NONE:
@@ -296,8 +296,12 @@ class WorkerClient(WorkerCollectives):
         share_frac: float = 0.0,
         sample_cost: float = 1.0,
         marks: Sequence[Mark] = (),
+        is_sent: bool = False,
     ) -> RequestHandle:
-        """Send one frame; without ``meta`` its options are zero, and its presence flags are zero or ``marks``."""
+        """Send one frame; without ``meta`` its options are zero, and its presence flags are zero or ``marks``.
+
+        ``is_sent`` says that the server already holds the payload.
+        """
         meta = bytes(marks).rjust(self._shapes[shard.key].meta_bytes, b"\0") if meta is None else meta
         header = self.protocol.header(
             shard,
@@ -314,6 +318,8 @@ class WorkerClient(WorkerCollectives):
             assigns=any(Mark.VALUES in mark for mark in marks),
             checksum=checksum(encoded.payload) if self.config.comm.checksum and not self.channel.shares_memory else 0,
         )
+        if is_sent:
+            return self.channel.commit_push(shard.server, shard.key, header.pack() + meta)
         return self.channel.push(shard.server, header.pack() + meta, encoded.payload)
 
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
@@ -377,12 +383,9 @@ class WorkerClient(WorkerCollectives):
         """Return the rank of the member that pushes the shard for the group."""
         return owner_of(self.route.shards[key], self.group)
 
-    def sum(
-        self, key: int, gradient: Array, *, all_members: bool, is_ready: Callable[[], bool] | None = None
-    ) -> RequestHandle:
+    def sum(self, key: int, gradient: Array, *, all_members: bool) -> RequestHandle:
         """Sum a shard's gradient over the group, into every member or only into the shard's owner."""
-        by_mpi = self.sums_by_mpi("servers")
-        return self.channel.sum(gradient, self.owner(key), all_members=all_members, is_ready=is_ready, by_mpi=by_mpi)
+        return self.channel.sum(gradient, self.owner(key), all_members=all_members)
 
     # --- groups and servers ---------------------------------------------------------------------------
 
@@ -419,6 +422,8 @@ class WorkerClient(WorkerCollectives):
                 refresh()
             # A worker that has changed groups would stop forwarding responses to its old group.
             self.wait_for_workers("the other workers to pull the newest values")
+        if [list(group.workers) for group in self.grouping.groups] != list(map(list, assignment.groups)):
+            self.num_regroupings += 1
         self.grouping = Grouping(
             generation=assignment.generation,
             groups=tuple(Group(index=i, workers=tuple(ranks)) for i, ranks in enumerate(assignment.groups)),

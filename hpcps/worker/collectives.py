@@ -22,6 +22,7 @@ class WorkerCollectives:
 
     Attributes:
         group: this worker's group in ``grouping``.
+        num_regroupings: how often the members of any group have changed.
         reductions: the chosen value of ``comm.reduce``, by where the optimizer runs (``path_trials.py``).
         restored_reductions: the keys of ``reductions`` that were restored from a checkpoint.
         is_exchange_one_sided: whether the two-hop exchange pushes into the servers' RMA windows.
@@ -37,6 +38,7 @@ class WorkerCollectives:
         self.rank = channel.rank
         self.group = Group(index=0, workers=roles.workers)
         self.grouping = Grouping(generation=0, groups=(self.group,))
+        self.num_regroupings = 0
         self.reductions: dict[str, str] = {}
         self.restored_reductions: set[str] = set()
         self.is_exchange_one_sided = bool(channel.put_targets)
@@ -47,12 +49,24 @@ class WorkerCollectives:
         """Whether these ranks are on more than one host."""
         return len(set(map(self.channel.transport.memory_of, ranks))) > 1
 
+    def crosses_network(self, ranks: Iterable[int]) -> bool:
+        """Like `spans_hosts`, but by the hosts' names: ranks of one host that share no memory have no link to save."""
+        return len(set(map(self.channel.transport.host_of, ranks))) > 1
+
+    def reduction(self, optimizer_on: str) -> str:
+        """Return how this group sums, as a value of ``comm.reduce``."""
+        if self.config.comm.reduce != "auto":
+            return self.config.comm.reduce
+        chosen = self.reductions.get(optimizer_on, "servers")
+        # A DDP script's own process group has all workers, so its trial says nothing about a group's.
+        is_scripts = self.config.ddp and chosen == "torch"
+        if len(self.grouping.groups) > 1 and (is_scripts or not self.spans_hosts(self.group.workers)):
+            return "servers"
+        return chosen
+
     def sums_by_mpi(self, optimizer_on: str) -> bool:
         """Whether this group sums by MPI collectives. With several groups, a single-host group does only if forced."""
-        forced = self.config.comm.reduce
-        if forced != "auto" or self.reductions.get(optimizer_on) != "mpi":
-            return forced == "mpi"
-        return len(self.grouping.groups) == 1 or self.spans_hosts(self.group.workers)
+        return self.reduction(optimizer_on) == "mpi"
 
     def allocate(self, num_bytes: int) -> Bytes:
         """Allocate a zeroed send buffer."""
@@ -76,6 +90,10 @@ class WorkerCollectives:
         rows[ranks.index(self.rank)] = row
         self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
         return rows
+
+    def gather_group(self, row: Sequence[float], what: str) -> Array:
+        """All-gather one row per member. In a group of all workers this counts as a collective of all workers."""
+        return self.gather(row, what, everyone=len(self.grouping.groups) == 1)
 
     def gather_bytes(self, data: bytes, what: str) -> list[bytes]:
         """All-gather data of any length from each worker."""

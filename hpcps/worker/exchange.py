@@ -1,6 +1,7 @@
-"""A worker's handle on the two-hop exchange, used by the script's thread: gradient memory, plans, rounds, residuals.
+"""A worker's handle on its group's exchange, used by the script's thread: gradient memory, plans, rounds, residuals.
 
-The first worker makes the plans (`ExchangeControl`) and announces each new one in the summary of a gradient.
+The group's first member makes the plans (`ExchangeControl`) and announces each new one in the summary of a gradient.
+The gradient's memory outlives a regrouping; plans and residuals do not.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from hpcps.compression.rules import AUTO
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.events import NotFiniteEvent
 from hpcps.exchange.devices import ResponseTarget
-from hpcps.exchange.member import Batch, NodeMemory, Round
+from hpcps.exchange.member import AllReduce, Batch, NodeMemory, Round
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.planner import find_topology
 from hpcps.policy.remeasure import RoundTimes
 from hpcps.transport.base import Place
 from hpcps.worker.client import Array, RequestHandle, WorkerClient
-from hpcps.worker.exchange_control import ExchangeControl, SegmentRule
+from hpcps.worker.exchange_control import ExchangeControl, ExchangeUse, SegmentRule
 
 __all__ = ["NUM_FACTS", "Batch", "ExchangePlan", "GroupExchange"]
 
@@ -41,85 +42,116 @@ class _Segment:
 
     rule: SegmentRule
     gradient: Array
-    residual: Array | None
-    places: tuple[Place, Place]
+    place: Place
+    residual: Array | None = None
+    residual_place: Place = _NOWHERE
     memory: NodeMemory | None = None
     """The buffers of all workers on the node, once they are mapped."""
 
 
 class GroupExchange:
-    """The gradient exchange of a single group of all workers.
+    """The gradient exchange of this worker's group. A rank has one plan installed: that of the last `replan`.
 
     Args:
         client: this worker's client.
-        is_trial: whether the exchange is only used to time a reduction.
+        use: what the sums are for; by default an optimizer on the workers.
 
     Attributes:
-        wants_links: whether a lossy codec, an emulated link or one-sided pushes are configured. If all workers share
-            one host, each then acts as a separate host.
-        plan: the current plan; None before the first gradient.
+        is_separate: each member acts as a separate host although all share one, so that a lossy codec, an emulated
+            link or one-sided pushes take effect.
+        plan: the current plan; None before the group's first gradient.
+        all_reduce: sums the chunks of later plans if the reduction is ``torch``.
     """
 
-    def __init__(self, client: WorkerClient, *, is_trial: bool = False) -> None:
+    def __init__(self, client: WorkerClient, use: ExchangeUse | None = None) -> None:
+        self.use = use or ExchangeUse()
+        self.all_reduce: AllReduce | None = None
         self._client = client
         self._channel = client.channel
-        self._transport = transport = client.channel.transport
+        self._transport = client.channel.transport
         self._member = client.channel.exchange.member
-        config = client.config
-        workers = client.roles.workers
-        codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
-        is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
-        self.wants_links = transport.link.emulated_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
-        is_separate = self.wants_links and not client.spans_hosts(workers)
-        self._memory_of: Callable[[int], int] = (lambda rank: rank) if is_separate else transport.memory_of
-        self._nodes = find_topology(workers, (), self._memory_of).nodes
-        self._node = next(node for node in self._nodes if client.rank in node)
-        is_first = client.rank == workers[0]
-        self._control = ExchangeControl(client, self._memory_of, is_trial=is_trial) if is_first else None
         self._segments: list[_Segment] = []
-        self.plan: ExchangePlan | None = None
         self._round: Round | None = None
-        self._last: Round | None = None
         self.handle: RequestHandle | None = None
         """The handle of the current round."""
         self._num_rounds = 0
         self._warned_not_finite = False
+        self.join_group()
+
+    def join_group(self) -> None:
+        """Start anew in the client's current group, without a plan or residuals. No round may be in flight."""
+        client = self._client
+        config = client.config
+        self._members = client.group.workers
+        self._num_regroupings = client.num_regroupings
+        codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
+        is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
+        wants_links = self._transport.link.emulated_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
+        wants_links &= not self.use.is_followed_by_pushes(client)  # the pushes show these effects
+        memory_of = self._transport.memory_of
+        if wants_links and not client.spans_hosts(self._members):
+            memory_of = _own_memory
+        self._nodes = find_topology(self._members, (), memory_of).nodes
+        self._node = next(node for node in self._nodes if client.rank in node)
+        self.is_separate = wants_links and len(self._nodes) == len(self._members)
+        self._control = ExchangeControl(client, memory_of, use=self.use) if client.rank == self._members[0] else None
+        self.plan: ExchangePlan | None = None
+        self._last: Round | None = None
+        for each in self._segments:
+            each.memory = None
+            if each.residual is not None:
+                each.residual.fill(0)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the groups are still those of the last `join_group`."""
+        return self._num_regroupings == self._client.num_regroupings
+
+    @property
+    def reduction(self) -> str:
+        """The group's value of ``comm.reduce``. A resume may change it before the first gradient."""
+        return self.use.trial_of or self._client.reduction(self.use.optimizer_on)
 
     @property
     def is_collective(self) -> bool:
-        """Whether MPI sums the gradients, uncompressed. A resume may change this before the first gradient."""
-        return self._client.sums_by_mpi("workers")
+        """Whether MPI or gloo sums the gradients, uncompressed."""
+        return self.reduction == "mpi" or self.all_reduce is not None
 
     @property
     def nodes(self) -> tuple[tuple[int, ...], ...]:
-        """The world ranks of the workers that sum in shared memory, per node."""
-        return tuple((rank,) for rank in self._client.roles.workers) if self.is_collective else self._nodes
+        """The world ranks of the members that sum in shared memory, per node."""
+        return tuple((rank,) for rank in self._members) if self.is_collective else self._nodes
+
+    @property
+    def backward_s(self) -> float:
+        """The time from the first chunk of the last gradient to its last chunk; 0 before the plan's first gradient."""
+        return 0.0 if self._last is None else self._last.ready[-1][0] - self._last.ready[0][0]
 
     def segment(self, number: int, rule: SegmentRule) -> Array:
         """Return a segment's host gradient. The next unused number creates a segment, which the next plan covers."""
         if number == len(self._segments):
-            has_residual = (
-                rule.codec != "none" and self._client.config.compression.error_feedback and len(self._nodes) > 1
-            )
             gradient, place = self._allocate(rule)
-            is_first = self._client.rank == self._node[0]
-            residual, other = self._allocate(rule) if has_residual and is_first else (None, _NOWHERE)
-            self._segments.append(_Segment(rule=rule, gradient=gradient, residual=residual, places=(place, other)))
+            self._segments.append(_Segment(rule=rule, gradient=gradient, place=place))
         return self._segments[number].gradient
 
     def replan(self, ready_at: Callable[[int, int, int], int], *, as_one_node: bool = False) -> ExchangePlan:
-        """Agree on a new plan. No round may be in flight. Collective over the workers.
+        """Agree on a new plan. No round may be in flight. Collective over the group.
 
         Args:
             ready_at: see `make_plan`.
-            as_one_node: whether NCCL sums over all workers.
+            as_one_node: whether NCCL sums over the whole group.
         """
         self._attach()
         decided = b""
         if self._control is not None:
+            library = ""
+            if as_one_node:
+                library = "nccl"
+            elif self.is_collective:
+                library = "mpi" if self.all_reduce is None else "gloo"
             rules = [each.rule for each in self._segments]
-            decided = msgspec.msgpack.encode(self._control.install(rules, ready_at, as_one_node=as_one_node))
-        self.plan = msgspec.msgpack.decode(self._client.broadcast_bytes(decided), type=ExchangePlan)
+            decided = msgspec.msgpack.encode(self._control.install(rules, ready_at, library=library))
+        self.plan = msgspec.msgpack.decode(self._client.broadcast_bytes(decided, everyone=False), type=ExchangePlan)
         if not as_one_node:
             self._configure(self.plan)
         self._last = None
@@ -127,13 +159,20 @@ class GroupExchange:
 
     # --- one gradient ----------------------------------------------------------------------------------
 
-    def submit(self, batch: Batch, *, is_node_sum: bool = False, target: ResponseTarget | None = None) -> None:
+    def submit(
+        self,
+        batch: Batch,
+        *,
+        is_node_sum: bool = False,
+        target: ResponseTarget | None = None,
+        on_sum: Callable[[int], None] | None = None,
+    ) -> None:
         """Submit chunks that are ready. The first batch of a gradient begins its `Round`."""
         if self._round is None:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
             self.handle = RequestHandle(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
             finish = partial(self._channel.finish, self.handle)
-            self._round = Round(finish=finish, is_node_sum=is_node_sum, target=target)
+            self._round = Round(finish=finish, is_node_sum=is_node_sum, target=target, on_sum=on_sum)
             self._transport.call(partial(self._member.begin, self._round))
         self._transport.call(partial(self._member.submit, batch))
 
@@ -181,10 +220,10 @@ class GroupExchange:
 
     def own_residual(self, segment: int) -> Array | None:
         """Return the node's residual of a segment if this worker holds it."""
-        return self._segments[segment].residual
+        return self.residual(segment) if self._client.rank == self._node[0] else None
 
     def response_residual(self, segment: int) -> Array | None:
-        """Return the aggregators' residual of a segment; None if it is zero or this is not the first worker."""
+        """Return the aggregators' residual of a segment; None if it is zero or this is not the first member."""
         return None if self._control is None else self._control.response_residual(segment)
 
     def add_residuals(self, own: dict[int, Array], response: dict[int, Array]) -> None:
@@ -194,14 +233,14 @@ class GroupExchange:
             for segment, values in own.items() if self._node.index(self._client.rank) == turn else ():
                 if (residual := self.residual(segment)) is not None:
                     residual += values
-            self._client.wait_for_workers("the other workers to restore their residuals")
+            self._client.gather_group([0.0], "the other workers to restore their residuals")
         if self._control is not None:
             self._control.keep_response_residuals(response)
 
     def drop_residuals(self) -> None:
-        """Zero this delegate's residuals and, on the first worker, those of responses. No round may be in flight."""
+        """Zero this delegate's residuals and, on the first member, those of responses. No round may be in flight."""
         plan = self.plan
-        if plan is None or len(plan.nodes) == 1:
+        if plan is None or len(plan.nodes) == 1 or not self.is_current:
             return
         node = plan.node_of(self._client.rank)
         for number, chunk in enumerate(plan.chunks):
@@ -214,24 +253,33 @@ class GroupExchange:
     # --- internals -------------------------------------------------------------------------------------
 
     def _allocate(self, rule: SegmentRule) -> tuple[Array, Place]:
-        if len(self._node) == 1:
+        """Allocate shared memory if the host has another rank that may read it, in this group or a later one."""
+        client = self._client
+        readers = client.roles.workers + (client.roles.servers if rule.shards else ())
+        if all(client.spans_hosts((client.rank, rank)) for rank in readers if rank != client.rank):
             return np.zeros(rule.numel, rule.dtype), _NOWHERE
         shared, place = self._transport.share(rule.numel * np.dtype(rule.dtype).itemsize)
         return shared.view(rule.dtype), place
 
     def _attach(self) -> None:
-        """Map the new segments of the other workers on this node. Collective over the workers."""
+        """Map the new segments of the other workers on this node. Collective over the group."""
         new = [each for each in self._segments if each.memory is None]
-        row = [float(number) for each in new for place in each.places for number in place]
-        rows = self._client.gather([*row, 0.0], "the other workers to plan the exchange")[:, :-1]
+        holds_residuals = self._client.rank == self._node[0] and len(self._nodes) > 1
+        holds_residuals &= self._client.config.compression.error_feedback
+        row: list[float] = []
+        for each in new:
+            if holds_residuals and each.rule.codec != "none" and each.residual is None:
+                each.residual, each.residual_place = self._allocate(each.rule)
+            row += [*each.place, *(each.residual_place if holds_residuals else _NOWHERE)]
+        rows = self._client.gather_group([*row, 0.0], "the other workers to plan the exchange")[:, :-1]
         places = rows.astype(np.int64).reshape(len(rows), len(new), 2, len(_NOWHERE))
-        local = places[[self._client.roles.workers.index(rank) for rank in self._node]].tolist()
+        local = places[[self._members.index(rank) for rank in self._node]].tolist()
         for number, each in enumerate(new):
             gradients = [
                 each.gradient if rank == self._client.rank else self._map(each, Place(*published[number][0]))
                 for rank, published in zip(self._node, local, strict=True)
             ]
-            residual = each.residual
+            residual = each.residual if holds_residuals else None
             place = Place(*local[0][number][1])
             if residual is None and place != _NOWHERE:
                 residual = self._map(each, place)
@@ -247,12 +295,12 @@ class GroupExchange:
         handle = RequestHandle()
 
         def configure() -> None:
-            self._member.configure(plan, memory)
+            self._member.configure(plan, memory, self.all_reduce)
             self._channel.finish(handle)
 
         self._transport.call(configure)
         self._client.control.wait("the progress thread to install the plan", handles=(handle,))
-        self._client.wait_for_workers("the other workers to install the plan")
+        self._client.gather_group([0.0], "the other workers to install the plan")
 
     def _note_not_finite(self, ended: Round) -> None:
         for segment, count in ended.num_not_finite.items():
@@ -260,3 +308,7 @@ class GroupExchange:
             if not self._warned_not_finite:
                 self._warned_not_finite = True
                 logger.warning("%d gradient elements are not finite; they are sent but not added to residuals", count)
+
+
+def _own_memory(rank: int) -> int:
+    return rank

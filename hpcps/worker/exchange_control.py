@@ -1,4 +1,4 @@
-"""Plans the two-hop exchange on the first worker: measures the hosts, runs the policies and installs the plan.
+"""Plans a group's exchange on its first member: measures the hosts, runs the policies and installs the plan.
 
 All ranks must follow the same plan, so one worker makes it. After each round it checks whether the links need a new
 measurement, other servers are in use, or other codecs would be faster. A new plan is installed between two gradients,
@@ -12,21 +12,21 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from hpcps.compression.costs import try_codec
 from hpcps.compression.limits import CodecLimits
-from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs
+from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs, fit_slowdown
 from hpcps.compression.rules import AUTO, auto_candidates
 from hpcps.compression.tuner import Candidate, CodecTuner
-from hpcps.core.codecs import CodecSpec
+from hpcps.core.codecs import CODECS, CodecSpec
 from hpcps.core.events import ExchangeEvent
-from hpcps.core.layout import WIRE_DTYPES
+from hpcps.core.layout import WIRE_DTYPES, Shard
 from hpcps.exchange.endpoint import GetResiduals, Install, SetResiduals
-from hpcps.exchange.plan import ExchangePlan, Segment
-from hpcps.exchange.planner import Topology, find_topology, make_collective_plan, make_plan, payload_bytes, volume_of
+from hpcps.exchange.plan import Chunk, ExchangePlan, Segment
+from hpcps.exchange.planner import Topology, group_topology, make_collective_plan, make_plan, payload_bytes, volume_of
 from hpcps.policy.chunk_placement import HostRates, Placement, Volume
 from hpcps.policy.cost_model import ring_seconds
 from hpcps.policy.remeasure import KEPT_ROUNDS, RemeasureLinks, RoundTimes
@@ -34,7 +34,7 @@ from hpcps.policy.routing import SIMILAR_FACTOR
 from hpcps.transport.base import NO_BYTES
 from hpcps.worker.client import Array, WorkerClient
 
-__all__ = ["ExchangeControl", "SegmentRule"]
+__all__ = ["ExchangeControl", "ExchangeUse", "SegmentRule"]
 
 logger = logging.getLogger(__name__)
 
@@ -43,29 +43,52 @@ _TRIAL_ELEMS = 1 << 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SegmentRule:
-    """Size and dtype of a segment, and its compression rule: a codec or ``auto``."""
+    """Size and dtype of a segment, its compression rule (a codec or ``auto``), and its shards if it is pushed."""
 
     numel: int
     dtype: str
     codec: str
+    shards: Sequence[Shard] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeUse:
+    """What a group's sums are for.
+
+    Args:
+        optimizer_on: ``workers`` or ``servers``.
+        is_sharded: only the member that pushes a shard needs its sum.
+        trial_of: the reduction that is being timed, as a value of ``comm.reduce``; empty in training.
+    """
+
+    optimizer_on: str = "workers"
+    is_sharded: bool = False
+    trial_of: str = ""
+
+    def is_followed_by_pushes(self, client: WorkerClient) -> bool:
+        """Whether the group also pushes gradients or changes to the servers."""
+        return self.optimizer_on == "servers" or len(client.grouping.groups) > 1
 
 
 class ExchangeControl:
-    """Makes the exchange plans for all workers.
+    """Makes the exchange plans for the current group.
 
     Args:
         client: this worker's client.
         memory_of: maps a rank to an id that all ranks of its node share.
-        is_trial: if set, plans are not reported.
+        use: what the sums are for.
 
     Attributes:
         wants_plan: whether a new plan follows the next gradient.
     """
 
-    def __init__(self, client: WorkerClient, memory_of: Callable[[int], int], *, is_trial: bool = False) -> None:
+    def __init__(self, client: WorkerClient, memory_of: Callable[[int], int], *, use: ExchangeUse) -> None:
         self._client = client
         self._ask = client.links.ask
-        self._is_trial = is_trial
+        self._use = use
+        self._is_pushed = use.is_followed_by_pushes(client)
+        self._library = ""
+        """``mpi``, ``gloo`` or ``nccl`` if one of them sums the chunks."""
         self._config = client.config
         self._memory_of = memory_of
         self._remeasure = RemeasureLinks()
@@ -82,6 +105,7 @@ class ExchangeControl:
         self._pending_residuals: dict[int, Array] = {}
         """Response residuals that no aggregator currently holds, by segment."""
         self._num_rounds = 0
+        self._slowdown = 1.0
         self._held_until = 0
         """The round before which the push codecs alone do not change again."""
         self._wants_rates = self.wants_plan = self._has_links = False
@@ -112,17 +136,25 @@ class ExchangeControl:
             self._apply_limits()
 
     def install(
-        self, rules: Sequence[SegmentRule], ready_at: Callable[[int, int, int], int], *, as_one_node: bool
+        self, rules: Sequence[SegmentRule], ready_at: Callable[[int, int, int], int], *, library: str
     ) -> ExchangePlan:
-        """Make a plan, and return it once all aggregators have installed it and hold their chunks' residuals."""
+        """Make a plan, and return it once all aggregators have installed it and hold their chunks' residuals.
+
+        Args:
+            rules: the gradient's segments.
+            ready_at: see `make_plan`.
+            library: ``mpi``, ``gloo`` or ``nccl`` if it sums over the whole group; empty for two hops.
+        """
         for segment in range(len(self._rules)):
             if (residual := self.response_residual(segment)) is not None:
                 self._pending_residuals[segment] = residual
         before = self._topology
-        self._rules = tuple(rules)
-        self._topology = (
-            Topology(nodes=(self._client.roles.workers,), servers=()) if as_one_node else self._find_topology()
-        )
+        self._library = library
+        members = self._client.group.workers
+        # On one host only the pushes have a link to save.
+        is_plain = library or (self._is_pushed and not self._client.crosses_network(members))
+        self._rules = tuple(replace(rule, codec="none") if is_plain else rule for rule in rules)
+        self._topology = Topology(nodes=(members,), servers=()) if library == "nccl" else self._find_topology()
         if len(self._topology.nodes) > 1 and (self._wants_rates or self._topology != before):
             self._measure(is_new=self._topology != before)
         self._plan, placement = self._make_plan(ready_at)
@@ -131,7 +163,7 @@ class ExchangeControl:
         self._give_response_residuals(self._plan)
         self._remeasure.note_plan()
         self._wants_rates = self.wants_plan = False
-        if not self._is_trial:
+        if not self._use.trial_of:
             self._report(self._plan, placement.fractions, placement.seconds)
         return self._plan
 
@@ -139,11 +171,22 @@ class ExchangeControl:
         segments = self._segments(self._auto)
         comm = self._config.comm
         num_nodes = len(self._topology.nodes)
-        if self._client.sums_by_mpi("workers"):
-            plan = make_collective_plan(
-                self._client.roles.workers, segments, ready_at=ready_at, most_bytes=comm.shard_bytes
-            )
+        shards = [
+            Chunk(number, shard.begin, shard.begin + shard.numel, shard=shard.key, owner=self._client.owner(shard.key))
+            for number, rule in enumerate(self._rules)
+            for shard in rule.shards
+        ]
+        if self._library in ("mpi", "gloo"):
             ring_s = ring_seconds(self._rates[:num_nodes], volume_of(segments, 0).raw_bytes)
+            plan = make_collective_plan(
+                self._client.group.workers,
+                segments,
+                ready_at=ready_at,
+                most_bytes=comm.shard_bytes,
+                shards=shards,
+                is_sharded=self._use.is_sharded,
+                busy_s=ring_s,
+            )
             return plan, Placement(fractions=(0.0,) * len(self._topology.hosts), seconds=ring_s)
         return make_plan(
             self._topology,
@@ -154,6 +197,8 @@ class ExchangeControl:
             error_feedback=self._config.compression.error_feedback,
             checksum=comm.checksum,
             one_sided=self._client.is_exchange_one_sided,
+            shards=shards,
+            is_sharded=self._use.is_sharded,
         )
 
     # --- residuals of responses --------------------------------------------------------------------------
@@ -211,16 +256,27 @@ class ExchangeControl:
 
     def _find_topology(self) -> Topology:
         """Only servers that hold shards aggregate, so that ``job.use_servers`` frees the others."""
-        roles = self._client.roles
-        servers = set(self._client.roles.servers)
-        if self._client.registered:
-            servers = {roles.servers[shard.server] for shard in self._client.route.shards}
-        return find_topology(roles.workers, servers, self._memory_of)
+        client = self._client
+        roles = client.roles
+        groups = [group.workers for group in client.grouping.groups]
+        servers = set(roles.servers)
+        if client.registered:
+            servers = {roles.servers[shard.server] for shard in client.route.shards}
+        # Pushes of gradients that overlap with the next sum need the servers' links for themselves.
+        are_busy = self._use.optimizer_on == "servers" and (len(groups) > 1 or self._config.overlap > 0)
+        may_be_far = len(groups) > 1 and client.has_racks
+        if are_busy or may_be_far or self._use.is_sharded:
+            servers = set()
+        # Groups see a new route at different times, so their servers are assigned without regard to it.
+        found = group_topology(groups, client.group.index, roles.servers, self._memory_of)
+        hosts = (tuple(rank for rank in host if rank in servers) for host in found.servers)
+        return replace(found, servers=tuple(filter(None, hosts)))
 
     def _measure(self, *, is_new: bool) -> None:
         links = self._client.links
         known = [] if is_new else [each.link_bytes_per_s for each in self._rates]
-        self._has_links, self._rates = links.has_links(self._topology), links.rates(self._topology, again=not is_new)
+        self._has_links = links.has_links(self._topology)
+        self._rates = links.rates(self._topology, again=not is_new, reports=not self._is_pushed)
         if self._has_links:
             pairs = zip(known, (each.link_bytes_per_s for each in self._rates), strict=False)
             changed = is_new or any(max(a / b, b / a) > SIMILAR_FACTOR for a, b in pairs)
@@ -247,11 +303,16 @@ class ExchangeControl:
         return segments
 
     def _usable(self, codec: str) -> str:
-        usable, why = self._limits.decide(codec)
-        if why and why not in self._warned:
+        usable, why = self._limited(codec)
+        if why and not self._is_pushed and why not in self._warned:
             self._warned.add(why)
             logger.warning("gradients are sent as %s: %s; --optimizer-on servers would keep %s", usable, why, codec)
         return usable
+
+    def _limited(self, codec: str) -> tuple[str, str]:
+        if self._is_pushed and CODECS[CodecSpec.parse(codec).codec].needs_feedback:
+            return "int8", "the pushes already hold back most of each gradient"
+        return self._limits.decide(codec)
 
     def _apply_limits(self) -> None:
         if self._plan is not None and self._segments(self._auto) != list(self._plan.segments):
@@ -270,15 +331,17 @@ class ExchangeControl:
         left = [*itertools.accumulate(chunk.end - chunk.begin for chunk in reversed(plan.chunks))][::-1]
         begins = [0, *(stop for _, stop in ready[:-1])]
         current = self._auto or LinkCodecs(push=("none",) * num_nodes, response="none")
+        backlog = [(ready[-1][0] - at_s, left[begin] / left[0]) for (at_s, _), begin in zip(ready, begins, strict=True)]
+        if current.response == "none" and self._has_links:
+            self._slowdown = fit_slowdown(backlog, busy_s=plan.busy_s, wait_s=usual.wait_s)
         facts = ExchangeFacts(
             hosts=self._rates,
             others=Volume(
                 raw_bytes=fixed.raw_bytes + 4 * numel, push_bytes=fixed.push_bytes, response_bytes=fixed.response_bytes
             ),
             candidates=self._candidates(numel),
-            backlog=[
-                (ready[-1][0] - at_s, left[begin] / left[0]) for (at_s, _), begin in zip(ready, begins, strict=True)
-            ],
+            backlog=backlog,
+            slowdown=self._slowdown,
             compute_s=max(0.0, usual.step_s - usual.wait_s),
         )
         self._tuner.current, _ = self._limits.decide(self._tuner.current)  # a replacement inherits the hold
@@ -294,7 +357,7 @@ class ExchangeControl:
         """Return the codecs that ``auto`` may choose, with their cost on this host."""
         config = self._config.compression
         found = []
-        for name in dict.fromkeys(self._limits.decide(str(each))[0] for each in auto_candidates(config, "float32")):
+        for name in dict.fromkeys(self._limited(str(each))[0] for each in auto_candidates(config, "float32")):
             spec = CodecSpec.parse(name)
             if name not in self._trials:
                 trial = try_codec(spec, np.random.default_rng(0).standard_normal(_TRIAL_ELEMS, np.float32))
@@ -325,6 +388,7 @@ class ExchangeControl:
                 reason=self._reason,
                 is_collective=plan.is_collective,
                 num_racks=len(plan.racks),
+                library=self._library,
             )
         )
         self._reason = "other parameters are trained"

@@ -36,7 +36,7 @@ _UNKNOWN_BYTES_PER_S = 1e9
 
 
 class LinkSurvey:
-    """Runs on the first worker only; the progress threads of the other ranks respond.
+    """Runs on the first member of a group; the progress threads of the other ranks respond.
 
     Args:
         channel: this rank's channel.
@@ -85,14 +85,19 @@ class LinkSurvey:
         memories = {transport.memory_of(host[0]) for host in topology.hosts}
         return len(memories) > 1 or bool(self._emulated or transport.declared_bytes_per_s())
 
-    def rates(self, topology: Topology, *, again: bool = False) -> list[HostRates]:
-        """Return the rates of a topology's hosts (at least two), measured on the first call or if ``again``."""
+    def rates(self, topology: Topology, *, again: bool = False, reports: bool = True) -> list[HostRates]:
+        """Return the rates of a topology's hosts (at least two), measured on the first call or if ``again``.
+
+        ``reports`` must be False for a part of the job's hosts, which the coordinator would take for the whole cluster.
+        """
         if not self.has_links(topology):
             return [HostRates(link_bytes_per_s=_UNKNOWN_BYTES_PER_S)] * len(topology.hosts)
         if again or topology not in self._known:
             began_s = time.monotonic()
             rates = self._known[topology] = self._measure(topology)
             self.cost_s = time.monotonic() - began_s
+            if not reports:
+                return rates
             uplinks = {each.rack: each.uplink_bytes_per_s for each in rates if math.isfinite(each.uplink_bytes_per_s)}
             self._report(
                 TopologyEvent(

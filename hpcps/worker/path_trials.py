@@ -1,7 +1,7 @@
 """Start-up benchmarks that choose the transport for pushes and the reduction within a group.
 
-Each trial runs the same code as training. Every function is collective over the workers and returns the same result on
-all of them; the first worker reports it.
+Each trial runs the same code as training. Unless it says otherwise, a function is collective over the workers and
+returns the same result on all of them; the first worker reports it.
 """
 
 from __future__ import annotations
@@ -20,16 +20,17 @@ from hpcps.core.units import KiB, MiB, format_bit_rate
 from hpcps.exchange.planner import find_topology
 from hpcps.policy.chunk_placement import chunk_bytes
 from hpcps.policy.paths import choose_path
-from hpcps.policy.routing import MAX_OWNERS
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
-from hpcps.worker.exchange_control import SegmentRule
+from hpcps.worker.exchange_control import ExchangeUse, SegmentRule
 from hpcps.worker.link_survey import PROBE_SENDERS
 
 __all__ = [
     "Staging",
     "choose_exchange",
+    "choose_nccl",
     "choose_push_transport",
+    "may_choose_nccl",
     "choose_shard_sums",
     "restore_reductions",
     "spans_hosts",
@@ -39,12 +40,13 @@ __all__ = [
 logger = logging.getLogger(__name__)
 
 TorchTrial = Callable[[int], Callable[[], None]]
-"""Returns a function that all-reduces this many bytes through a DDP script's process group."""
+"""Returns a function that all-reduces this many bytes by NCCL or gloo."""
 
 _KEPT = "same as before the checkpoint, to keep the rounding"
+_TRIAL = "the trial of a reduction"
+_NCCL_GROUP = "ranks "
+"""Begins the key of a group's choice for or against NCCL in `WorkerCollectives.reductions`."""
 _OVER_UPLINK = "rma", "the uplink is the limit"
-_LOCAL_MPI_FACTOR = 2.0
-"""With local steps MPI must win by this much: the ring overlaps better with backward, which a trial lacks."""
 _BREAK_EVEN_BYTES_PER_S = 10e9 / 8
 """The link rate above which encoding on the CPU takes longer than it saves; from ``make bench ONLY=cpu``."""
 _NUM_TRIALS = 2
@@ -56,7 +58,7 @@ _LEAST_TRIAL_BYTES, _MOST_TRIAL_BYTES = 256 * KiB, 32 * MiB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Staging:
-    """What the exchange costs on a GPU, and a script's own process group does not.
+    """What the exchange costs on a GPU, and NCCL does not.
 
     Args:
         trial: returns a function that copies this many bytes to the host and back.
@@ -76,16 +78,28 @@ def choose_exchange(
     on_gpu: bool = False,
     torch_trial: TorchTrial | None = None,
     staging: Staging | None = None,
+    open_gloo: Callable[[], TorchTrial | None] | None = None,
+    place: str = "workers",
 ) -> list[PathEvent]:
-    """For an optimizer on the workers, choose between MPI and two hops, and the transport of the first hop.
+    """Choose how groups sum their gradients, and the transport of the first of two hops.
 
-    With ``torch_trial``, the process group of a DDP script competes too, and is preferred.
+    Args:
+        client: this worker's client.
+        model_bytes: the size of the gradient.
+        on_gpu: this worker computes on a GPU.
+        torch_trial: the process group of a DDP script, which competes with MPI and two hops and is preferred.
+        staging: the further costs of these two on a GPU.
+        open_gloo: forms the gloo group that competes for a native script on CPUs; returns None if that fails.
+        place: where the optimizer runs.
     """
     staging = staging or Staging()
     if why_torch := _why_only_torch(client, staging, has_process_group=torch_trial is not None):
-        client.reductions["workers"] = "torch"
-        return [_report(client, PathEvent(what="reduction", chosen="torch", reason=why_torch), "workers")]
-    _warn_of_fast_links(client)
+        client.reductions[place] = "torch"
+        if open_gloo is not None and place == "workers":
+            _warn_of_unused_codec(client, "NCCL and gloo")
+        return [_report(client, PathEvent(what="reduction", chosen="torch", reason=why_torch), place)]
+    if place == "workers":
+        _warn_of_fast_links(client)
     roles = client.roles
     memory_of = client.channel.transport.memory_of
     transport, why_transport = _given_transport(client)
@@ -93,7 +107,7 @@ def choose_exchange(
     if not topology.servers and (not transport or (transport == "rma" and len(topology.nodes) > 1)):
         transport = "p2p"
         why_transport = "no server sums gradients, so nothing is pushed into a window"
-    reduction, why_reduction = _given_reduction(client, "workers")
+    reduction, why_reduction = _given_reduction(client, place)
     if client.has_racks and not reduction:  # a trial would take seconds over a slow uplink
         reduction = "servers"
         why_reduction = "only two hops cross each uplink once"
@@ -103,11 +117,15 @@ def choose_exchange(
     if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
         reduction = "servers"
         why_reduction = "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
-    paths = [] if reduction == "mpi" else [transport] if transport else ["rma", "p2p"]
+    if place == "servers" and not transport:  # the pushes have just had their own trial
+        transport = "rma" if client.gather([bool(client.channel.put_targets)], _TRIAL).any() else "p2p"
+    if open_gloo and not reduction and _may_use_torch(client) and not client.gather([on_gpu], _TRIAL).any():
+        torch_trial = open_gloo()
+    paths = [] if reduction in ("mpi", "torch") else [transport] if transport else ["rma", "p2p"]
     paths += [] if reduction == "servers" else ["mpi"]
     rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), paths) if paths[1:] else ({}, 0.0)
     events = []
-    if reduction != "mpi":
+    if reduction not in ("mpi", "torch"):
         compared = {} if transport else {name: rates[name] for name in ("rma", "p2p")}
         if compared:
             transport, why_transport = choose_path(compared, blocked_frac=blocked_frac)
@@ -118,22 +136,47 @@ def choose_exchange(
     if compared:
         reduction, why_reduction = choose_path(compared)
     if torch_trial is not None and _may_use_torch(client):
-        is_one_sided = reduction == "servers" and transport == "rma"
-        pair = _time_against_torch(client, model_bytes, "rma" if is_one_sided else reduction, torch_trial)
+        path = transport if reduction == "servers" else reduction
         has_gpu = client.gather([on_gpu], "the other workers' devices").any()
-        own_rate = _with_staging(client, pair[1], model_bytes, staging) if has_gpu else pair[1]
-        compared = {**compared, "torch": pair[0], reduction: own_rate}
-        reduction, why_reduction = choose_path({"torch": pair[0], reduction: own_rate})
+        torch_rate, own_rate = _time_against_torch(
+            client, model_bytes, path, torch_trial, staging=staging if has_gpu else None, own_rate=rates.get(path)
+        )
+        compared = {**compared, "torch": torch_rate, reduction: own_rate}
+        # In a tie, a script keeps the library that it was written for.
+        names = ("torch", reduction) if open_gloo is None else (reduction, "torch")
+        reduction, why_reduction = choose_path({name: compared[name] for name in names})
         events = [] if reduction == "torch" else events
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
-    if reduction == "mpi" and client.config.compression.may_be_lossy() and client.rank == roles.workers[0]:
-        logger.warning(
-            "gradients are sent uncompressed while the workers run the optimizer, because MPI cannot sum encoded"
-            " payloads; comm.reduce=auto would compress them"
-        )
-    client.reductions["workers"] = reduction
+    if reduction == "mpi" and place == "workers":
+        _warn_of_unused_codec(client, "MPI")
+    if why_reduction != ONE_HOST or not client.spans_hosts(roles.workers) or len(client.grouping.groups) == 1:
+        client.reductions[place] = reduction  # otherwise later groups may span hosts, and need the trial
     client.is_exchange_one_sided = transport == "rma"
-    return [_report(client, event, "workers") for event in events]
+    return [_report(client, event, place) for event in (events if place == "workers" else events[-1:])]
+
+
+def may_choose_nccl(client: WorkerClient) -> bool:
+    """Whether the settings let NCCL compete for a native script's group on several hosts. Not collective."""
+    is_whole_over_uplink = client.has_racks and len(client.grouping.groups) == 1
+    is_free = _may_use_torch(client) and not (client.config.ddp or is_whole_over_uplink)
+    return is_free and spans_hosts(client) and client.spans_hosts(client.group.workers)
+
+
+def choose_nccl(client: WorkerClient, model_bytes: int, *, trial: TorchTrial, staging: Staging, place: str) -> bool:
+    """Return whether NCCL sums over this group's hosts, by the trial of a DDP script. Collective over the group.
+
+    The choice is kept for these members, also in checkpoints.
+    """
+    name = f"{_NCCL_GROUP}{list(client.group.workers)}"
+    if not client.gather_group([name in client.reductions], _TRIAL).all():
+        other = client.reduction(place)
+        path = "rma" if other == "servers" and client.is_exchange_one_sided else other
+        pair = _time_against_torch(client, model_bytes, path, trial, staging=staging, everyone=False)
+        rates = dict(zip(("torch", other), pair, strict=True))
+        client.reductions[name], reason = choose_path(rates)
+        event = PathEvent(what="reduction", chosen=client.reductions[name], bytes_per_s=rates, reason=reason)
+        _report(client, event, place)
+    return client.reductions[name] == "torch"
 
 
 def choose_push_transport(client: WorkerClient) -> PathEvent:
@@ -160,35 +203,30 @@ def choose_push_transport(client: WorkerClient) -> PathEvent:
 
 
 def choose_shard_sums(client: WorkerClient, model_bytes: int, *, all_members: bool) -> PathEvent:
-    """For an optimizer on the servers, choose whether groups sum by MPI collectives or by a ring.
+    """For an optimizer on the servers, choose whether groups sum by MPI collectives or in two hops.
 
     Args:
         client: this worker's client.
         model_bytes: the size of the gradient.
         all_members: whether every member needs the sums, not only each shard's owner.
     """
-    (chosen, reason) = _given_reduction(client, "servers")
-    rates = dict[str, float]()
-    if not chosen:
-        rates = _time_shard_sums(client, _trial_bytes(client, model_bytes), all_members=all_members)
-        chosen, reason = choose_path(rates)
-        if chosen == "mpi" and client.grouping.period and rates["mpi"] < _LOCAL_MPI_FACTOR * rates["servers"]:
-            chosen = "servers"
-            reason = "it overlaps better with backward"
-    if reason != ONE_HOST:  # later groups may span hosts
-        client.reductions["servers"] = chosen
-    return _report(client, PathEvent(what="reduction", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
+    if all_members:
+        return choose_exchange(client, model_bytes, place="servers")[-1]
+    chosen, reason = _given_reduction(client, "servers")
+    client.reductions["servers"] = chosen or "servers"
+    reason = reason or "each part goes straight to the member that pushes it"
+    return _report(client, PathEvent(what="reduction", chosen=chosen or "servers", reason=reason), "servers")
 
 
 def restore_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
     """Reuse a checkpoint's reductions, because summation order affects rounding. Call before the first gradient."""
     for place, chosen in saved.items() if client.config.comm.reduce == "auto" else ():
-        if chosen == "mpi" and _why_not_mpi(client, place):
+        if chosen != "servers" and _why_not_mpi(client):
             continue
         client.restored_reductions.add(place)
         before = client.reductions.get(place)
         client.reductions[place] = chosen
-        if chosen != before:
+        if chosen != before and not place.startswith(_NCCL_GROUP):
             _report(client, PathEvent(what="reduction", chosen=chosen, reason=_KEPT), place)
 
 
@@ -226,6 +264,15 @@ def _warn_of_fast_links(client: WorkerClient) -> None:
         )
 
 
+def _warn_of_unused_codec(client: WorkerClient, library: str) -> None:
+    if client.config.compression.may_be_lossy() and client.rank == client.roles.workers[0]:
+        logger.warning(
+            "gradients are sent uncompressed while the workers run the optimizer, because %s cannot sum encoded"
+            " payloads; comm.reduce=auto would compress them",
+            library,
+        )
+
+
 def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:
     event = msgspec.structs.replace(event, optimizer_on=place)
     client.report(event)
@@ -250,7 +297,7 @@ def _given_reduction(client: WorkerClient, place: str) -> tuple[str, str]:
     forced = client.config.comm.reduce
     if forced != "auto":
         return forced, f"comm.reduce={forced}"
-    if obstacle := _why_not_mpi(client, place):
+    if obstacle := _why_not_mpi(client):
         return "servers", obstacle
     if place in client.restored_reductions:
         return client.reductions[place], _KEPT
@@ -262,9 +309,9 @@ def _trial_bytes(client: WorkerClient, model_bytes: int) -> int:
     return int(min(max(4, model_bytes), most)) // 4 * 4
 
 
-def _why_not_mpi(client: WorkerClient, place: str) -> str:
+def _why_not_mpi(client: WorkerClient) -> str:
     reasons = {
-        "MPI cannot sum compressed gradients": place == "workers" and client.config.compression.may_be_lossy(),
+        "MPI cannot sum compressed gradients": client.config.compression.may_be_lossy(),
         "--fault-tolerant cannot abort a large collective that includes a failed rank": client.config.fault_tolerant,
         "emulated links do not slow MPI's collectives": _is_emulated(client),
     }
@@ -293,18 +340,29 @@ def _may_use_torch(client: WorkerClient) -> bool:
     return is_free and not (config.compression.may_be_lossy() or _is_emulated(client))
 
 
-def _time_against_torch(client: WorkerClient, model_bytes: int, path: str, trial: TorchTrial) -> tuple[float, float]:
-    """Measure gradient bytes per second for the script's process group, and for a path of the exchange."""
-    num_bytes = _trial_bytes(client, model_bytes) if spans_hosts(client) else _one_host_trial_bytes(model_bytes)
-    return num_bytes / _best_s(client, trial(num_bytes)), _time_exchanges(client, num_bytes, [path])[0][path]
+def _time_against_torch(
+    client: WorkerClient,
+    model_bytes: int,
+    path: str,
+    trial: TorchTrial,
+    *,
+    staging: Staging | None,
+    own_rate: float | None = None,
+    everyone: bool = True,
+) -> tuple[float, float]:
+    """Measure gradient bytes per second for NCCL or gloo, and for a path of the exchange unless ``own_rate`` is known.
 
-
-def _with_staging(client: WorkerClient, bytes_per_s: float, model_bytes: int, staging: Staging) -> float:
-    """Return the exchange's rate including its copies. They count in full, as they may not overlap with the sums."""
-    num_bytes = _one_host_trial_bytes(model_bytes)
-    copy_s = _best_s(client, staging.trial(num_bytes))
-    widening = float(client.gather([staging.widening], "the trial of a reduction").max())
-    return 1 / (widening * (1 / bytes_per_s + copy_s / num_bytes))
+    The copies of ``staging`` count in full, as they may not overlap with the sums.
+    """
+    copied_bytes = _one_host_trial_bytes(model_bytes)
+    num_bytes = _trial_bytes(client, model_bytes) if spans_hosts(client) else copied_bytes
+    torch_rate = num_bytes / _best_s(client, trial(num_bytes), everyone=everyone)
+    own_rate = own_rate or _time_exchanges(client, num_bytes, [path], everyone=everyone)[0][path]
+    if staging is None:
+        return torch_rate, own_rate
+    copy_s = _best_s(client, staging.trial(copied_bytes), everyone=everyone)
+    widening = float(client.gather([staging.widening], _TRIAL, everyone=everyone).max())
+    return torch_rate, 1 / (widening * (1 / own_rate + copy_s / copied_bytes))
 
 
 def _one_host_trial_bytes(model_bytes: int) -> int:
@@ -328,57 +386,41 @@ def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple
     return {"rma": one_sided, "p2p": two_sided}, flush_s / put_s
 
 
-def _time_exchanges(client: WorkerClient, num_bytes: int, paths: Sequence[str]) -> tuple[dict[str, float], float]:
+def _time_exchanges(
+    client: WorkerClient, num_bytes: int, paths: Sequence[str], *, everyone: bool = True
+) -> tuple[dict[str, float], float]:
     """Measure gradient bytes per second for ``mpi`` or each two-hop transport, and the fraction blocked in Flush."""
-    exchange = GroupExchange(client, is_trial=True)
+    exchange = GroupExchange(client, ExchangeUse(trial_of="servers"))
     rates = {}
     blocked_frac = 0.0
     exchange.segment(0, SegmentRule(numel=num_bytes // 4, dtype="float32", codec="none"))
 
     def run(num_chunks: int) -> None:
         exchange.submit(Batch(stop=num_chunks))
-        client.control.wait("the trial of a reduction", handles=[each for each in (exchange.handle,) if each])
+        client.control.wait(_TRIAL, handles=[each for each in (exchange.handle,) if each])
         exchange.end_round(np.zeros((1, NUM_FACTS)))
 
     for path in paths:
-        client.reductions["workers"] = "mpi" if path == "mpi" else "servers"
+        exchange.use = ExchangeUse(trial_of="mpi" if path == "mpi" else "servers")
         client.is_exchange_one_sided = path == "rma"
         plan = exchange.replan(lambda _, begin, __: begin)
         began_s = time.monotonic()
         before_s = client.channel.transport.flush_s
-        rates[path] = num_bytes / _best_s(client, partial(run, len(plan.chunks)))
+        rates[path] = num_bytes / _best_s(client, partial(run, len(plan.chunks)), everyone=everyone)
         blocked_frac = max(blocked_frac, (client.channel.transport.flush_s - before_s) / (time.monotonic() - began_s))
     client.compression.volume()  # reset the counter, so the trial does not count towards the first step
-    return rates, float(client.gather([blocked_frac], "the trial of a reduction").max())
+    return rates, float(client.gather([blocked_frac], _TRIAL, everyone=everyone).max())
 
 
-def _time_shard_sums(client: WorkerClient, num_bytes: int, *, all_members: bool) -> dict[str, float]:
-    """Measure gradient bytes per second for MPI and for the ring, on all groups at once, in shard-sized buckets."""
-    workers = client.group.workers
-    whole = client.allocate(num_bytes).view(np.float32)
-    shard_bytes = max((shard.num_bytes for shard in client.route.shards), default=0) if client.registered else 0
-    num_buckets = max(min(len(workers), MAX_OWNERS), num_bytes // (shard_bytes or num_bytes))
-    buckets = np.array_split(whole, min(whole.size, num_buckets))
-
-    def run(by_mpi: bool) -> None:
-        handles = [
-            client.channel.sum(bucket, workers[key % len(workers)], all_members=all_members, by_mpi=by_mpi)
-            for key, bucket in enumerate(buckets)
-        ]
-        client.control.wait("the trial of a reduction", handles=handles)
-
-    return {name: whole.nbytes / _best_s(client, partial(run, name == "mpi")) for name in ("mpi", "servers")}
-
-
-def _best_s(client: WorkerClient, run: Callable[[], None]) -> float:
+def _best_s(client: WorkerClient, run: Callable[[], None], *, everyone: bool = True) -> float:
     """Return the best time of the slowest worker. An untimed first run opens connections and touches memory."""
     times_s = []
     for _ in range(1 + _NUM_TRIALS):
-        client.wait_for_workers("the other workers to try a reduction")
+        client.gather([0.0], "the other workers to try a reduction", everyone=everyone)
         began_s = time.monotonic()
         run()
         times_s.append(time.monotonic() - began_s)
-    return float(client.gather(times_s[1:], "the trial of a reduction").max(axis=0).min())
+    return float(client.gather(times_s[1:], _TRIAL, everyone=everyone).max(axis=0).min())
 
 
 def _is_emulated(client: WorkerClient) -> bool:

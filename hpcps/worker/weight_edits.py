@@ -43,6 +43,10 @@ class WeightEdits:
         self._sums = {key: self._sum(key) for key in keys}
         self._num_notes += 1
 
+    def add(self, key: int) -> None:
+        """Checksum a shard whose values have arrived after the last `note`."""
+        self._sums[key] = self._sum(key)
+
     def find(self) -> list[int]:
         """Return the keys of the shards modified since ``note``; all keys if a sampled check finds any change."""
         changed = [key for key, before in self._sums.items() if self._sum(key) != before]

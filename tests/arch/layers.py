@@ -38,12 +38,12 @@ MAY_IMPORT = {
     "torch.trace": "torch.intercept",
     "torch.sharded": "torch.intercept torch.trace",
     "torch.server": "kernels compression protocol torch.device",
-    "torch.model": "protocol worker torch.device torch.state torch.server",
-    "torch.reduce": "kernels compression exchange worker torch.device torch.model",
+    "torch.model": "protocol worker torch.intercept torch.device torch.state torch.server",
+    "torch.reduce": "kernels transport.base compression exchange worker torch.device torch.model",
     "torch.loss": "worker torch.intercept torch.device torch.trace torch.reduce",
     "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",
     "torch.update": "policy compression protocol worker torch.device torch.state torch.server torch.model torch.reduce"
-    " torch.gradient",
+    " torch.intercept torch.gradient",
     "torch.step": "worker torch.intercept torch.device torch.model torch.gradient torch.update",
     "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",

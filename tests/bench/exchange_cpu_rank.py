@@ -17,7 +17,7 @@ from runs import write_result
 import hpcps.torch as ht
 
 NUM_WARMUP = 4
-NUM_TIMED = 12
+NUM_TIMED = 60
 
 
 def busy_s() -> float:

@@ -205,13 +205,14 @@ def run_hpcps(
 # --- steps -------------------------------------------------------------------------------------------
 
 
-def run_setups(setups: list[Setup], log: Path) -> list[Found]:
+def run_setups(setups: list[Setup], log: Path, *, min_steps: int = 0) -> list[Found]:
     """Time one setup, or several of DDP that differ in nothing but the number of workers."""
     first = setups[0]
     run_program([NETNS, "rate", "all", first.rate], name="rate", limit_s=60)
     for worker in range(first.num_workers - first.num_slow, first.num_workers):
         run_program([NETNS, "rate", in_lab(worker + 2), "100mbit"], name="rate", limit_s=60)
     num_steps = UNEVEN_STEPS if first.uneven and first.side != "ddp" else 25 if first.megabytes <= 10 else 17
+    num_steps = max(num_steps, min_steps)
     script = [str(HERE / "net_step.py"), first.side, "--mb", str(first.megabytes), "--steps", str(num_steps)]
     if first.uneven:
         script += ["--batch", str(UNEVEN_BATCH // first.num_workers)]

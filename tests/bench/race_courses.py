@@ -6,7 +6,7 @@ Links are slow so that two cores are not the limit: 5 MB at 250 Mb/s take as lon
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 NUM_LAYERS = 16
 TAIL_STEPS = 2
@@ -111,4 +111,6 @@ def draw_course(seed: int) -> Course:
 
 DRAWN = {f"drawn-{seed}": draw_course(seed) for seed in range(1, 6)}
 """Further clusters for plan.py."""
-ALL_COURSES = COURSES | DRAWN
+LONG = {f"{name}-long": replace(COURSES[name], measured_steps=60) for name in ("article", "fast-net")}
+"""Those of article.py."""
+ALL_COURSES = COURSES | DRAWN | LONG

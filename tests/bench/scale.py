@@ -36,7 +36,7 @@ from simulated_job import LINK_BYTES_PER_S, MODEL_BYTES, NUM_SERVERS, SimulatedJ
 from hpcps.core.config import RunConfig
 from hpcps.core.host_memory import frozen_heap
 from hpcps.exchange.plan import Segment
-from hpcps.exchange.planner import Topology, make_plan
+from hpcps.exchange.planner import Topology, find_topology, make_plan
 from hpcps.exchange.ring import Ring
 from hpcps.policy.chunk_placement import HostRates
 from hpcps.telemetry.event_log import EventLog
@@ -60,11 +60,10 @@ class Result:
     server_data: int
 
 
-def exchange_messages(job: SimulatedJob) -> Counter[int]:
-    """By rank, the chunks of a step when the workers run the optimizer."""
-    topology = Topology(nodes=job.hosts[:-NUM_SERVERS], servers=job.hosts[-NUM_SERVERS:])
+def exchange_messages(topology: Topology) -> Counter[int]:
+    """By rank, the chunks of one group's sum."""
     segment = Segment(numel=MODEL_BYTES // 4, dtype="float32", push=("none",) * len(topology.nodes), response="none")
-    rates = [HostRates(link_bytes_per_s=LINK_BYTES_PER_S)] * len(job.hosts)
+    rates = [HostRates(link_bytes_per_s=LINK_BYTES_PER_S)] * len(topology.hosts)
     plan, _ = make_plan(topology, rates, [segment], ready_at=lambda _, begin, __: begin)
     counts = Counter[int]()
     for number, chunk in enumerate(plan.chunks):
@@ -76,16 +75,17 @@ def exchange_messages(job: SimulatedJob) -> Counter[int]:
 
 
 def shard_messages(job: SimulatedJob) -> Counter[int]:
-    """By rank, the ring hops, pushes and responses of a step when the servers run the optimizer."""
+    """By rank, the groups' sums, pushes and responses of a step when the servers run the optimizer."""
     counts, host_of = Counter[int](), {rank: str(host) for host, ranks in enumerate(job.hosts) for rank in ranks}
     for group in job.service.state.grouping.groups:
+        if len(group.workers) > 1:
+            counts += exchange_messages(find_topology(group.workers, (), lambda rank: int(host_of[rank])))
         ring = Ring(group.workers, host_of)
         for shard in job.route.shards:
             owner = group.workers[shard.key % len(group.workers)]
             counts.update(2 * (owner, shard.server))
             for rank in group.workers[: len(job.route.shards)]:  # the owners, which are the busiest
-                around = len(ring.sources(rank, owner)) + len(ring.next_ranks(rank, owner)) + 2 * (rank != owner)
-                counts[rank] += 3 * around // 2  # the parts go round once; the sum and the new values come back
+                counts[rank] += len(ring.next_ranks(rank, owner)) + (rank != owner)
     return counts
 
 
@@ -106,7 +106,8 @@ def run(mode: str, num_workers: int) -> Result:
             ends_s.append(job.busy_s)
     grown_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib
     num_groups = len(job.service.state.grouping.groups)
-    data = exchange_messages(job) if num_groups == 1 else shard_messages(job)
+    whole = Topology(nodes=job.hosts[:-NUM_SERVERS], servers=job.hosts[-NUM_SERVERS:])
+    data = exchange_messages(whole) if num_groups == 1 else shard_messages(job)
     return Result(
         step_s=job.busy_s / num_steps,
         pause_s=max(after - before for before, after in itertools.pairwise(ends_s)),

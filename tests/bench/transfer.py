@@ -19,6 +19,8 @@ from hpcps.core.layout import TensorSpec
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.runtime.job import Job
+from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
+from hpcps.worker.exchange_control import ExchangeUse, SegmentRule
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.server_state import init_servers
 
@@ -43,7 +45,8 @@ class Exchange:
         self.client.register(route, tensors, rules=[RULE])
         # worker 0 pushes ones, worker 1 threes: their mean is two
         self.gradient = np.full(numel, 1.0 + 2.0 * job.worker_index, np.float32)
-        self.pushed = self.client.allocate(4 * numel).view(np.float32)
+        self.sums = GroupExchange(self.client, ExchangeUse(optimizer_on="servers", is_sharded=True))
+        self.pushed = self.sums.segment(0, SegmentRule(numel=numel, dtype="float32", codec="none", shards=route.shards))
         self.values = np.zeros(numel, np.float32)
         cuts = [(shard.begin, shard.begin + shard.numel) for shard in route.shards]
         self.value_shards = [self.values[begin:end] for begin, end in cuts]
@@ -51,6 +54,8 @@ class Exchange:
         self.alone = grouping == "each"
         if self.alone:
             self.client.adopt(_order([[rank] for rank in job.loop.roles.workers]))
+        else:
+            self.sums.replan(lambda _, begin, __: begin)
         self.gradient_shards = [self.pushed[begin:end] for begin, end in cuts]
 
     def round(self) -> tuple[float, float]:
@@ -58,9 +63,9 @@ class Exchange:
         began_s = time.perf_counter()
         np.multiply(self.gradient, 1.0 if self.alone else 1.0 / self.num_workers, out=self.pushed)
         if not self.alone:
-            keys = reversed(range(len(self.gradient_shards)))
-            handles = [self.client.sum(key, self.gradient_shards[key], all_members=False) for key in keys]
-            self.client.control.wait("the group's gradient", handles=handles)
+            self.sums.submit(Batch(stop=len(self.sums.plan.chunks)))
+            self.client.control.wait("the group's gradient", handles=[self.sums.handle])
+            self.sums.end_round(np.zeros((1, NUM_FACTS)))
         summed_s = time.perf_counter()
         share_frac = 1.0 / self.num_workers if self.alone else 1.0
         contribution = Contribution(weight=share_frac, share_frac=share_frac, options=RULE.options[0], present=[True])

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import os
 import sys
 import threading
 from collections.abc import Mapping
 from typing import Any
 
 import collectives
+import msgspec
 import pytest
 import torch
 from ranks import run_ranks
@@ -19,10 +19,10 @@ from sweep import HABITS, check, covering, text
 from test_training import CHANGES, MODEL, POINTS, SMALL, both, crossed
 
 import hpcps.torch as ht
-from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
+from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 
 pytestmark = pytest.mark.usefixtures("nccl", "both_places")
@@ -37,20 +37,6 @@ TOGETHER = {
     "schedule": ("no",),
 }
 USED = "GPUs of this host sum gradients by NCCL"
-
-
-@pytest.fixture(autouse=True)
-def hosts_sum_in_rank_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As the mock NCCL does, so that bits can be compared: the ring begins with another member for each shard."""
-
-    def in_rank_order(
-        self: Channel, buffer: Any, root: int, *, all_members: bool, is_ready: Any = None, by_mpi: bool = False
-    ) -> Any:
-        while is_ready is not None and not is_ready():
-            os.sched_yield()
-        return self.allreduce(buffer)
-
-    monkeypatch.setattr(Channel, "sum", in_rank_order)
 
 
 @pytest.mark.slow
@@ -187,18 +173,16 @@ def test_host_device_transfers_per_step() -> None:
 @pytest.mark.usefixtures("on_servers")
 def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, what: str, waits: bool) -> None:
     """The tests above can fail: here gradients are complete late, or sums take long."""
-    begin = IntraNodeAllReduce.begin
+    sum_ = IntraNodeAllReduce.sum_
 
-    def begin_late(self: IntraNodeAllReduce, key: int) -> Any:
-        gradient = self.gradients[key]
-        assert gradient is not None
+    def begin_late(self: IntraNodeAllReduce, gradient: torch.Tensor) -> Any:
         whole = gradient.clone()
         gradient.zero_()
         gradient.copy_(whole)
-        return begin(self, key)
+        return sum_(self, gradient)
 
     if what == "gradients":
-        monkeypatch.setattr(IntraNodeAllReduce, "begin", begin_late)
+        monkeypatch.setattr(IntraNodeAllReduce, "sum_", begin_late)
     if not waits:
         place = (
             "standin.Stream.wait_stream"
@@ -213,12 +197,13 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, what: str, 
 @pytest.mark.slow
 @pytest.mark.usefixtures("on_servers")
 def test_a_different_summation_order_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    begin = IntraNodeAllReduce.begin
+    adopt = ChunkTransfers.adopt
 
-    def begin_another(self: IntraNodeAllReduce, key: int) -> Any:
-        return begin(self, key if self._client.rank == 1 else len(self.gradients) - 1 - key)
+    def adopt_another(self: ChunkTransfers, plan: Any, *args: Any, **options: Any) -> Any:
+        chunks = plan.chunks if self._rank == 1 else plan.chunks[::-1]
+        return adopt(self, msgspec.structs.replace(plan, chunks=chunks), *args, **options)
 
-    monkeypatch.setattr(IntraNodeAllReduce, "begin", begin_another)
+    monkeypatch.setattr(ChunkTransfers, "adopt", adopt_another)
     expected, got = both(SMALL, CHANGES["nothing"])
     assert not all(map(torch.equal, got[0], expected[0]))
 
@@ -243,12 +228,7 @@ def test_a_failure_of_one_member_makes_all_fall_back_to_the_host(
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
     assert collectives.end_processes() <= 1  # one member may still wait for the other to make the communicator
     said = sorted(text for text in caplog.messages if text.startswith("the host sums gradients: "))
-    # workers that step themselves load NCCL in their first backward, which the fault misses
-    why = (
-        "a member has no NCCL"
-        if trouble == "available" and both_places == "servers"
-        else "NCCL does not work on all members"
-    )
+    why = "NCCL does not work on all members"
     assert said == [f"the host sums gradients: {each}" for each in sorted((why, "out of order"))]
 
 

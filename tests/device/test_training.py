@@ -23,6 +23,7 @@ from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, M
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.device.host_bridge import Bridge
+from hpcps.torch.device.stage import DeviceStage
 from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
@@ -224,18 +225,10 @@ def test_a_resumed_job_restores_the_device_rng(tmp_path: Path, num_workers: int)
 def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
     """The tests above can fail."""
 
-    def leave(self: Any, begin: int, end: int) -> Any:
-        stage = self._stage
-        if "copy" in missing:
-            stage.stream.wait_stream(stage.module.current_stream(self.device))
-        with stage.module.stream(stage.stream):
-            self.gradient.download(slice(begin, end))
-            event = stage.module.Event()
-            event.record(stage.stream)
-        self.is_host_current = True
-        return None if "copy" in missing else event.query
-
-    monkeypatch.setattr(Bridge, "start_download", leave)
+    if "copy" in missing:
+        monkeypatch.setattr("hpcps.torch.reduce.chunk_transfers.record_event", lambda *_: None)
+    else:
+        monkeypatch.setattr(DeviceStage, "after_compute", lambda self, _=None: self.module.stream(self.stream))
     expected, got = both(SMALL, CHANGES["nothing"])
     assert not all(map(torch.equal, got[0], expected[0]))
 
@@ -362,12 +355,17 @@ def test_host_device_transfers_per_step(num_workers: int, num_layers: int, overl
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("what", ["values", "grads"])
 def test_the_host_may_overwrite_data_that_has_been_sent(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
-    monkeypatch.setattr(Bridge, "_checksums", lambda _: None)  # the mock device waits for what an operator reads
+    # the mock device waits for what an operator reads
+    monkeypatch.setattr("hpcps.torch.device.host_bridge._checksums", lambda _: None)
     given = {"values": torch.ones(5000), "grads": torch.ones(5000)}
     bridge = Bridge(torch.device(KIND, 1), **given)
     for number in range(3):
         given[what].fill_(number)
-        bridge.install() if what == "values" else bridge.upload_gradients()
+        if what == "values":
+            bridge.install()
+        else:
+            bridge.gradient.upload()
+            bridge.note_summed(is_host_current=True)
         bridge.wait_uploads()
         given[what].fill_(-1)
         assert (bridge.values if what == "values" else bridge.gradient.local).unique().tolist() == [number]

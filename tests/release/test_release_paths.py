@@ -57,7 +57,7 @@ DELETED = """
     telemetry.comparison:compare_gradients telemetry.config:FIRST_GRADIENT torch.patches:watch_loaders
     transport.network:PRECISE_PIECES transport.network:PROBE_BYTES transport.worker_comms:Request
     update.accumulator:DecodeTime worker.keeping:pause worker.keeping:recover worker.ledger:RowUse
-    worker.observe:Lag worker.observer:Lag
+    comm.sums exchange.sums worker.observe:Lag worker.observer:Lag
 """
 """Internals of 8d0fb8c and 7f8bbc2 whose mechanism was replaced, so that no name can stand for them."""
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.comm.channel import Array, Channel
+from hpcps.comm.channel import Channel
 from hpcps.transport.loopback import Fabric, LoopbackTransport
 from hpcps.transport.tags import Stream, Tag
 
@@ -94,17 +94,16 @@ def _run_first(pipe: deque[Callable[[], None]]) -> None:
 
 def _expose_invalid_reads(channel: Channel) -> None:
     """Members that do not get a sum find NaN in their buffer."""
-    queue = channel._sums.queue
+    member = channel.exchange.member
+    distribute = member._distribute
 
-    def poisoning(buffer: Array, root: int, *, all_members: bool, finish: Callable[[], None], **options: Any) -> None:
-        def poison() -> None:
-            if not all_members and root != channel.rank:
-                buffer[...] = np.nan
-            finish()
+    def poisoning(task: Any) -> None:
+        if task.root not in (None, channel.rank):
+            for gradient in task.gradients:
+                gradient[...] = np.nan
+        distribute(task)
 
-        queue(buffer, root, all_members=all_members, finish=poison, **options)
-
-    channel._sums.queue = poisoning
+    member._distribute = poisoning
 
 
 class _DelayLine:

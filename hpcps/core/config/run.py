@@ -46,9 +46,8 @@ class CommConfig:
     )
     reduce: Literal["auto", "mpi", "servers", "torch"] = setting(
         "auto",
-        "how a group reduces gradients; mpi: MPI collectives; servers: in two hops, or over a ring if the servers run"
-        " the optimizer; torch: a DDP script's own process group; auto: torch, else mpi between hosts, unless the"
-        " alternative measures over 5 % faster",
+        "how a group reduces gradients; mpi: MPI collectives; servers: in two hops; torch: NCCL on GPUs and gloo on"
+        " CPUs, or a DDP script's own process group; auto: the one that measures fastest",
     )
     sums: Literal["auto", "host"] = setting(
         "auto", "where gradients are reduced within a host; auto: on the GPUs with NCCL if possible; host: on the CPU"
@@ -62,6 +61,11 @@ class CommConfig:
     silence_s: Positive = setting(6.0, "seconds after which an unresponsive host counts as lost")
     checksum: bool = setting(False, "add a checksum to gradient payloads and verify it on receipt")
     gpu_aware: bool = setting(True, "send directly from GPU memory if MPI supports it; off: stage through the host")
+    pipeline: bool = setting(
+        True,
+        "with the optimizer on the servers, push during backward and pull during the next forward pass; off: do both"
+        " within optimizer.step()",
+    )
 
     intra_node_reduce = Alias[str]("sums")
     max_inflight_pushes = Alias[int]("pushes_at_once")
@@ -234,7 +238,7 @@ class RunConfig:
         require(not (self.fault_tolerant and self.comm.mode == "rma"), "comm.mode", self.comm.mode, need, remedy)
         need = "another method with --fault-tolerant, because a large collective cannot be interrupted when a rank dies"
         require(
-            not (self.fault_tolerant and self.comm.reduce == "mpi"),
+            not (self.fault_tolerant and self.comm.reduce in ("mpi", "torch")),
             "comm.reduce",
             self.comm.reduce,
             need,

@@ -1,8 +1,7 @@
 """Copies a model's flat buffers between its device and the host, where ranks exchange them.
 
-    gradients   device ──▶ host     each shard as soon as it is complete, on a side stream during backward
-    means       host ──▶ device     where the script may read and modify them
-    values      host ──▶ device
+    gradients   device ──▶ host     before a push, unless the group's sum has left them there
+    values      host ──▶ device     all at once, or parameter by parameter as the forward pass needs them
 
 On the device the values have gaps, so that every parameter is aligned; the host's values, and so the wire, have none.
 Copies are asynchronous; only their consumer waits. Column-wise checksums of the raw bits detect changes by the script,
@@ -12,7 +11,7 @@ because torch does not track writes through ``.data``.
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -60,27 +59,36 @@ class Bridge:
         """Completes when the last upload has."""
         self.is_host_current = False
         """Whether the host holds the current gradients or their means."""
-        self._uploaded_checksums = self._checksums()
+        self._value_checksums = _checksums(self._padded_values)
+        self._gradient_checksums = _checksums(self.gradient.padded)
         pin(values, device)
 
     def shift_of(self, offset: int) -> int:
         """By how many elements the value at an offset of the host's buffer lies further back in ``values``."""
         return self._shifts[bisect.bisect_right(self._begins, offset) - 1]
 
-    def start_download(self, begin: int, end: int) -> Callable[[], bool]:
-        """Start copying a range of gradients to the host. Returns a function that polls for completion."""
-        self.is_host_current = True
-        return self._stage.start_download(self.gradient, [slice(begin, end)])
-
-    def upload_gradients(self) -> None:
-        """Upload the mean gradients from the host."""
-        self.gradient.upload()
+    def note_summed(self, *, is_host_current: bool) -> None:
+        """Record that the group's sum has been queued for upload, and whether the host holds the same values."""
+        self.is_host_current = is_host_current
+        if is_host_current:
+            self._gradient_checksums = _checksums(self.gradient.padded)
         self._record_upload()
 
     def install(self) -> None:
         """Upload new values from the host."""
         for on_host, on_device in self._runs:
             on_device.copy_(on_host, non_blocking=True)
+        self._value_checksums = _checksums(self._padded_values)
+        self._record_upload()
+
+    def install_range(self, begin: int, end: int) -> None:
+        """Upload the new values of one parameter. What the script has written to the others remains a change."""
+        shift = self.shift_of(begin)
+        row = _COLUMNS * 8 // self.values.itemsize
+        rows = self._padded_values[(begin + shift) // row * row : -(-(end + shift) // row) * row]
+        before = _checksums(rows)
+        self.values[begin + shift : end + shift].copy_(self._host_values[begin:end], non_blocking=True)
+        self._value_checksums = self._value_checksums + _checksums(rows) - before
         self._record_upload()
 
     def wait_uploads(self) -> None:
@@ -92,6 +100,7 @@ class Bridge:
         """Download values that the script changed."""
         for on_host, on_device in self._runs:
             on_host.copy_(on_device)
+        self._value_checksums = _checksums(self._padded_values)
 
     def fetch_gradients(self, parts: Sequence[slice]) -> None:
         """Download ranges of the gradients that the script changed or that were computed without an exchange."""
@@ -100,15 +109,15 @@ class Bridge:
 
     def changed(self) -> torch.Tensor:
         """Whether the values and the gradients changed since the last upload, as two flags on the device."""
-        return (self._checksums() != self._uploaded_checksums).any(1)
+        now = torch.stack([_checksums(self._padded_values), _checksums(self.gradient.padded)])
+        return (now != torch.stack([self._value_checksums, self._gradient_checksums])).any(1)
 
     def _record_upload(self) -> None:
-        self._uploaded_checksums = self._checksums()
         self._uploaded.record(self._stage.module.current_stream(self.device))
 
-    def _checksums(self) -> torch.Tensor:
-        padded = (self._padded_values, self.gradient.padded)
-        return torch.stack([each.view(torch.int64).view(-1, _COLUMNS).sum(0) for each in padded])
+
+def _checksums(rows: torch.Tensor) -> torch.Tensor:
+    return rows.view(torch.int64).view(-1, _COLUMNS).sum(0)
 
 
 def _aligned_runs(starts: Sequence[int], multiple: int) -> tuple[list[int], list[int]]:

@@ -1,6 +1,6 @@
 """Flat gradients, and their staging between the device that computes them and the host that exchanges them.
 
-Both reducers keep their gradients in `GradientBuffer` objects. On a device a buffer has a mirror there, into which
+The reducer keeps its gradients in `GradientBuffer` objects. On a device a buffer has a mirror there, into which
 backward writes, and its host memory is pinned. Copies run on a side stream, so they overlap with the rest of backward.
 """
 
@@ -14,7 +14,7 @@ import torch
 
 from hpcps.torch.device.devices import accelerator, pin, record_event
 
-__all__ = ["DeviceStage", "GradientBuffer"]
+__all__ = ["DeviceStage", "GradientBuffer", "copy_trial"]
 
 _ALL = slice(None)
 
@@ -70,3 +70,15 @@ class DeviceStage:
             for part in parts:
                 buffer.download(part)
         return record_event(self.device, self.stream)
+
+
+def copy_trial(device: torch.device, num_bytes: int) -> Callable[[], None]:
+    """Return a function that copies so many bytes from a device to the host and back, and waits for it."""
+    buffer = GradientBuffer(torch.zeros(num_bytes // 4, dtype=torch.float32, device="cpu"), device)
+
+    def copy_both_ways() -> None:
+        buffer.download()
+        buffer.upload()
+        accelerator(device).synchronize()
+
+    return copy_both_ways

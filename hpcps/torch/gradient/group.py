@@ -157,7 +157,6 @@ class GroupGradients:
         if is_dropped:
             self._worker.client.drop_step(self.state.num_reduced, adds=kept)
         self.reducer.decisions.end(commits=False)
-        self.reducer.wait_idle()
         self.reducer.reset(discarded=is_dropped and not kept)
         self.state.reset(kept_weight=self._kept_weight() if carries else 0.0, is_lost=is_lost)
         self._readiness.reset(self.reducer.buckets)

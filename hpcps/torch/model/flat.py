@@ -9,7 +9,7 @@ flat buffers exist both there and on the host (``torch/device/host_bridge.py``).
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 from torch.utils import dlpack
@@ -20,7 +20,7 @@ from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.aliasing import describe_shared_memory
-from hpcps.worker.client import Array, Bytes
+from hpcps.worker.client import Array
 
 __all__ = ["FlatTensors", "describe_parameters", "describe_tensor", "shaped", "wire_dtype"]
 
@@ -94,9 +94,11 @@ class FlatTensors:
         params: the trainable parameters, in the order of ``specs``.
         specs: their descriptions.
         route: the shards that partition the flat spaces.
-        allocate: allocates send buffers for the gradients; if None, nothing is sent and all buffers stay on the
+        host_gradients: the send buffer of each space's gradients; if None, nothing is sent and all buffers stay on the
             parameters' device.
-        holds_values: if False there are only gradients, and the parameters are left alone.
+
+    Attributes:
+        gradients: the flat gradient of each space.
     """
 
     def __init__(
@@ -105,10 +107,8 @@ class FlatTensors:
         specs: Sequence[TensorSpec],
         *,
         route: Route,
-        allocate: Callable[[int], Bytes] | None,
-        holds_values: bool = True,
+        host_gradients: Mapping[Space, Array] | None,
     ) -> None:
-        self.holds_values = holds_values
         self.params = list(params)
         self.names = [spec.name for spec in specs]
         self._route = route
@@ -121,39 +121,39 @@ class FlatTensors:
         space_devices = self._find_devices(specs)
         host = torch.device("cpu")
         grads = {
-            space: torch.from_numpy(allocate(size * kinds[space[0]].itemsize).view(space[0]))
-            if allocate
+            space: torch.from_numpy(host_gradients[space])
+            if host_gradients
             else torch.zeros(size, dtype=kinds[space[0]], device=space_devices.get(space, host))
             for space, size in sizes.items()
             if size
         }
-        self.values = {  # a bridge needs at least one value
-            space: torch.zeros_like(flat if holds_values else flat[:1]) for space, flat in grads.items()
-        }
+        self.values = {space: torch.zeros_like(flat) for space, flat in grads.items()}
+        first_device = next(iter(space_devices.values()), None)  # the reducer copies from one device
         self._bridges = {
-            space: Bridge(device, self.values[space], grads[space], starts=starts[space] if holds_values else ())
+            space: Bridge(device, self.values[space], grads[space], starts=starts[space])
             for space, device in space_devices.items()
-            if allocate and space in self.values
+            if host_gradients and space in self.values and device == first_device
         }
         local_values = self.values | {space: bridge.values for space, bridge in self._bridges.items()}
-        self._gradients = {
+        self.gradients = {
             space: self._bridges[space].gradient if space in self._bridges else GradientBuffer(flat)
             for space, flat in grads.items()
         }
-        local_grads = {space: buffer.local for space, buffer in self._gradients.items()}
+        local_grads = {space: buffer.local for space, buffer in self.gradients.items()}
         begins = dict.fromkeys(sizes, 0)
         self.value_views: list[torch.Tensor] = []
         self.grad_views: list[torch.Tensor] = []
+        self._ranges: list[tuple[int, int]] = []
         for param, spec in zip(self.params, specs, strict=True):
             space = spec.space
             begin = begins[space]
             end = begins[space] + spec.numel
             begins[space] = end
             self.grad_views.append(shaped(local_grads.get(space), begin, end, param))
-            if holds_values:
-                shift = self._bridges[space].shift_of(begin) if space in self._bridges else 0
-                self.value_views.append(shaped(local_values.get(space), begin + shift, end + shift, param))
-                _adopt(param, self.value_views[-1])
+            shift = self._bridges[space].shift_of(begin) if space in self._bridges else 0
+            self.value_views.append(shaped(local_values.get(space), begin + shift, end + shift, param))
+            self._ranges.append((begin, end))
+            _adopt(param, self.value_views[-1])
         for bridge in self._bridges.values():
             bridge.fetch_values()
         self._spaces = [spec.space for spec in specs]
@@ -172,7 +172,7 @@ class FlatTensors:
 
     def shard_grads(self) -> list[Array]:
         """Return the gradients of every shard as array views of the flat buffers."""
-        return self._cut({space: buffer.host for space, buffer in self._gradients.items()})
+        return self._cut({space: buffer.host for space, buffer in self.gradients.items()})
 
     def _find_devices(self, specs: Sequence[TensorSpec]) -> dict[Space, torch.device]:
         """Return the device of each space whose parameters are all on the same accelerator."""
@@ -188,25 +188,10 @@ class FlatTensors:
 
     # --- transfers between device and host ------------------------------------------------------------
 
-    def start_download(self, key: int) -> Callable[[], bool] | None:
-        """Start copying a shard's gradient to the host. Returns a poll function, or None if it is already there."""
-        shard = self._route.shards[key]
-        bridge = self._bridges.get(shard.space)
-        return bridge.start_download(shard.begin, shard.begin + shard.numel) if bridge is not None else None
-
-    def clear_gradient(self, key: int) -> None:
-        """Zero a shard's gradient."""
-        self._local_gradient(key).zero_()
-
-    def has_finite_gradients(self) -> bool:
-        """Whether all gradients are finite, checked on the device that computed them."""
-        return all(read_together([buffer.local.isfinite().all() for buffer in self._gradients.values()]))
-
-    def upload_gradients(self) -> None:
-        """Copy the group's mean gradients back to the device if they were computed on the host."""
+    def note_summed(self, *, is_host_current: bool) -> None:
+        """See `Bridge.note_summed`."""
         for bridge in self._bridges.values():
-            if bridge.is_host_current:
-                bridge.upload_gradients()
+            bridge.note_summed(is_host_current=is_host_current)
 
     def invalidate_gradients(self) -> None:
         """Mark the host's gradients as stale at the end of a step."""
@@ -235,7 +220,7 @@ class FlatTensors:
 
     def _local_gradient(self, key: int) -> torch.Tensor:
         shard = self._route.shards[key]
-        return self._gradients[shard.space].local[shard.begin : shard.begin + shard.numel]
+        return self.gradients[shard.space].local[shard.begin : shard.begin + shard.numel]
 
     def fetch_gradients(self, keys: Collection[int]) -> None:
         """Copy some shards' gradients to the host if the script changed them or they were never exchanged."""
@@ -255,10 +240,20 @@ class FlatTensors:
         for bridge in self._bridges.values():
             bridge.install()
         with torch.no_grad():
-            for index, (param, view) in enumerate(zip(self.params, self.value_views, strict=True)):
-                if param.data_ptr() != view.data_ptr():
-                    param.copy_(view)
-                self._seen[index] = _state(param)
+            for index, param in enumerate(self.params):
+                self._copy_to(index, param)
+
+    def install_parameter(self, index: int, param: torch.Tensor) -> None:
+        """Like `install`, for one parameter; ``param`` is the object that holds its tensor at present."""
+        with torch.inference_mode(False), torch.no_grad():
+            if (bridge := self._bridges.get(self._spaces[index])) is not None:
+                bridge.install_range(*self._ranges[index])
+            self._copy_to(index, param)
+
+    def _copy_to(self, index: int, param: torch.Tensor) -> None:
+        if param.data_ptr() != self.value_views[index].data_ptr():
+            param.copy_(self.value_views[index])
+        self._seen[index] = _state(param)
 
     def collect(self) -> list[int]:
         """Return the parameters that the script visibly changed, and copy those with separate storage back."""

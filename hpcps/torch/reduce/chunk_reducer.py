@@ -1,13 +1,14 @@
-"""Gradient all-reduce for an optimizer on the workers, in two hops or by MPI. Each chunk of the plan is a bucket.
+"""Sums a group's gradients during backward, in two hops or by MPI, NCCL or gloo. Each chunk of the plan is a bucket.
 
 Gradients are stored in flat *segments*, one per dtype and compression rule. Parameters that are unfrozen later get new
-segments, so existing memory never moves. The parameters themselves are not touched.
+segments, so existing memory never moves. The parameters themselves are not touched. The reducer follows its worker
+from group to group: the first gradient in a new group makes a new plan.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -18,10 +19,11 @@ from hpcps.errors import DataError
 from hpcps.torch.device.encoder import choose_encoder, is_encoded
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.device.responses import DeviceResponses, choose_response_encoder
+from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.flat import describe_tensor, shaped
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.torch.reduce.device_collectives import mpi_sums_on
-from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
+from hpcps.torch.reduce.libraries import GroupLibraries
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import Array, RequestHandle, WorkerClient
@@ -49,7 +51,12 @@ class _Segment:
     rule: SegmentRule
     indices: list[int]
     bounds: list[int]
-    flat: torch.Tensor
+    buffer: GradientBuffer
+
+    @property
+    def flat(self) -> torch.Tensor:
+        """The tensor that backward writes to."""
+        return self.buffer.local
 
     def overlapping(self, begin: int, end: int) -> list[int]:
         return self.indices[bisect_right(self.bounds, begin) - 1 : bisect_left(self.bounds, end)]
@@ -60,7 +67,7 @@ class _Segment:
 
 
 class ChunkReducer(Reducer):
-    """The reducer for a single group of two or more workers.
+    """The reducer of every group, in every mode. A group of one sends nothing.
 
     Args:
         params: the trainable parameters.
@@ -76,23 +83,26 @@ class ChunkReducer(Reducer):
         self._exchange = exchange
         self._segments: list[_Segment] = []
         self._views: list[torch.Tensor] = []
-        device = params[0].device if params else torch.device("cpu")
-        self._transfers = ChunkTransfers(device, client.rank) if device.type != "cpu" else None
-        self._intra_node: IntraNodeAllReduce | None = None
+        self._transfers: ChunkTransfers | None = None
+        self._libraries = GroupLibraries(client, exchange)
+        self._on_sum: Callable[[int], None] | None = None
+        """See `Round`."""
         self._responses: DeviceResponses | None = None
-        self._is_planned = False
+        self._has_plan = False
+        self._is_scaled = False
         self._arrivals: Sequence[int] = ()
         self._present: Sequence[bool] = ()
         self._restored = Residuals({}, {})
         """Residuals from a checkpoint or from a server-side optimizer, held until the first plan."""
         self._has_restored = False
         self.add(params, codecs)
-        self.num_shared, self._num_planned = len(self.params), len(self._segments)
+        self.num_shared = len(self.params)
+        self._num_planned = len(self._segments)
 
     @property
     def may_overlap(self) -> bool:
         # Two NCCL communicators that run at once may deadlock, and a DDP script may use its own during backward.
-        return self._is_planned and not (self._client.config.ddp and self._nccl is not None)
+        return self._is_planned and not (self._client.config.ddp and self._libraries.nccl is not None)
 
     def view(self, index: int) -> torch.Tensor:
         return self._views[index]
@@ -100,7 +110,7 @@ class ChunkReducer(Reducer):
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         first = len(self.params)
         specs = [describe_tensor(param, "") for param in params]
-        codecs = ["none"] * len(codecs) if self._exchange.is_collective else codecs
+        codecs = ["none"] * len(codecs) if self._client.config.comm.reduce in ("mpi", "torch") else codecs
         self.params += params
         self._views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
         for dtype, codec in sorted({(spec.dtype, codec) for spec, codec in zip(specs, codecs, strict=True)}):
@@ -108,28 +118,33 @@ class ChunkReducer(Reducer):
             own.sort(key=lambda at: not params[at].is_complex())  # complex values need even offsets
             bounds = np.cumsum([0, *(specs[at].numel for at in own)]).tolist()
             if own:
-                self._add_segment(
-                    SegmentRule(numel=bounds[-1], dtype=dtype, codec=codec), [first + at for at in own], bounds
-                )
+                rule = SegmentRule(numel=bounds[-1], dtype=dtype, codec=codec)
+                self._allocate_segment(rule, [first + at for at in own], bounds)
 
     def prepare(self, arrivals: Sequence[int]) -> None:
         self._arrivals = arrivals or self._arrivals
-        if not self._is_planned:
-            rows = self._client.gather(
-                [self._new_params_digest(), self._is_large()], "the other workers' first gradient"
-            )
-            self._check_shared(rows[:, 0])
-            if rows[:, 1].any():
-                self.note_scaled()
-            self._replan()
+        if self._is_planned:
+            return
+        self.close()
+        self._exchange.join_group()
+        if self._is_alone:
+            self.buckets = Buckets()
+            self._has_plan = True
+            return
+        row = [self._new_params_digest(), self._is_scaled or self._is_large()]
+        rows = self._client.gather_group(row, "the other workers' first gradient")
+        self._check_shared(rows[:, 0])
+        if rows[:, 1].any():
+            self.note_scaled()
+        self._replan()
 
     def start(self, begin: int, stop: int) -> None:
-        nccl = self._nccl
+        nccl = self._libraries.nccl
         transfers = self._transfers
         batch = Batch(stop=stop) if transfers is None else transfers.start_transfer(begin, stop, nccl)
-        if not self._stays_on_devices:
+        if not self._libraries.stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
-            self._exchange.submit(batch, is_node_sum=nccl is not None, target=target)
+            self._exchange.submit(batch, is_node_sum=nccl is not None, target=target, on_sum=self._on_sum)
 
     def clear(self, begin: int) -> None:
         plan = self._exchange.plan
@@ -147,10 +162,12 @@ class ChunkReducer(Reducer):
     def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
         own = self._exchange.handle
         super().wait([*handles, own] if own is not None else handles)
-        if self._intra_node is not None:
-            self._intra_node.wait()
-        if self._transfers is not None and not self._stays_on_devices:
-            self._transfers.publish_sums(range(self._num_planned), self._nccl)
+        if self._is_alone:
+            return False
+        if self._libraries.nccl is not None:
+            self._libraries.nccl.wait()
+        if self._transfers is not None and not (self._libraries.stays_on_devices or self._exchange.use.is_sharded):
+            self._transfers.publish_sums(range(self._num_planned), self._libraries.nccl)
         return True
 
     def note_present(self, present: Sequence[bool]) -> None:
@@ -173,11 +190,15 @@ class ChunkReducer(Reducer):
             self._exchange.note_discard()
 
     def note_scaled(self) -> None:
+        self._is_scaled = True
         self._exchange.note_scaled()
 
     def close(self) -> None:
-        if self._intra_node is not None:
-            self._intra_node.close()
+        """A later gradient starts anew, as in a new group."""
+        self._has_plan = False
+        self._libraries.close()
+        if self._transfers is not None:
+            self._transfers.forget_plan()
 
     # --- residuals -------------------------------------------------------------------------------------
 
@@ -210,6 +231,8 @@ class ChunkReducer(Reducer):
 
     def drop_residuals(self) -> None:
         """Discard this worker's residuals."""
+        self._restored = Residuals({}, {})
+        self._has_restored = False
         self._exchange.drop_residuals()
         if self._transfers is not None:
             self._transfers.drop_residuals()
@@ -227,31 +250,39 @@ class ChunkReducer(Reducer):
     # --- internals -------------------------------------------------------------------------------------
 
     @property
-    def _nccl(self) -> IntraNodeAllReduce | None:
-        """The NCCL all-reduce over this worker's node, if it is in use."""
-        return self._intra_node if self._intra_node is not None and self._intra_node.is_used else None
+    def _is_planned(self) -> bool:
+        return self._has_plan and self._exchange.is_current
 
     @property
-    def _stays_on_devices(self) -> bool:
-        """True if NCCL sums over all workers."""
-        return self._intra_node is not None and self._intra_node.num_members == len(self._client.roles.workers)
+    def _is_alone(self) -> bool:
+        return len(self._client.group.workers) == 1
 
-    def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
-        number = len(self._segments)
-        transfers = self._transfers
-        flat = torch.from_numpy(self._exchange.segment(number, rule))
-        if transfers is not None and all(self.params[index].device == transfers.device for index in indices):
-            flat = transfers.add(number, flat)
-            if transfers.encoder is None and is_encoded(rule.codec) and len(self._exchange.nodes) > 1:
-                where = self._client.config.compression.where
-                transfers.encoder = choose_encoder(transfers.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
-                self._responses = (
-                    None if transfers.encoder is None else choose_response_encoder(transfers.device, where=where)
-                )
-                self._client.channel.exchange.use_device(self._responses)
-        self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, flat=flat))
+    def _allocate_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
+        host = torch.from_numpy(self._exchange.segment(len(self._segments), rule))
+        device = self.params[0].device
+        has_mirror = device.type != "cpu" and all(self.params[index].device == device for index in indices)
+        buffer = GradientBuffer(host, device if has_mirror else None)
+        self._add_segment(rule, indices, bounds, buffer)
         for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
-            self._views[index] = shaped(flat, begin, end, self.params[index])
+            self._views[index] = shaped(buffer.local, begin, end, self.params[index])
+
+    def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int], buffer: GradientBuffer) -> None:
+        """Add the next segment of the exchange. All mirrors must be on one device."""
+        if buffer.local is not buffer.host:
+            self._transfers = self._transfers or ChunkTransfers(buffer.local.device, self._client.rank)
+            self._transfers.buffers[len(self._segments)] = buffer
+            self._choose_encoder(self._transfers, rule)
+        self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, buffer=buffer))
+
+    def _choose_encoder(self, transfers: ChunkTransfers, rule: SegmentRule) -> None:
+        client = self._client
+        may_encode = len(self._exchange.nodes) > 1 or client.spans_hosts(client.roles.workers)
+        if transfers.encoder is None and is_encoded(rule.codec) and may_encode:
+            where = client.config.compression.where
+            transfers.encoder = choose_encoder(transfers.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
+            if transfers.encoder is not None:
+                self._responses = choose_response_encoder(transfers.device, where=where)
+            client.channel.exchange.use_device(self._responses)
 
     def _is_large(self) -> bool:
         """Whether a gradient under the fp16 codec looks loss-scaled. A non-finite gradient does."""
@@ -286,13 +317,15 @@ class ChunkReducer(Reducer):
         plan = self._exchange.plan
         (_, last) = summed.bucket_divisors[-1]
         has_failed = len(summed.bucket_divisors) > 1 and plan is not None
-        for segment in self._segments[self._num_planned if has_failed else 0 :] if last != 1.0 else ():
-            segment.flat.div_(last)
+        is_on_host = self._exchange.use.is_sharded
+        sums = [segment.buffer.host if is_on_host else segment.flat for segment in self._segments]
+        for flat in sums[self._num_planned if has_failed else 0 :] if last != 1.0 else ():
+            flat.div_(last)
         for number, chunk in enumerate(plan.chunks if has_failed and plan is not None else ()):
-            self._segments[chunk.segment].flat[chunk.begin : chunk.end].div_(summed.divisor_of(number))
+            sums[chunk.segment][chunk.begin : chunk.end].div_(summed.divisor_of(number))
 
     def _replan(self) -> None:
-        """Make a plan for all segments, in the gradient order of the last backward. Collective over the workers."""
+        """Make a plan for all segments, in the gradient order of the last backward. Collective over the group."""
         exchange = self._exchange
         transfers = self._transfers
         for number in range(self._num_planned) if transfers is not None else ():
@@ -303,7 +336,7 @@ class ChunkReducer(Reducer):
             self._restored = Residuals({}, {})
             self._has_restored = False
         if not self._is_planned or self._num_planned < len(self._segments):
-            self._choose_nccl()
+            self._libraries.open([None if each.flat.is_cpu else each.flat for each in self._segments])
         arrival_order = {index: place for place, index in enumerate(self._arrivals)}
 
         def ready_at(segment: int, begin: int, end: int) -> int:
@@ -312,30 +345,16 @@ class ChunkReducer(Reducer):
                 for index in self._segments[segment].overlapping(begin, end)
             )
 
-        plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
+        plan = exchange.replan(ready_at, as_one_node=self._libraries.stays_on_devices)
         starts: Sequence[int] = range(len(plan.chunks))
         if transfers is not None:
-            transfers.is_read_by_mpi = plan.is_collective and mpi_sums_on(self._client, transfers.device)
-            starts = transfers.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
+            is_by_mpi = plan.is_collective and exchange.reduction == "mpi" and not plan.is_sharded
+            transfers.is_read_by_mpi = is_by_mpi and mpi_sums_on(self._client, transfers.device)
+            starts = transfers.adopt(plan, exchange.residual, is_node_sum=self._libraries.nccl is not None)
         firsts = [len(plan.chunks)] * len(self.params)
         for start, chunk in zip(starts, plan.chunks, strict=True):
             for index in self._segments[chunk.segment].overlapping(chunk.begin, chunk.end):
                 firsts[index] = min(firsts[index], start)
-        self.buckets, self._is_planned, self._num_planned = Buckets(len(plan.chunks), firsts), True, len(self._segments)
-
-    def _choose_nccl(self) -> None:
-        config = self._client.config
-        buffers = self._transfers.buffers if self._transfers is not None else {}
-        mirrors = {number: buffer.local for number, buffer in buffers.items()}
-        self.close()
-        are_separate = self._exchange.wants_links and len(self._exchange.nodes) == len(self._client.roles.workers)
-        if not (
-            config.fault_tolerant
-            or config.comm.intra_node_reduce == "host"
-            or are_separate
-            or self._exchange.is_collective
-        ):
-            self._intra_node = IntraNodeAllReduce(
-                self._client, [mirrors.get(number) for number in range(len(self._segments))]
-            )
-            self._intra_node.choose(self._exchange.nodes)
+        self.buckets = Buckets(len(plan.chunks), firsts)
+        self._has_plan = True
+        self._num_planned = len(self._segments)

@@ -6,7 +6,8 @@
 
 This applies when the node's sum is on the device, because the worker is alone on its node or NCCL computed it. The
 worker then copies only the chunks that it is the delegate of, encoded where a codec applies, and their residuals stay
-on the device. Otherwise the whole gradient is copied to the host, and the whole sum is copied back at the end.
+on the device. Otherwise the whole gradient is copied to the host, and the whole sum is copied back at the end. A
+sharded sum stays on the host, from where it is pushed.
 """
 
 from __future__ import annotations
@@ -74,10 +75,10 @@ class ChunkTransfers:
         """Device memory used by the residuals of pushes."""
         return sum(task.residual.nbytes for task in self._tasks.values() if task.residual is not None)
 
-    def add(self, segment: int, host: torch.Tensor) -> torch.Tensor:
-        """Return a new mirror on the device of a segment's host gradient."""
-        self.buffers[segment] = GradientBuffer(host, self.device)
-        return self.buffers[segment].local
+    @property
+    def is_sum_on_host(self) -> bool:
+        """Whether this worker's host gradient receives the sums of all chunks, given that NCCL is not used."""
+        return not (self.is_read_by_mpi or self._decoded)
 
     def adopt(self, plan: ExchangePlan, residual_of: Callable[[int], Array | None], *, is_node_sum: bool) -> list[int]:
         """Switch to a plan, and take over the residuals of the chunks that are encoded on the device.
@@ -89,7 +90,8 @@ class ChunkTransfers:
         self._copied = set()
         self._decoded = {}
         node = plan.node_of(self._rank)
-        self.has_node_sum = has_sum = is_node_sum or len(plan.nodes[node]) == 1
+        has_sum = (is_node_sum or len(plan.nodes[node]) == 1) and not plan.is_sharded
+        self.has_node_sum = has_sum
         for number, chunk in enumerate(plan.chunks):
             if chunk.segment not in self.buffers or (has_sum and plan.delegate(node, number) != self._rank):
                 continue
@@ -133,6 +135,11 @@ class ChunkTransfers:
         self.add_residuals_to(segment, residual)
         chunks = self._plan.chunks if self._plan is not None else ()
         self._tasks = {number: task for number, task in self._tasks.items() if chunks[number].segment != segment}
+
+    def forget_plan(self) -> None:
+        """Release the plan with its device residuals."""
+        self._plan = None
+        self._tasks = {}
 
     def drop_residuals(self) -> None:
         """Zero the device residuals."""

@@ -1,8 +1,7 @@
 """Collective decisions of a group about its gradient: commit, discard, clip or unscale.
 
 Members without samples follow the others' decisions until the step ends, and their scripts do not run meanwhile. With
-sharded gradients, clipping and the finiteness check need the whole gradient and are collective too, whereas the push of
-a shard waits only for that shard's sum.
+sharded gradients, clipping and the finiteness check need the whole gradient and are collective too.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import torch
 
 from hpcps.errors import DataError
 from hpcps.torch.model.flat import FlatTensors
-from hpcps.worker.client import Array, RequestHandle, WorkerClient
+from hpcps.worker.client import Array, WorkerClient
 
 __all__ = ["Decisions", "ShardedDecisions"]
 
@@ -126,28 +125,11 @@ class ShardedDecisions(Decisions):
         self._flat = flat
         self._shards = shards
         self._num_params = len(flat.params)
-        self._sums: dict[int, RequestHandle] = {}
-        """Sums that have not been waited for yet, by shard key."""
-        self._divisors: Sequence[float] = ()
-
-    def expect(self, sums: dict[int, RequestHandle], divisors: Sequence[float]) -> None:
-        """Register the sums in flight and the divisors that turn them into means, both by shard key."""
-        self._sums = dict(sums)
-        self._divisors = divisors
-
-    def wait(self, key: int) -> None:
-        """Wait for the sum of a shard that this member pushes."""
-        handle = self._sums.pop(key, None)
-        if handle is not None:
-            self._client.control.wait("the gradients of the group", handles=(handle,))
-            if self._divisors[key] != 1.0:
-                self._shards[key][:] /= self._divisors[key]
 
     def _parts(self, index: int) -> Iterator[Array]:
         """Yield the pieces of a parameter's gradient that this member holds."""
         for key in self._flat.keys_of[index]:
             if self._client.owns(key):
-                self.wait(key)
                 for piece in self._client.route.shards[key].pieces:
                     if piece.tensor == index:
                         yield self._shards[key][piece.offset : piece.offset + piece.numel]

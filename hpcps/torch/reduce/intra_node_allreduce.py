@@ -1,8 +1,7 @@
-"""Intra-node all-reduce: group members with one GPU each on the same host sum gradients by NCCL, without a copy.
+"""NCCL all-reduce: group members with one GPU each sum gradients without a copy, within a host or across hosts.
 
-    all workers    exchange their host and GPU, once
-    a new group    (or its part on one host) with distinct GPUs of one model tests NCCL with a sum that all check
-    each shard     is summed on a side stream during backward
+    a new group    exchanges its hosts and GPUs; it, or its part on each host, tests NCCL with a sum that all check
+    each span      of the gradient is summed on a side stream during backward
 
 If NCCL is unusable for any reason, all members fall back to summing on the host.
 """
@@ -15,7 +14,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -25,7 +24,7 @@ from hpcps.errors import DeadlineError
 from hpcps.kernels.gpu.nccl import UNIQUE_ID_BYTES, Communicator, load_nccl, new_unique_id
 from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.devices import accelerator, gpu_identities
-from hpcps.worker.client import Array, RequestHandle, WorkerClient
+from hpcps.worker.client import Array, WorkerClient
 
 __all__ = ["IntraNodeAllReduce"]
 
@@ -43,26 +42,24 @@ class IntraNodeAllReduce:
 
     Args:
         client: this worker's client.
-        gradients: the device gradient of every shard, or None; pass an empty list on all workers to sum on the host.
+        gradients: the device gradient of every segment, or None.
 
-    Collective: all workers.
+    Collective: the group.
     """
 
     def __init__(self, client: WorkerClient, gradients: Sequence[torch.Tensor | None]) -> None:
         self.gradients = gradients
         self._client = client
         self._communicator: Communicator | None = None
-        self._generation = -1
-        """The generation of the grouping for which ``choose`` last ran."""
         self._members: tuple[int, ...] = ()
-        """The ranks of that group, or of this worker's node within it."""
+        """The ranks of the group, or of this worker's node within it."""
         self._problem = ""
         """Why NCCL is unavailable on this worker."""
         devices = {each.device if each is not None else torch.device("cpu") for each in gradients}
-        self._device = devices.pop() if len(devices) == 1 else torch.device("cpu")
-        self._module: Any = accelerator(self._device) if self._device.type != "cpu" else None
-        self.stream: Any = self._module.Stream(device=self._device) if self._module is not None else None
-        self._locations = client.gather(self._describe(), "the other workers' devices") if gradients else None
+        self.device = devices.pop() if len(devices) == 1 else torch.device("cpu")
+        self._module: Any = accelerator(self.device) if self.device.type != "cpu" else None
+        self.stream: Any = self._module.Stream(device=self.device) if self._module is not None else None
+        self._locations = client.gather_group(self._describe(), "the other workers' devices") if gradients else None
 
     @property
     def is_used(self) -> bool:
@@ -70,31 +67,22 @@ class IntraNodeAllReduce:
         return self._communicator is not None
 
     @property
-    def has_chosen(self) -> bool:
-        """Whether ``choose`` has been called for the current group."""
-        return self._generation == self._client.grouping.generation
-
-    @property
     def num_members(self) -> int:
         """The size of the NCCL communicator; 0 if there is none."""
         return len(self._members) if self.is_used else 0
 
-    def choose(self, nodes: Sequence[tuple[int, ...]] = ()) -> None:
+    def choose(self, nodes: Sequence[tuple[int, ...]] = (), *, across_hosts: bool = False) -> None:
         """Find out whether NCCL can be used, before a group's first sum. Collective over the group.
 
         Args:
             nodes: subsets of the group, each of which may use NCCL on its own if the whole group cannot.
+            across_hosts: the group may have several hosts and GPU models.
         """
-        if self.has_chosen:
-            return
-        self._generation = self._client.grouping.generation
         group = self._client.group.workers
-        if self.is_used and group == self._members:
-            return
         self.close()
         if self._locations is None or len(group) == 1:
             return
-        whole = self._obstacle(group)
+        whole = self._obstacle(group, across_hosts=across_hosts)
         teams = {team: self._obstacle(team) if len(team) > 1 else whole for team in nodes} if whole else {}
         teams = teams or {group: whole}
         self._members = next(team for team in teams if self._client.rank in team)
@@ -102,7 +90,9 @@ class IntraNodeAllReduce:
         is_expected = not why_not
         if not all(teams.values()):
             why_not = self._join(why_not)
-        if not why_not:
+        if not why_not and across_hosts:
+            logger.info("NCCL connects the %d GPUs of this group", len(group))
+        elif not why_not:
             logger.info("%d GPUs of this host sum gradients by NCCL", len(self._members))
         elif is_expected:
             logger.warning("the host sums gradients: %s%s", why_not, _binding_hint())
@@ -114,17 +104,15 @@ class IntraNodeAllReduce:
         assert self._communicator is not None  # ensured by `choose`
         self._sum(self._communicator, gradient)
 
-    def begin(self, key: int) -> RequestHandle:
-        """Start summing a shard whose gradient is complete. All members must use the same order.
+    def trial(self, num_bytes: int) -> Callable[[], None]:
+        """See `TorchTrial`."""
+        values = torch.zeros(num_bytes // 4, dtype=torch.float32, device=self.device)
 
-        Returns: a completed handle, because the host is not involved; ``wait`` waits for all sums.
-        """
-        gradient = self.gradients[key]
-        assert gradient is not None  # ensured by `choose`
-        self.sum_(gradient)
-        handle = RequestHandle()
-        handle.done = True
-        return handle
+        def run() -> None:
+            self.sum_(values)
+            self.wait()
+
+        return run
 
     def wait(self) -> None:
         """Wait until the device has finished all sums.
@@ -158,15 +146,15 @@ class IntraNodeAllReduce:
         if self._module is not None:
             try:
                 load_nccl()
-                kind = self._module.get_device_name(self._device)
-                return [_hash(each) for each in (socket.gethostname(), kind, gpu_identities()[self._device.index])]
+                kind = self._module.get_device_name(self.device)
+                return [_hash(each) for each in (socket.gethostname(), kind, gpu_identities()[self.device.index])]
             except Exception as error:  # drivers and CuPy raise arbitrary types
                 self._problem = str(error)
         return [0.0, 0.0, 0.0]
 
-    def _obstacle(self, team: Sequence[int]) -> str:
+    def _obstacle(self, team: Sequence[int], *, across_hosts: bool = False) -> str:
         assert self._locations is not None  # ensured by `choose`
-        return _obstacle(self._locations[[self._client.roles.workers.index(rank) for rank in team]])
+        return _obstacle(self._locations[[self._client.group.workers.index(rank) for rank in team]], across_hosts)
 
     def _join(self, obstacle: str) -> str:
         """Create the NCCL communicator. Returns the reason for a failure, or "" if it works on all members.
@@ -202,13 +190,13 @@ class IntraNodeAllReduce:
 
         def sum_trial() -> None:
             try:
-                with self._module.device(self._device):
+                with self._module.device(self.device):
                     self._module.empty_cache()  # NCCL allocates outside torch's cache
                     made.append(Communicator(name, size=size, index=index))
-                    trial = torch.full((most,), 2.0**index, dtype=torch.float32, device=self._device)
+                    trial = torch.full((most,), 1.0 + index, dtype=torch.float32, device=self.device)
                     self._sum(made[0], trial)
                     self.stream.synchronize()
-                    if bool((trial == 2**size - 1).all()):
+                    if bool((trial == size * (size + 1) // 2).all()):
                         is_correct.set()
             except Exception as error:
                 problems.append(str(error))
@@ -223,7 +211,7 @@ class IntraNodeAllReduce:
         return None
 
     def _sum(self, communicator: Communicator, gradient: torch.Tensor) -> None:
-        self.stream.wait_stream(self._module.current_stream(self._device))
+        self.stream.wait_stream(self._module.current_stream(self.device))
         communicator.all_reduce_(as_array(gradient), self.stream.cuda_stream)
 
     def _gather(self, row: Sequence[float]) -> Array:
@@ -245,13 +233,13 @@ def _hash(text: str) -> float:
     return 1.0 + int.from_bytes(hashlib.sha256(text.encode()).digest()[:6], "big")
 
 
-def _obstacle(places: Array) -> str:
+def _obstacle(places: Array, across_hosts: bool) -> str:
     """Return why workers with these `_describe` rows cannot use NCCL together, or "" if they can."""
-    num_hosts, num_kinds, num_gpus = (len(set(column)) for column in places.T.tolist())
+    hosts, kinds, gpus = places.T.tolist()
     reasons = {
         "a member has no NCCL": not places.all(),
-        "the group spans several hosts": num_hosts > 1,
-        "the group has different GPU models": num_kinds > 1,
-        "members share a GPU": num_gpus < len(places),
+        "the group spans several hosts": len(set(hosts)) > 1 and not across_hosts,
+        "the group has different GPU models": len(set(kinds)) > 1 and not across_hosts,
+        "members share a GPU": len(set(zip(hosts, gpus, strict=True))) < len(places),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")

@@ -100,9 +100,6 @@ class Reducer(abc.ABC):
     def note_scaled(self) -> None:  # noqa: B027
         """Record that the script multiplies gradients by a loss scale or by its own weights."""
 
-    def wait_idle(self) -> None:  # noqa: B027
-        """Wait until no started sum uses the buffers."""
-
     def wait_free(self) -> None:  # noqa: B027
         """Wait until the buffers may be written again after a step."""
 

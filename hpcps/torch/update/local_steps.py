@@ -8,13 +8,12 @@ from typing import Any
 
 import torch
 
-from hpcps.core.layout import TensorSpec
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import State, TrainedModel
-from hpcps.torch.reduce.shard_reducer import group_reducer
+from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.update.derived_state import DerivedState, is_whole
 from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.worker.context import WorkerContext
@@ -38,7 +37,7 @@ class LocalUpdate(WorkerUpdate):
     Args:
         worker: this worker.
         models: all models of the job.
-        specs: their parameters.
+        reducer: sums their gradients over the group.
         hooks: the hooks of the features, which push in every step.
 
     Attributes:
@@ -50,11 +49,11 @@ class LocalUpdate(WorkerUpdate):
         self,
         worker: WorkerContext,
         models: Sequence[TrainedModel],
-        specs: Sequence[TensorSpec],
+        reducer: Reducer,
         hooks: Sequence[StepHooks],
     ) -> None:
         params = [param for model in models for param in model.params]
-        super().__init__(worker, models, group_reducer(worker, params, specs), hooks)
+        super().__init__(worker, models, reducer, hooks)
         parameters = ShardParameters(params, lambda: [model.optimizer for model in models])
         self.merger = Merger(worker.client, parameters, num_optimizers=len(models))
         untrained = BufferSync(torch.nn.ModuleList([model.module for model in models]), params, worker)

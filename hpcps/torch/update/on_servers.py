@@ -23,12 +23,12 @@ from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.gradient.inflight import InflightGradient
 from hpcps.torch.gradient.sparse import densify_
-from hpcps.torch.model.flat import FlatTensors
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.shard_reducer import ShardReducer
 from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.update.base import own_state
+from hpcps.torch.update.pipelined_pull import PipelinedPull
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.interfaces import Contribution
@@ -65,10 +65,8 @@ class ServerUpdate:
         self._sharded = models[0].sharded
         self._overlap: int = 0 if worker.roles.is_single_process else worker.config.overlap
         self._params = [param for model in models for param in model.params]
-        in_place = worker.roles.is_single_process and not self._sharded
-        self._flat = FlatTensors(
-            self._params, specs, route=client.route, allocate=None if in_place else client.allocate
-        )
+        self.reducer = ShardReducer(worker, self._params, specs, sharded=self._sharded)
+        self._flat = self.reducer.flat
         for module in (each for model in models for each in model.module.modules()):
             if isinstance(module, torch.nn.RNNBase):  # cuDNN needs contiguous weights
                 module.flatten_parameters()
@@ -80,9 +78,9 @@ class ServerUpdate:
         client.compression.use_device(
             choose_encoder(devices.pop(), where=where, numel=max(encoded)) if is_encodable else None
         )
-        self.reducer = ShardReducer(self._flat, worker, owned=self._sharded)
         self._edits = WeightEdits(client.route.shards, self._values)
         self._comparison = EditComparison(self._values)
+        self._pull = PipelinedPull(worker, self._flat, self._edits)
         self._last = GroupSum()
         self._has_pushed = False
 
@@ -105,11 +103,13 @@ class ServerUpdate:
         self._edits.note(self._watched())
 
     def facts(self) -> list[float]:
+        self.complete_pull()  # of the parameters that this batch has not used
         return list(self._comparison.facts)
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
+        self.complete_pull()
         began_s = time.monotonic()
         reducer = self.reducer
         metrics = self._worker.metrics
@@ -138,9 +138,11 @@ class ServerUpdate:
             sample_cost=metrics.sample_cost,
         )
         number = gradients.state.num_reduced
-        wait = reducer.decisions.wait
+        unchanged = reducer.early.take_unchanged(optimizer_index)
+        # A commit could overtake the edits, and a push without weight has no payload.
+        sent = () if edits or contribution.weight <= 0 else unchanged
         pushes = self._client.push(
-            reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, wait=wait
+            reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, sent=sent
         )
         encoded_handles = set(self._client.encoded_pushes)
         plain = [each for each in pushes if each not in encoded_handles]
@@ -150,9 +152,10 @@ class ServerUpdate:
         self._take_responses(optimizer_index)
         if reducer.has_inflight_pushes:
             self._wrap_inflight(gradients, optimizer_index)
-        return time.monotonic() - began_s + reducer.take_push_wait_s()
+        return time.monotonic() - began_s + reducer.take_push_wait_s() + self._pull.take_wait_s()
 
     def state_of(self, model: TrainedModel) -> State:
+        self.complete_pull()
         first = self._first_tensor(model)
         numbers = model.numbers
         found = join_optimizer_state(
@@ -182,12 +185,22 @@ class ServerUpdate:
             send_optimizer_state(self._client, states)
         self._client.wait_for_workers("the servers to take the state of an optimizer")
 
+    def complete_pull(self) -> None:
+        """Wait for the parameters that the last step has left in flight."""
+        self._pull.complete()
+
+    def close(self) -> None:
+        """Leave the script plain parameters, also after an error."""
+        self._pull.abandon()
+
     def settle(self) -> None:
+        self.complete_pull()
         self._client.overwrite_and_wait(self._find_edits(), self._values, self._options())
         self._edits.note(self._watched(), whole=True)
 
     def refresh(self) -> None:
         """Pull the latest parameters, once all pushes are applied. Collective over the workers."""
+        self.complete_pull()
         self._flat.wait_uploads()
         self._client.refresh(self._values)
         self._install(whole=True)
@@ -227,7 +240,7 @@ class ServerUpdate:
         client = self._client
         keys = range(len(self._values))
         if self._sharded or self._last.is_partial or self._last.total_weight <= 0:
-            if not (self._sharded and self.reducer.sums):
+            if not self._sharded:
                 self._flat.fetch_gradients(keys)
             return {}
         own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
@@ -273,6 +286,9 @@ class ServerUpdate:
 
     def _take_responses(self, optimizer_index: int) -> None:
         """Take the pull responses that the mode requires; with ``overlap`` this step's arrive during the next one."""
+        if self._pull.is_possible():
+            self._pull.begin(optimizer_index, watched=set(self._watched()))
+            return
         slack = self._overlap
         if len(self._client.grouping.groups) > 1:
             # Windows of different shards may hold different groups, each waiting for another's next step. That step

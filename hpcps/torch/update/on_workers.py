@@ -65,6 +65,7 @@ class WorkerUpdate:
     def share_state(self) -> None:
         """Give all members of a new group the first one's optimizer state. Collective over the group."""
         self.source = None
+        self._replicas.restart_checks()
         if not self._is_alone:
             self._replicas.copy_from(params=False)
 

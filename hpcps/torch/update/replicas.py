@@ -67,6 +67,12 @@ class Replicas:
         self.have_diverged = False
         """Whether the script has ever made the replicas differ."""
 
+    def restart_checks(self) -> None:
+        """Begin the schedule of checks anew, because the members of a new group have counted different steps."""
+        self._num_steps = 0
+        self._repaired = -REPAIR_STEPS
+        self.have_diverged = bool(self._gather(self.have_diverged).any())
+
     def was_edited(self) -> bool:
         """Whether torch has seen the script write to a parameter since the last step."""
         return self._versions != self._count_versions()

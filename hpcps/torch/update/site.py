@@ -21,6 +21,7 @@ from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.portability import check_not_shared, for_servers
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
+from hpcps.torch.reduce.libraries import choose_native_reduction
 from hpcps.torch.reduce.reducer import LocalReducer, Reducer
 from hpcps.torch.update.base import Update
 from hpcps.torch.update.local_steps import LocalUpdate
@@ -30,7 +31,6 @@ from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import (
-    choose_exchange,
     choose_push_transport,
     choose_shard_sums,
     spans_hosts,
@@ -91,12 +91,15 @@ class UpdateSite:
         self.saved_group: tuple[Sequence[int], Sequence[Mapping[str, Any]]] = (), ()
         """Until the first step after a resume: the members and the optimizer states of this worker's last group."""
         self._exchange: GroupExchange | None = None
+        if "workers" not in self._client.restored_reductions:
+            self._client.reductions.pop("workers", None)  # a further optimizer makes the gradient larger
         self._returns = False
         """The next generation is a single group, whose members take the optimizer back."""
         self._num_unchecked = 0
         """Optimizer steps until the workers check their memory."""
         self._fits = True
-        self._has_chosen_sums = False
+        self._chosen_for: set[str] = set()
+        """The places of the optimizer for which a reduction has been chosen."""
         self._offloaded = OffloadedState(models)
         self.lacks_memory = False
         """The optimizer is on the servers because a worker lacks memory."""
@@ -144,7 +147,7 @@ class UpdateSite:
             self.note_state()
         self._report(self._place.reason)
         if self._worker.config.sync_mode != "async":
-            self._choose_shard_sums()
+            self._choose_reduction()
 
     def note_state(self, *, has_fitted: bool = False) -> None:
         """Offload newly loaded optimizer state during the first batch, unless it is known to have fitted beside one."""
@@ -155,6 +158,8 @@ class UpdateSite:
 
     def close(self) -> None:
         """Restore offloaded state, in case the job ends without a step."""
+        if self._on_servers is not None:
+            self._on_servers.close()
         self._offloaded.restore()
 
     def assume_low_memory(self, gradients: GroupGradients) -> None:
@@ -166,7 +171,7 @@ class UpdateSite:
                 gradients.use_reducer(self.update.reducer)
                 self._clear_states()
                 self._report(self._place.reason)
-                self._choose_shard_sums()
+                self._choose_reduction()
 
     def check_can_add(self, what: str, remedy: str) -> None:
         """Raise `ConfigError` unless parameters can be added."""
@@ -195,7 +200,7 @@ class UpdateSite:
             self._move_to_servers(gradients, self._place.reason)
             self._client.wait_for_workers("the servers to take the optimizer state")
             self.refresh()
-            self._choose_shard_sums()
+            self._choose_reduction()
 
     def leave_group(self, num_groups: int, gradients: GroupGradients, *, stays: bool) -> None:
         """Prepare for a new generation of ``num_groups`` groups."""
@@ -221,7 +226,12 @@ class UpdateSite:
             gradients.use_reducer(self.update.reducer)
             self._report("they are one group again")
         self._returns = False
-        self._choose_shard_sums()
+        self._choose_reduction()
+
+    def complete_pull(self) -> None:
+        """Wait for the parameters that the last step has left in flight."""
+        if self._on_servers is not None:
+            self._on_servers.complete_pull()
 
     def flush(self) -> None:
         """With local steps, let the servers apply all that the group has changed. Collective over the workers."""
@@ -240,6 +250,7 @@ class UpdateSite:
 
     def before_close(self) -> None:
         """Run before the worker leaves the job."""
+        self.complete_pull()
         if isinstance(self.update, LocalUpdate):
             self.update.close()
 
@@ -265,7 +276,7 @@ class UpdateSite:
             if isinstance(self.update.reducer, ChunkReducer):
                 self.update.reducer.drop_residuals()  # those of gradients cannot be added to a change
             self._choose_transport()
-            self.update = LocalUpdate(self._worker, self._models, self._specs, self._hooks)
+            self.update = LocalUpdate(self._worker, self._models, self.update.reducer, self._hooks)
         return self.update
 
     def _choose_transport(self) -> None:
@@ -281,14 +292,19 @@ class UpdateSite:
         for model in self._models:
             model.optimizer.state.clear()
 
-    def _choose_shard_sums(self) -> None:
-        """Run the trial of reduction methods once, in the first generation that needs it."""
+    def _choose_reduction(self, place: str = "") -> None:
+        """Run the trial of reduction methods once per place of the optimizer, in the first generation that needs it."""
         client = self._client
-        is_by_shard = self.on_servers or isinstance(self.update, LocalUpdate)
-        sums = is_by_shard and len(client.grouping.groups) < self._worker.num_workers
-        if sums and "servers" not in client.reductions and (spans_hosts(client) or not self._has_chosen_sums):
-            self._has_chosen_sums = True
-            choose_shard_sums(client, self._model_bytes, all_members=not self._facts.is_sharded)
+        place = place or ("servers" if self.on_servers else "workers")
+        if len(client.grouping.groups) == self._worker.num_workers or place in client.reductions:
+            return
+        if place in self._chosen_for and not spans_hosts(client):
+            return
+        self._chosen_for.add(place)
+        if self._facts.is_sharded:
+            choose_shard_sums(client, self._model_bytes, all_members=False)
+        else:
+            choose_native_reduction(client, [param for model in self._models for param in model.params], place=place)
 
     @property
     def _model_bytes(self) -> int:
@@ -303,11 +319,9 @@ class UpdateSite:
     def _worker_update(self) -> WorkerUpdate:
         params = [param for model in self._models for param in model.params]
         reducer: Reducer = LocalReducer(params, self._client)
-        if len(self._client.grouping.groups) == 1 and self._worker.num_workers > 1:
-            if self._exchange is None:
-                on_gpu = any(param.device.type != "cpu" for param in params)
-                choose_exchange(self._client, self._model_bytes, on_gpu=on_gpu)
-                self._exchange = GroupExchange(self._client)
+        if self._worker.num_workers > 1:
+            self._choose_reduction("workers")
+            self._exchange = self._exchange or GroupExchange(self._client)
             reducer = ChunkReducer(params, [each.codec for each in self._specs], self._client, self._exchange)
         self.update = update = WorkerUpdate(self._worker, self._models, reducer, self._hooks)
         self._num_unchecked = len(self._models)

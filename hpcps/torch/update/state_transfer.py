@@ -35,17 +35,22 @@ class StateTransfer:
         reducer: their reducer.
 
     Attributes:
-        reducer: the same if it holds residuals, else None.
         values: their parameters.
     """
 
     def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
-        self.reducer = reducer if isinstance(reducer, ChunkReducer) else None
+        self._reducer = reducer
         self._worker = worker
         self._client = worker.client
         self._models = models
         self._params = dict(enumerate(param for model in models for param in model.params))
         self.values = ShardParameters(list(self._params.values()))
+
+    @property
+    def reducer(self) -> ChunkReducer | None:
+        """The reducer if its residuals are those of the whole job; those of one of several groups are never moved."""
+        is_whole = len(self._client.grouping.groups) == 1
+        return self._reducer if is_whole and isinstance(self._reducer, ChunkReducer) else None
 
     def hand_over(self) -> None:
         """Upload everything for the servers' optimizer and clear the local state. Residuals go into the next pushes."""

@@ -9,14 +9,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpcps.compression.limits import CodecLimits
-from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs
+from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs, fit_slowdown
 from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.config import CompressionConfig, EmulateConfig, RunConfig
 from hpcps.core.units import KiB, MiB
 from hpcps.errors import ConfigError
 from hpcps.exchange.plan import ALIGN_ELEMS, Segment, assign_chunks, cut_segment
 from hpcps.exchange.planner import Topology, find_topology, make_plan
-from hpcps.policy.chunk_placement import HostRates, Volume, chunk_bytes, in_flight_bytes, place_chunks
+from hpcps.policy.chunk_placement import (
+    HostRates,
+    Volume,
+    chunk_bytes,
+    in_flight_bytes,
+    place_chunks,
+    plan_chunk_bytes,
+    wake_interval_s,
+)
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.policy.remeasure import KEPT_ROUNDS, RemeasureLinks, RoundTimes
 
@@ -68,6 +76,14 @@ def test_chunks_and_bytes_in_flight_follow_the_link() -> None:
         4 * MiB,
     ]
     assert [in_flight_bytes(rate, 100_000) for rate in (1e6, 50e6, 1e10)] == [400_000, 800_000, 1_600_000]
+    assert [plan_chunk_bytes(mbit * 1e6 / 8) // KiB for mbit in (10, 250, 1000)] == [62, 124, 248]
+    assert [wake_interval_s(mbit * 1e6 / 8) for mbit in (250, 10_000)] == [0.003, 0.0]
+
+
+@pytest.mark.parametrize(("wait_s", "slowdown"), [(0.0, 1.0), (0.04, 1.2), (1.0, 1.5)])
+def test_the_measured_wait_corrects_the_predicted_transfer(wait_s: float, slowdown: float) -> None:
+    backlog = [(0.2, 1.0), (0.1, 0.5), (0.0, 0.1)]
+    assert fit_slowdown(backlog, busy_s=0.2, wait_s=wait_s) == pytest.approx(slowdown)
 
 
 @given(st.integers(1, 100_000), st.integers(0, 5000))

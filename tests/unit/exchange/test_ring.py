@@ -1,4 +1,4 @@
-"""Ring routes for reduce and broadcast: each member takes part once, and each host's link carries a shard once."""
+"""Ring routes of pull responses: each member takes part once, and each host's link carries a shard once."""
 
 from __future__ import annotations
 
@@ -30,22 +30,6 @@ def test_every_member_is_reached_once_and_each_other_host_is_entered_once(hosts:
         assert +entered == Counter(set(hosts.values()) - {hosts[root]})
 
 
-@pytest.mark.slow
-@settings(deadline=None, max_examples=300, derandomize=True)
-@given(hosts=HOSTS)
-def test_every_part_is_in_the_sum_once(hosts: dict[int, str]) -> None:
-    members = sorted(hosts)
-    ring = Ring(members, hosts)
-    for root in members:
-        added = [root]
-        for rank in added:  # grows while it is read
-            for other in ring.sources(rank, root):
-                assert ring.reduce_target(other, root) == rank
-                added.append(other)
-            assert len(added) <= len(members), "a part is added twice"
-        assert sorted(added) == members
-
-
 def test_two_hosts_by_hand() -> None:
     hosts = {1: "a", 2: "a", 3: "a", 4: "b", 5: "b"}
     ring = Ring([1, 2, 3, 4, 5], hosts)
@@ -58,5 +42,4 @@ def test_each_host_talks_to_the_next_alone() -> None:
     ring = Ring(range(4), hosts)
     for rank in hosts:
         others = {other for root in hosts for other in ring.next_ranks(rank, root)}
-        goals = {ring.reduce_target(rank, root) for root in hosts if root != rank}
-        assert others == goals == {(rank + 1) % 4}
+        assert others == {(rank + 1) % 4}

@@ -1,0 +1,173 @@
+"""Lets ``optimizer.step()`` return before the servers have responded, so that the pull overlaps with the next forward.
+
+Each parameter waits for its own shards at its first use (``torch/model/pending_parameter.py``), so the script sees the
+values that it would have seen after a complete step. The first steps wait for everything and only observe: a parameter
+that reaches a custom kernel directly, which may read its memory, is always awaited within the step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+import weakref
+from collections.abc import Collection, Iterable
+from functools import partial
+
+import torch
+
+from hpcps.errors import DataError
+from hpcps.torch.intercept.compiler import count_graphs
+from hpcps.torch.model.flat import FlatTensors
+from hpcps.torch.model.pending_parameter import PendingParameter, count_aliases
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.weight_edits import WeightEdits
+
+__all__ = ["PipelinedPull"]
+
+_NUM_OBSERVED = 3
+"""Steps of each optimizer that only observe."""
+_NUM_VIEW_ALIASES = 2
+"""Tensors by which `FlatTensors` refers to a parameter that lives in its buffer: the view, and the view's base."""
+_POLL_S = 0.001
+_open: weakref.WeakSet[PipelinedPull] = weakref.WeakSet()
+
+
+class PipelinedPull:
+    """The pull of one worker's last step.
+
+    Args:
+        worker: this worker.
+        flat: the model's flat buffers.
+        edits: records each shard's values as they arrive.
+    """
+
+    def __init__(self, worker: WorkerContext, flat: FlatTensors, edits: WeightEdits) -> None:
+        self._worker = worker
+        self._client = worker.client
+        self._flat = flat
+        self._values = flat.shard_values()
+        self._edits = edits
+        self._lock = threading.RLock()
+        self._thread = threading.current_thread()
+        self._clock = 0
+        self._watched: Collection[int] = ()
+        self._missing: set[int] = set()
+        """Keys of the shards whose responses have not been taken."""
+        self._outdated: set[int] = set()
+        """Indices of the parameters that lack their new values."""
+        self._pending: dict[int, PendingParameter] = {}
+        self._excluded: set[int] = set()
+        self._num_steps: dict[int, int] = {}
+        self._wait_s = 0.0
+        _open.add(self)
+
+    def is_possible(self) -> bool:
+        """Whether the step would wait for a network, and no compiled code reads the parameters."""
+        client = self._client
+        config = client.config
+        is_awaited = len(client.grouping.groups) == 1 and not config.overlap
+        is_remote = client.crosses_network((*client.roles.servers, *client.roles.workers))
+        return config.comm.pipeline and is_awaited and is_remote and count_graphs() is None
+
+    def begin(self, optimizer_index: int, *, watched: Collection[int]) -> None:
+        """Begin the pull of the step that was just pushed; this worker reports the edits of the ``watched`` shards."""
+        flat = self._flat
+        self._thread = threading.current_thread()
+        self._clock = self._client.protocol.clocks[optimizer_index]
+        self._num_steps[optimizer_index] = self._num_steps.get(optimizer_index, 0) + 1
+        is_observed = self._num_steps[optimizer_index] <= _NUM_OBSERVED
+        self._watched = watched
+        self._missing = {shard.key for shard in self._client.route.shards if shard.part == optimizer_index}
+        self._edits.note(key for key in watched if key not in self._missing)
+        self._outdated = set(range(len(flat.params)))
+        for index, param in enumerate(flat.params):
+            if is_observed or not self._may_defer(index):
+                self._install(index, param)
+            if self._may_defer(index) or is_observed:
+                on_bypass = partial(self._on_bypass, index, is_observed)
+                pending = PendingParameter(param, wait=partial(self._wait_for, index), on_bypass=on_bypass)
+                if pending.swap_in(has_values=is_observed):
+                    self._pending[index] = pending
+                else:
+                    self._install(index, param)
+
+    def complete(self) -> None:
+        """Wait for all parameters."""
+        for index, pending in self._pending.items():
+            self._wait_for(index, pending)
+        self.abandon()
+
+    def abandon(self) -> None:
+        """Give all parameters their tensors back, without waiting."""
+        for pending in self._pending.values():
+            pending.swap_back()
+        self._pending = {}
+        self._outdated = set()
+
+    def take_wait_s(self) -> float:
+        """Return the time that the script has waited for parameters since the last call."""
+        seconds = self._wait_s
+        self._wait_s = 0.0
+        return seconds
+
+    def _may_defer(self, index: int) -> bool:
+        param = self._flat.params[index]
+        num_own = _NUM_VIEW_ALIASES if param.data_ptr() == self._flat.value_views[index].data_ptr() else 0
+        is_missing = not self._missing.isdisjoint(self._flat.keys_of[index])
+        return is_missing and index not in self._excluded and count_aliases(param) == num_own
+
+    def _wait_for(self, index: int, pending: PendingParameter) -> None:
+        if index in self._outdated:
+            if pending.has_leaked():
+                raise DataError(
+                    f"cannot assign {self._flat.names[index]} to another tensor's data at rank {self._worker.rank}: its"
+                    " new values had not arrived; write x.data = p.data, or pass --set comm.pipeline=off"
+                )
+            began_s = time.monotonic()
+            is_own_thread = threading.current_thread() is self._thread
+            with self._worker.metrics.waiting() if is_own_thread else contextlib.nullcontext():
+                self._install(index, pending.tensor)
+            self._wait_s += time.monotonic() - began_s
+
+    def _install(self, index: int, tensor: torch.Tensor) -> None:
+        with self._lock:
+            if index not in self._outdated:
+                return
+            take = partial(self._take, self._flat.keys_of[index])
+            if threading.current_thread() is self._thread:
+                self._client.control.wait(f"the pull responses to step {self._clock}", until=take)
+            while not take():  # another thread must leave the channel's wait and its other events to the script's
+                time.sleep(_POLL_S)
+                self._client.control.process_responses()
+            # The copies are no part of the script's computation, which a mode or a transform may be recording.
+            with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch(), torch._C._DisableFuncTorch():
+                self._flat.install_parameter(index, tensor)
+            self._outdated.discard(index)
+
+    def _take(self, keys: Iterable[int]) -> bool:
+        for key in self._missing.intersection(keys):
+            if self._client.responses.take(key, self._values[key], clock=self._clock):
+                self._missing.discard(key)
+                if key in self._watched:
+                    self._edits.add(key)
+        return self._missing.isdisjoint(keys)
+
+    def _on_bypass(self, index: int, had_values: bool, pending: PendingParameter) -> None:
+        self._excluded.add(index)
+        if not (had_values or pending.was_awaited):
+            raise DataError(
+                f"cannot train at rank {self._worker.rank}: {self._flat.names[index]} was read through its address, as"
+                " by a CUDA graph, before the servers had sent its new values; pass --set comm.pipeline=off"
+            )
+
+
+def _complete_before_fork() -> None:
+    """A child process, such as a DataLoader worker, cannot receive the values."""
+    for pull in list(_open):
+        if pull._thread is threading.current_thread():
+            pull.complete()
+
+
+os.register_at_fork(before=_complete_before_fork)

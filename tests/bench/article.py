@@ -1,0 +1,170 @@
+"""Six workers in groups of three with two servers, and the cost of the exchange, beside torch DDP (gloo). As root.
+
+    part        runs                                  figures
+    article     race.py's cluster of that name        throughput over plain DDP's: in groups of three, the same with
+                                                      --compression auto, and in sync mode with the servers' optimizer
+    fast-net    race.py's cluster of that name        throughput over tuned DDP's
+    eight       net.py's eight workers at 1 Gb/s      step over DDP's
+    cpu         exchange_cpu.py's two workers         CPU time of the lossless exchange over gloo's
+
+Every run times 60 steps after its warm-up. A figure is the median of the ratios within a turn, and the order of the
+contestants alternates. A *limit* is the ratio if both sides took only their emulated compute and their bytes at the
+links' nominal rates. A figure can pass it where DDP stays further from that than hpcps does.
+
+    python tests/bench/article.py [--parts article,cpu] [--runs N] [--store]
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import signal
+import statistics
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import exchange_cpu
+from net import Setup, open_lab, run_setups
+from race import run_once, some_of
+from race_courses import COURSES, NUM_LAYERS
+from runs import ROOT, Figure
+
+STORE = Path(__file__).with_name("results") / "article.json"
+NUM_NET_STEPS = 65
+PARTS = {
+    "article": ("ddp", "groups", "groups-auto", "servers"),
+    "fast-net": ("ddp-tuned", "lossless"),
+    "eight": ("ddp", "whole"),
+    "cpu": ("alone", "gloo", "lossless"),
+}
+
+
+def sum_models(num_workers: int, num_servers: int = 0) -> float:
+    """The bytes on the busiest link of a sum, in model sizes: of two hops, or without servers also of a ring."""
+    return 2 * num_workers * (num_workers - 1) / (num_workers**2 + num_servers * (num_workers - 2))
+
+
+def ideal_step_s(name: str, summed: float, *, is_balanced: bool = True, pulled: float = 0.0) -> float:
+    """A step whose sum overlaps with backward, and whose pull with forward, but for one layer; sizes are in models."""
+    course = COURSES[name]
+    speed = sum(course.speeds) if is_balanced else len(course.speeds) * min(course.speeds)
+    forward_s = course.batch * course.sample_s / speed / 3
+    model_s = 32 * NUM_LAYERS * course.width * (course.width + 1) / (1e6 * min(course.worker_mbit))
+    phases = (forward_s, pulled * model_s), (2 * forward_s, summed * model_s)
+    return sum(max(phase) + min(phase) / NUM_LAYERS for phase in phases)
+
+
+class Row(NamedTuple):
+    """A figure: the time of ``first`` over that of ``second``."""
+
+    label: str
+    part: str
+    first: str
+    second: str
+    bar: float
+    limit: float
+    at_most: bool = False
+
+
+DDP_S = ideal_step_s("article", sum_models(6), is_balanced=False)
+ROWS = {
+    "groups": Row(
+        "`article` in groups of three: throughput / DDP's",
+        "article",
+        "ddp",
+        "groups",
+        1.4,
+        DDP_S / ideal_step_s("article", sum_models(3, 1)),
+    ),
+    "auto": Row(
+        "the same with `--compression auto`",
+        "article",
+        "ddp",
+        "groups-auto",
+        1.6,
+        DDP_S / ideal_step_s("article", sum_models(3, 1) / 4),
+    ),
+    "servers": Row(
+        "`article` with `--optimizer-on servers`",
+        "article",
+        "ddp",
+        "servers",
+        1.0,
+        DDP_S / ideal_step_s("article", sum_models(6, 2), pulled=1),
+    ),
+    "fast_net": Row(
+        "`fast-net`: throughput / tuned DDP's",
+        "fast-net",
+        "ddp-tuned",
+        "lossless",
+        0.98,
+        ideal_step_s("fast-net", sum_models(4)) / ideal_step_s("fast-net", sum_models(4, 1)),
+    ),
+    "eight": Row(
+        "eight workers that only communicate: step / DDP's",
+        "eight",
+        "whole",
+        "ddp",
+        1.05,
+        sum_models(8, 1) / sum_models(8),
+        at_most=True,
+    ),
+    "cpu": Row(
+        "lossless exchange: CPU seconds per GB / gloo's",
+        "cpu",
+        "lossless",
+        "gloo",
+        1.0,
+        sum_models(2, 1) / sum_models(2),
+        at_most=True,
+    ),
+}
+
+
+def measure(part: str, contestant: str, out: Path) -> float:
+    """The seconds of a step; in the part ``cpu``, its CPU seconds."""
+    if part in COURSES:
+        return run_once(f"{part}-long", contestant, out).step_s
+    with open_lab():
+        if part == "cpu":
+            return exchange_cpu.measure(contestant)["cpu_s"]
+        setup = Setup(side=contestant, num_workers=8)
+        return run_setups([setup], out.with_suffix(".log"), min_steps=NUM_NET_STEPS)[0].step_s
+
+
+def describe(row: Row, turns: list[dict[str, float]]) -> dict[str, object]:
+    """A figure as it is stored. The steps without any exchange are subtracted where they have run."""
+    pairs = [[round(turn[name] - turn.get("alone", 0.0), 4) for name in (row.first, row.second)] for turn in turns]
+    return {"label": row.label, "limit": round(row.limit, 3), "seconds": pairs}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Measure groups, the servers' optimizer and the exchange beside DDP.")
+    parser.add_argument("--parts", type=some_of(PARTS), default="all", help=f"all, or of {','.join(PARTS)}")
+    parser.add_argument("--runs", type=int, default=3, help="of each contestant")
+    parser.add_argument("--store", action="store_true", help=f"write the runs to {STORE.name}")
+    parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-article", help="folder of logs and events")
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
+    found = {}
+    for part in args.parts:
+        turns: list[dict[str, float]] = []
+        for number in range(args.runs):
+            turns.append({})
+            for name in PARTS[part][:: -1 if number % 2 else 1]:
+                turns[-1][name] = measure(part, name, args.out.resolve() / f"{part}-{name}-{number}")
+                print(f"{part:9} {name:12} {1e3 * turns[-1][name]:5.0f} ms", flush=True)
+            found |= {name: describe(row, turns) for name, row in ROWS.items() if row.part == part}
+            if args.store:
+                stored = (json.loads(STORE.read_text()) if STORE.exists() else {}) | found
+                STORE.write_text(json.dumps({name: stored[name] for name in ROWS if name in stored}, indent=1) + "\n")
+    for name in found:
+        print(f"limit article_{name} {ROWS[name].limit:.2f}")
+    for name, each in found.items():
+        value = statistics.median(first / second for first, second in each["seconds"])
+        print(Figure(name=f"article_{name}", value=value, bar=ROWS[name].bar, at_most=ROWS[name].at_most).line())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,65 @@
+"""A job whose groups keep changing, with a loss that is linear in the weights, so all gradients add up."""
+
+from __future__ import annotations
+
+import torch
+from ranks import run_ranks
+from scripted_groups import cycle, follow
+
+import hpcps.torch as ht
+from hpcps.coordinator.regrouping import Regrouping
+from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig
+from hpcps.core.layout import Group, Grouping
+from hpcps.policy.grouping import GroupingDecision
+
+LOCAL_BATCH = 3
+POINTS = 1 + torch.randn(12 * 30, 4, generator=torch.Generator().manual_seed(1))
+
+
+def _follow_with_local_steps(monkeypatch, groupings):
+    def consider(self, facts, num_steps, *, measured):
+        if num_steps >= 4:
+            ranks = sorted(self._given)
+            members = [tuple(ranks[number - 1] for number in group) for group in groupings()]
+            groups = tuple(Group(index=index, workers=workers) for index, workers in enumerate(members))
+            made = Grouping(generation=self.grouping.generation + 1, groups=groups, period=2 * (len(groups) > 1))
+            self._adopt(GroupingDecision(grouping=made, reason="scripted"))
+
+    monkeypatch.setattr(Regrouping, "_consider_local", consider)
+
+
+def run(monkeypatch, groupings, *, reduce="auto", codec="none", device="cpu", local_steps="off", num_servers=1):
+    """Return the outcome and the expected weights. Each worker returns its weights and the plans that it has used."""
+    num_workers = sum(map(len, groupings[0]))
+    batch = LOCAL_BATCH * num_workers
+
+    def worker(job):
+        place = torch.device(device, job.worker_index) if device != "cpu" else device
+        model = torch.nn.Linear(4, 250, bias=False, device=place)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.5), model, job)
+        loader = ht.DistributedLoader(POINTS, batch, job)
+        plans = []
+        for _ in job.epochs(2):
+            for x in loader:
+                optimizer.zero_grad()
+                model(x.to(place)).sum(1).mean().backward()
+                optimizer.step()
+                plans.append(job.loop.stepper.gradients.reducer._exchange.plan)
+        return model.weight.detach().cpu()[0], plans
+
+    config = RunConfig(
+        sync_mode="hybrid",
+        heterogeneous=True,
+        sync_group_size=2,
+        local_steps=str(local_steps),
+        partition=PartitionConfig(min_batch_size=LOCAL_BATCH, max_batch_size=LOCAL_BATCH),
+        staleness=StalenessConfig(decay="none"),
+        compression=CompressionConfig(rules=(f"*={codec}",)),
+        comm=CommConfig(shard_bytes=2048, reduce=reduce),
+    )
+    follow(monkeypatch, cycle(groupings))
+    _follow_with_local_steps(monkeypatch, cycle(groupings))
+    hosts = {rank: rank for rank in range(num_servers + num_workers)}
+    outcome = run_ranks(worker, num_workers=num_workers, num_servers=num_servers, config=config, hosts=hosts)
+    return outcome, -POINTS.sum(0) / batch
