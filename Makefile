@@ -119,7 +119,7 @@ bench-finetune: build #> distilgpt2 by an unchanged Trainer script, against torc
 bench-stale: build $(PROGRAMS_DIR)/torchft/.installed #> as root: time to a validation loss in hybrid mode, against DDP and DiLoCo; 6 hours (HPCPS_DATA, ARGS=--help)
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchft/site-packages $(PY) tests/bench/stale.py $(ARGS)
 
-bench-loss: build #> as root: speed to a validation loss with the article's command and across two racks; an hour (HPCPS_DATA, ARGS=--help)
+bench-target: build #> as root: speed to a validation loss with the article's command and across two racks; an hour (HPCPS_DATA, ARGS=--help)
 	$(PY) tests/bench/stale_rows.py $(ARGS)
 
 bench-recommender: build $(PROGRAMS_DIR)/torchrec/.installed #> a DLRM of 26 tables against TorchRec, over links as root; without ARGS also files and AUC; an hour (HPCPS_DATA, ARGS=--help)

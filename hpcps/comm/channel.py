@@ -23,6 +23,7 @@ import numpy as np
 from hpcps.comm.bulk_queue import BulkQueue
 from hpcps.comm.early_payloads import EarlyPayloads, early_head
 from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
+from hpcps.comm.push_window import AwaitedResponse, PushWindow
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
@@ -36,6 +37,7 @@ from hpcps.transport.tags import Tag
 __all__ = [
     "PullResponse",
     "Array",
+    "AwaitedResponse",
     "Bytes",
     "Channel",
     "Control",
@@ -107,6 +109,7 @@ class Channel(Inbox):
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
         self._bulk_queues: dict[int, BulkQueue] = defaultdict(BulkQueue)
+        self._window = PushWindow()
         self._sums = InOrder(transport)
         self._small_sums: dict[bool, SmallSums] = {}
         """By ``everyone``. A fault-tolerant job keeps MPI's collectives, which fail when a member dies."""
@@ -243,23 +246,23 @@ class Channel(Inbox):
         remote = frozenset(index for index, rank in enumerate(self.servers) if not self._is_local(rank))
         return remote if remote and self._can_read_device(enter) else frozenset()
 
-    def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
-        """Send a frame to a server (by index). The payload may be reused once the handle is done."""
-        return self._push(server, Tag.PUSH, head, payload)
+    def push(self, server: int, head: bytes, payload: Bytes, *, after: AwaitedResponse | None = None) -> RequestHandle:
+        """Send a frame to a server (by index), ``after`` a response. The payload is free once the handle is done."""
+        return self._push(server, Tag.PUSH, head, payload, after)
 
     def push_early(self, server: int, key: int, payload: Bytes) -> None:
         """Send a shard's gradient to a server on another host, which holds it until `commit_push`. Thread-safe."""
-        self._push(server, Tag.EARLY_PUSH, early_head(key), payload)
+        self._push(server, Tag.EARLY_PUSH, early_head(key), payload, None)
 
-    def commit_push(self, server: int, key: int, head: bytes) -> RequestHandle:
+    def commit_push(self, server: int, key: int, head: bytes, *, after: AwaitedResponse | None = None) -> RequestHandle:
         """Like `push`, with the payload of the shard's last `push_early`."""
         handle = RequestHandle()
         handle.done = True
         send = partial(self.transport.send, self.servers[server], Tag.EARLY_PUSH, early_head(key, head))
-        self.transport.call(partial(self.transport.link.upload, len(head), send))
+        self.transport.call(partial(self._window.put, partial(self.transport.link.upload, len(head), send), after))
         return handle
 
-    def _push(self, server: int, tag: Tag, head: bytes, payload: Bytes) -> RequestHandle:
+    def _push(self, server: int, tag: Tag, head: bytes, payload: Bytes, after: AwaitedResponse | None) -> RequestHandle:
         meter = self._pushes[server]
         rank = self.servers[server]
         num_bytes = len(head) + payload.size
@@ -279,7 +282,10 @@ class Channel(Inbox):
                 meter.add(num_bytes, began_s=began_s, now_s=time.monotonic())
             self.finish(handle)
 
-        self.transport.call(lambda: self.transport.link.upload(num_bytes, partial(transmit, time.monotonic())))
+        def upload() -> None:
+            self.transport.link.upload(num_bytes, partial(transmit, time.monotonic()))
+
+        self.transport.call(partial(self._window.put, upload, after))
         return handle
 
     def respond(self, worker: int, head: bytes, values: Array) -> RequestHandle:
@@ -408,6 +414,7 @@ class Channel(Inbox):
         for member in next_ranks:
             end_span = self.timeline.begin("share", to=member, num_bytes=response.body.size)
             self.transport.send(member, Tag.RESPONSE, header, response.body, partial(on_sent, end_span))
+        self._window.on_response(response.head)
         if not first:
             self._put_into_inbox(response)
             return

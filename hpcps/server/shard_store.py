@@ -188,6 +188,14 @@ class ShardStore:
         for index, present in enumerate(frame.presence):
             state.presence[index] |= present
         payload = frame.payload
+        if header.assigns and header.clock < state.options_clock - 1:
+            logger.warning(
+                "rank %d has written to the weights of shard %d while its group was %d merges behind, which replaces"
+                " the other groups' newer steps on them; put a barrier before the write",
+                header.sender,
+                header.key,
+                state.options_clock - header.clock,
+            )
         if header.assigns:
             payload = state.outer.take_values(payload, frame.presence, weight=header.weight)
         state.total.add(payload, action.weight, codec=header.codec)

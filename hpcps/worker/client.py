@@ -13,7 +13,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any
 
-from hpcps.comm.channel import Array, Bytes, Channel, PullResponse, RequestHandle
+from hpcps.comm.channel import Array, AwaitedResponse, Bytes, Channel, PullResponse, RequestHandle
 from hpcps.comm.tracing import WorkerTraces
 from hpcps.compression.encoder import Encoded, plain
 from hpcps.compression.rules import codec_of_rows
@@ -247,6 +247,7 @@ class WorkerClient(WorkerCollectives):
         number: int = 0,
         encoded: Mapping[int, Encoded] = MappingProxyType({}),
         sent: Collection[int] = (),
+        max_inflight: int = 0,
     ) -> list[RequestHandle]:
         """Begin the next step and send the shards that this member owns. A buffer is free once its handle is done.
 
@@ -257,14 +258,17 @@ class WorkerClient(WorkerCollectives):
             number: how many gradients the group has summed.
             encoded: payloads that are already encoded, by key; their gradients are not read.
             sent: the shards whose gradients the servers already hold from `Channel.push_early`.
+            max_inflight: the most shards of a single group that lack their response; 0 for no limit.
         """
         self.commit_step(number)
-        self.protocol.advance(part)
+        clock = self.protocol.advance(part)
         self.compression.batch_frac = contribution.share_frac
         handles = []
         self.encoded_pushes = [each for each in self.encoded_pushes if not each.done]
-        for shard in self.route.shards:  # the next forward pass needs the first shards first
-            if shard.part == part and self.owns(shard.key):
+        shards = [shard for shard in self.route.shards if shard.part == part]
+        for turn, shard in enumerate(shards):  # the next forward pass needs the first shards first
+            if self.owns(shard.key):
+                after = AwaitedResponse(shards[turn - max_inflight].key, clock) if 0 < max_inflight <= turn else None
                 payload = encoded.get(shard.key) or self.compression.encode(
                     shard, gradients[shard.key], counts=contribution.weight > 0
                 )
@@ -279,6 +283,7 @@ class WorkerClient(WorkerCollectives):
                         share_frac=contribution.share_frac,
                         sample_cost=contribution.sample_cost,
                         is_sent=shard.key in sent,
+                        after=after,
                     )
                 )
                 if payload.codec is not Codec.NONE:
@@ -297,10 +302,11 @@ class WorkerClient(WorkerCollectives):
         sample_cost: float = 1.0,
         marks: Sequence[Mark] = (),
         is_sent: bool = False,
+        after: AwaitedResponse | None = None,
     ) -> RequestHandle:
         """Send one frame; without ``meta`` its options are zero, and its presence flags are zero or ``marks``.
 
-        ``is_sent`` says that the server already holds the payload.
+        ``is_sent`` says that the server already holds the payload. For ``after`` see `Channel.push`.
         """
         meta = bytes(marks).rjust(self._shapes[shard.key].meta_bytes, b"\0") if meta is None else meta
         header = self.protocol.header(
@@ -319,8 +325,8 @@ class WorkerClient(WorkerCollectives):
             checksum=checksum(encoded.payload) if self.config.comm.checksum and not self.channel.shares_memory else 0,
         )
         if is_sent:
-            return self.channel.commit_push(shard.server, shard.key, header.pack() + meta)
-        return self.channel.push(shard.server, header.pack() + meta, encoded.payload)
+            return self.channel.commit_push(shard.server, shard.key, header.pack() + meta, after=after)
+        return self.channel.push(shard.server, header.pack() + meta, encoded.payload, after=after)
 
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
         """Copy the pull responses to the group's pushes into the model as they arrive.

@@ -26,6 +26,7 @@ class WorkerCollectives:
         reductions: the chosen value of ``comm.reduce``, by where the optimizer runs (``path_trials.py``).
         restored_reductions: the keys of ``reductions`` that were restored from a checkpoint.
         is_exchange_one_sided: whether the two-hop exchange pushes into the servers' RMA windows.
+        flush_frac: the fraction of a trial for which one-sided pushes blocked the progress thread; 1 if unknown.
         has_racks: a survey of the links has found hosts that share an uplink.
         before_collective: if set, runs before each all-reduce, broadcast or barrier of all workers.
     """
@@ -42,6 +43,7 @@ class WorkerCollectives:
         self.reductions: dict[str, str] = {}
         self.restored_reductions: set[str] = set()
         self.is_exchange_one_sided = bool(channel.put_targets)
+        self.flush_frac = 1.0
         self.has_racks = False
         self.before_collective: Callable[[], None] | None = None
 

@@ -60,7 +60,9 @@ class Compression:
         self._states: dict[int, ShardState] = {}
         self._step = 1
         self._raw_bytes = 0
-        self._reported: dict[str, int] = {}
+        self._reported = np.zeros((2, 3), np.int64)
+        self.counts_sums = True
+        """Whether `volume` includes the group's sum; it does unless the group also pushes to the servers."""
         self._warned_not_finite = False
 
     def use_device(self, device: Device | None) -> None:
@@ -151,14 +153,12 @@ class Compression:
         """
         counters = self._channel.counters
         traffic = self._channel.exchange.traffic
-        total = {
-            "push_bytes": counters.pushed_bytes + traffic.sent_bytes,
-            "pull_bytes": counters.response_bytes + traffic.received_bytes,
-            "raw_bytes": self._raw_bytes + traffic.raw_bytes,
-        }
-        fresh = {name: num_bytes - self._reported.get(name, 0) for name, num_bytes in total.items()}
+        with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
+        total = np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
+        pushed, summed = total - self._reported
         self._reported = total
-        return fresh
+        fresh = pushed + summed if self.counts_sums else pushed
+        return dict(zip(("push_bytes", "pull_bytes", "raw_bytes"), fresh.tolist(), strict=True))
 
     def pin(self, spec: CodecSpec | None) -> None:
         """Force one codec on all ``auto`` shards and pause the measurements; None resumes the automatic choice.

@@ -142,6 +142,7 @@ class GroupExchange:
             as_one_node: whether NCCL sums over the whole group.
         """
         self._attach()
+        self._client.compression.counts_sums = not self.use.is_followed_by_pushes(self._client)
         decided = b""
         if self._control is not None:
             library = ""

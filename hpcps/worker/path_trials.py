@@ -19,7 +19,7 @@ from hpcps.core.events import ONE_HOST, SHARED_MEMORY, PathEvent
 from hpcps.core.units import KiB, MiB, format_bit_rate
 from hpcps.exchange.planner import find_topology
 from hpcps.policy.chunk_placement import chunk_bytes
-from hpcps.policy.paths import choose_path
+from hpcps.policy.paths import MAX_BLOCKED_FRAC, choose_path
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
 from hpcps.worker.exchange_control import ExchangeUse, SegmentRule
@@ -117,8 +117,6 @@ def choose_exchange(
     if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
         reduction = "servers"
         why_reduction = "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
-    if place == "servers" and not transport:  # the pushes have just had their own trial
-        transport = "rma" if client.gather([bool(client.channel.put_targets)], _TRIAL).any() else "p2p"
     if open_gloo and not reduction and _may_use_torch(client) and not client.gather([on_gpu], _TRIAL).any():
         torch_trial = open_gloo()
     paths = [] if reduction in ("mpi", "torch") else [transport] if transport else ["rma", "p2p"]
@@ -129,6 +127,7 @@ def choose_exchange(
         compared = {} if transport else {name: rates[name] for name in ("rma", "p2p")}
         if compared:
             transport, why_transport = choose_path(compared, blocked_frac=blocked_frac)
+            client.flush_frac = blocked_frac
         events.append(PathEvent(what="transport", chosen=transport, bytes_per_s=compared, reason=why_transport))
     elif client.config.comm.mode != "auto":
         events.append(PathEvent(what="transport", chosen="none", reason="with comm.reduce=mpi nothing is pushed"))
@@ -152,7 +151,13 @@ def choose_exchange(
     if why_reduction != ONE_HOST or not client.spans_hosts(roles.workers) or len(client.grouping.groups) == 1:
         client.reductions[place] = reduction  # otherwise later groups may span hosts, and need the trial
     client.is_exchange_one_sided = transport == "rma"
-    return [_report(client, event, place) for event in (events if place == "workers" else events[-1:])]
+    if place == "servers":
+        # In sync mode pushes meet traffic in both directions, as in this trial and unlike in their own.
+        if transport == "p2p" and "rma" in rates and client.config.sync_mode == "sync":
+            client.channel.put_to(())
+        else:
+            events = events[-1:]
+    return [_report(client, event, place) for event in events]
 
 
 def may_choose_nccl(client: WorkerClient) -> bool:
@@ -194,6 +199,9 @@ def choose_push_transport(client: WorkerClient) -> PathEvent:
         server = max(remote, key=lambda each: len(remote[each]))
         if client.has_racks and client.grouping.period:  # a trial would take seconds over a slow uplink
             chosen, reason = _OVER_UPLINK
+        elif client.grouping.period and client.flush_frac <= MAX_BLOCKED_FRAC:
+            chosen = "rma"
+            reason = "no step waits for the pushes of local steps"
         else:
             rates, blocked_frac = _time_pushes(client, server, remote[server][:PROBE_SENDERS])
             chosen, reason = choose_path(rates, blocked_frac=blocked_frac)

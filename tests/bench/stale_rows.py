@@ -86,7 +86,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Hybrid mode's speed to sync mode's validation loss.")
     parser.add_argument("--rows", type=some_of(ROWS), default="all", help=f"all, or of {','.join(ROWS)}")
     parser.add_argument("--missing", action="store_true", help="run only what is not stored")
-    args = parse_run_arguments(parser, out=ROOT / "out" / "bench-loss")
+    args = parse_run_arguments(parser, out=ROOT / "out" / "bench-target")
     rows = [ROWS[name] for name in args.rows]
     runs = dict.fromkeys((row.task, row.course, each) for row in rows for each in (row.theirs, row.ours))
     for seed, (task, course, name) in () if args.judge else itertools.product(args.seeds, runs):

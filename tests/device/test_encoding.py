@@ -82,11 +82,11 @@ def from_device(mock_device: None, monkeypatch: pytest.MonkeyPatch) -> list[int]
     """Sizes of payloads that the channel read on the device: at once, so that one which is late has old bytes."""
     push, sizes = Channel.push, []
 
-    def push_from_device(self: Channel, server: int, head: bytes, payload: Any) -> RequestHandle:
+    def push_from_device(self: Channel, server: int, head: bytes, payload: Any, **options: Any) -> RequestHandle:
         if isinstance(payload, TensorArray):
             sizes.append(payload.size)
             payload = on_host(payload)
-        return push(self, server, head, payload)
+        return push(self, server, head, payload, **options)
 
     monkeypatch.setattr(Channel, "push", push_from_device)
     monkeypatch.setattr(Channel, "gpu_direct_servers", lambda self, enter: frozenset({0}))

@@ -142,7 +142,13 @@ class ServerUpdate:
         # A commit could overtake the edits, and a push without weight has no payload.
         sent = () if edits or contribution.weight <= 0 else unchanged
         pushes = self._client.push(
-            reducer.shards, contribution, part=optimizer_index, number=number, encoded=encoded, sent=sent
+            reducer.shards,
+            contribution,
+            part=optimizer_index,
+            number=number,
+            encoded=encoded,
+            sent=sent,
+            max_inflight=self._pull.max_inflight(),
         )
         encoded_handles = set(self._client.encoded_pushes)
         plain = [each for each in pushes if each not in encoded_handles]

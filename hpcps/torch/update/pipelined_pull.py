@@ -71,6 +71,13 @@ class PipelinedPull:
         is_remote = client.crosses_network((*client.roles.servers, *client.roles.workers))
         return config.comm.pipeline and is_awaited and is_remote and count_graphs() is None
 
+    def max_inflight(self) -> int:
+        """Return how many shards keep every link and server busy, or 0 if their order does not matter."""
+        roles = self._client.roles
+        num_hosts = len(set(map(self._client.channel.transport.host_of, roles.workers)))
+        # With fewer hosts, responses are forwarded at most once and keep their order.
+        return num_hosts + 2 * len(roles.servers) if num_hosts > 2 and self.is_possible() else 0
+
     def begin(self, optimizer_index: int, *, watched: Collection[int]) -> None:
         """Begin the pull of the step that was just pushed; this worker reports the edits of the ``watched`` shards."""
         flat = self._flat

@@ -94,9 +94,9 @@ def calls(monkeypatch):
     for name, keys in found.items():
         original = getattr(Channel, name)
 
-        def count(self, server, key, data, original=original, keys=keys):
+        def count(self, server, key, data, original=original, keys=keys, **options):
             keys.append(key)
-            return original(self, server, key, data)
+            return original(self, server, key, data, **options)
 
         monkeypatch.setattr(Channel, name, count)
     return found
@@ -121,3 +121,9 @@ def test_a_gradient_that_the_script_changes_is_sent_again(calls):
 
     assert_like_one_process(run(NOTHING, before_step=clip), before_step=clip)
     assert 0 < calls["commit_push"].count(0) < calls["push_early"].count(0) < NUM_STEPS - 3
+
+
+@pytest.mark.parametrize("max_inflight", [1, 2])
+def test_a_push_that_waits_for_an_earlier_response_keeps_the_result(monkeypatch, max_inflight):
+    monkeypatch.setattr("hpcps.torch.update.pipelined_pull.PipelinedPull.max_inflight", lambda _: max_inflight)
+    assert_like_one_process(run(HABITS["clamps"], num_workers=3), HABITS["clamps"])
