@@ -259,7 +259,7 @@ class LocalSteps:
             self._pauses.note_change()
         if self._merger is not None and self._carried is not None:
             with untraced():
-                self._merger.note_values()
+                self._merger.note_step()
             self._carried.end()
 
     def _count_step(self) -> None:

@@ -4,6 +4,7 @@
     writes to a tensor              its values, which replace the changes of the groups that have not written
     writes to it in every step      its values, averaged with all groups', also while the writes change nothing
     freezes it                      the same once, and then nothing
+    freezes it between its steps    its change, as if it were never frozen
 
 A mean of values keeps whatever all groups have in common: loaded weights, the zeros of a mask, the bounds of a clamp.
 """
@@ -19,6 +20,8 @@ __all__ = ["Assignments"]
 
 _CONSTRAINT_STEPS = 128
 """Steps for which a constraint is assumed to last after it has changed a value."""
+_TOGGLE_STEPS = 8
+"""A tensor that is trained again so soon, as in a GAN, counts as frozen only after this many steps without training."""
 
 
 class Assignments:
@@ -30,6 +33,9 @@ class Assignments:
         """By key and tensor."""
         self._frozen = set(frozen)
         self._step = 0
+        self._trained_at: dict[int, int] = {}
+        """The last step in which each frozen or toggled tensor was trained."""
+        self._toggled: set[int] = set()
         self._written_at: dict[int, int] = {}
         self._constrained_until: dict[int, int] = {}
 
@@ -49,6 +55,9 @@ class Assignments:
 
     def record(self, written: Collection[int], frozen: Collection[int]) -> None:
         """Record the tensors that have been written since the last call, and all that are frozen now."""
+        self.note_trained((self._frozen | self._toggled).difference(frozen))
+        frozen = {each for each in frozen if not (each in self._toggled and self._is_recent(each))}
+        self._trained_at |= dict.fromkeys(frozen - self._frozen - self._toggled, self._step)
         for tensor in written:
             if self._written_at.get(tensor) == self._step - 1 or self.is_constrained(tensor):
                 self._constrained_until[tensor] = self._step + _CONSTRAINT_STEPS
@@ -56,6 +65,12 @@ class Assignments:
         self._mark({*written, *(set(frozen) - self._frozen)}, Mark.VALUES)
         self._mark((each for each in written if not self.is_constrained(each)), Mark.REPLACES)
         self._frozen = set(frozen)
+
+    def note_trained(self, tensors: Collection[int]) -> None:
+        """Record that tensors need gradients again, or that an optimizer has moved them although they do not."""
+        self._toggled.update(filter(self._is_recent, tensors))
+        self._trained_at |= dict.fromkeys(tensors, self._step)
+        self._frozen.difference_update(tensors)
 
     def assigned(self, key: int) -> Collection[int]:
         """Return the tensors whose values the next push of a shard carries."""
@@ -66,6 +81,9 @@ class Assignments:
         marks = self._marks[key]
         self._marks[key] = {}
         return [marks.get(each, Mark(0) if each in self._frozen else Mark.TRAINED) for each in self._tensors[key]]
+
+    def _is_recent(self, tensor: int) -> bool:
+        return self._step - self._trained_at.get(tensor, 0) <= _TOGGLE_STEPS
 
     def _mark(self, tensors: Iterable[int], mark: Mark) -> None:
         if chosen := set(tensors):

@@ -17,6 +17,7 @@ Source: A. Douillard et al., Streaming DiLoCo with Overlapping Communication, 20
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import time
@@ -68,7 +69,7 @@ class Parameters(Protocol):
     def note_values(self, indices: Iterable[int] | None = None) -> None:
         """Remember signatures of all tensors or of some, and a sample of all values."""
 
-    def changed(self) -> dict[int, float]:
+    def changed(self, indices: Iterable[int] | None = None) -> dict[int, float]:
         """Return the tensors that have changed since, each with the changed fraction of its signature."""
 
     def changed_frac(self) -> float:
@@ -142,14 +143,27 @@ class Merger:
         self.note_values()
 
     def note_values(self) -> None:
-        """Run after an optimizer's step: the present parameters are the result of training."""
+        """Record that the script has not written the present parameters."""
         self._parameters.note_values()
 
-    def find_writes(self) -> None:
-        """Run before an optimizer's step: what has changed since `note_values` is an assignment."""
-        written = self._parameters.changed()
+    def note_step(self) -> None:
+        """Run after an optimizer's step, which also moves a parameter that was frozen after its backward pass."""
+        self._assignments.note_trained(self._parameters.changed(self._parameters.frozen()))
+        self.note_values()
+
+    def find_writes(self, source: int | None = None) -> None:
+        """Run before an optimizer's step: what has changed since `note_values` is an assignment.
+
+        Args:
+            source: if some members have skipped the batch, the index of one that has not. Then it is collective.
+        """
+        written = list(self._parameters.changed())
+        frozen = list(self._parameters.frozen())
+        if source is not None:
+            own = json.dumps([written, frozen]).encode()
+            written, frozen = json.loads(self._client.broadcast_bytes(own, source=source, everyone=False))
         had_constraints = self._assignments.has_constraints
-        self._assignments.record(written, self._parameters.frozen())
+        self._assignments.record(written, frozen)
         if written:
             self._parameters.note_values(written)
         if self._assignments.has_constraints > had_constraints and self._client.rank == self._client.group.workers[0]:

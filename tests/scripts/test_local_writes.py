@@ -18,6 +18,7 @@ from torch.nn.functional import cross_entropy
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError, DataError
+from hpcps.torch.model.write_watch import WriteWatch
 
 pytestmark = pytest.mark.slow
 
@@ -255,6 +256,55 @@ def test_a_frozen_weight_into_which_the_script_merges_an_adapter_gets_the_groups
     final(scripts)
     assert not torch.equal(scripts[0].own, scripts[3].own)
     torch.testing.assert_close(scripts[0].model.frozen.data, (scripts[0].own + scripts[3].own) / 2)
+
+
+def train_linear(before_batch=lambda *_: False, before_step=lambda model: None, **changes):
+    """Return the distinct final values of weights that each step lowers by 1. ``before_batch`` may skip a batch."""
+
+    def worker(job):
+        model = nn.ParameterList([torch.zeros(300), torch.zeros(300)])
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
+        for step, x in enumerate(ht.DistributedLoader(torch.ones(8 * NUM_STEPS, 300), 8, job)):
+            if before_batch(job, model, optimizer, step):
+                continue
+            optimizer.zero_grad()
+            model.requires_grad_(True)
+            (x * (model[0] + model[1])).sum(1).mean().backward()
+            before_step(model)
+            optimizer.step()
+        job.finish()
+        return torch.cat(list(model)).detach()
+
+    config = resolve([nested_layer("test", SETTINGS | EVEN | changes)]).config
+    return torch.cat(run_ranks(worker, num_workers=4, config=config).results).unique().tolist()
+
+
+def test_parameters_that_are_frozen_between_backward_and_step_are_trained():
+    assert train_linear(before_step=lambda model: model.requires_grad_(False), merge={}) == [-NUM_STEPS]
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("period", [4, 12])
+@pytest.mark.parametrize("through_data", [False, True])
+def test_a_member_that_skips_the_batch_of_a_write_takes_it_too(period, through_data):
+    def before_batch(job, model, optimizer, step):
+        if step != 10:
+            return False
+        optimizer.param_groups[0]["lr"] = 0.0
+        for param in model if job.worker_index % 2 == 0 else ():
+            (param.data if through_data else param.detach()).fill_(7)
+        return job.worker_index % 2
+
+    assert train_linear(before_batch, local_steps=period) == [7]
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+@pytest.mark.parametrize("write", [lambda part: part.copy_(part.flip(0)), torch.Tensor.neg_])
+def test_a_write_that_keeps_the_sum_of_a_block_is_found(dtype, write):
+    values = torch.arange(1, 601, dtype=dtype)
+    watch = WriteWatch([values, torch.zeros(0, dtype=dtype)])
+    write(values[:2])
+    assert list(watch.changed()) == [0]
 
 
 # --- divided updates -----------------------------------------------------------------------------------

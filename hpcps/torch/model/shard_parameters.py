@@ -67,9 +67,9 @@ class ShardParameters:
         """Return the indices of the parameters that get no gradient."""
         return [index for index, param in enumerate(self._params) if not param.requires_grad]
 
-    def changed(self) -> dict[int, float]:
+    def changed(self, indices: Iterable[int] | None = None) -> dict[int, float]:
         """Return the parameters that have changed since `note_values`; see `WriteWatch.changed`."""
-        return {} if self._watch is None else self._watch.changed()
+        return {} if self._watch is None else self._watch.changed(indices)
 
     def note_values(self, indices: Iterable[int] | None = None) -> None:
         """Remember signatures of all parameters or of some, and a sample. They stay on the device, so nothing waits."""

@@ -1,6 +1,7 @@
 """Finds the tensors whose values have changed, however they were written: ``p.data`` has no version counter.
 
-A tensor's signature has the sum of the bits of each block of elements. It stays on the device, and takes one pass.
+A tensor's signature has the sum of the bits of each block of elements. Its last number comes from the sums across
+blocks, which show a permutation within one. It stays on the device.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ __all__ = ["WriteWatch", "signature"]
 
 _BLOCK_ELEMS = 255
 """Odd, so that the sum, which wraps around, changes if all signs or exponents change alike."""
+_PRIME = 2**31 - 1
+_WEIGHTS = np.arange(1, _BLOCK_ELEMS + 1) ** 2
 _AS_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -33,11 +36,12 @@ class WriteWatch:
         for index in range(len(self._tensors)) if indices is None else indices:
             self._signatures[index] = signature(self._tensors[index])
 
-    def changed(self) -> dict[int, float]:
+    def changed(self, indices: Iterable[int] | None = None) -> dict[int, float]:
         """Return the changed fraction of the signature, by the index of each changed tensor. Waits for the device."""
         fracs: dict[int, float] = {}
         counts: dict[int, torch.Tensor] = {}
-        for index, old in enumerate(self._signatures):
+        for index in range(len(self._tensors)) if indices is None else indices:
+            old = self._signatures[index]
             new = signature(self._tensors[index])
             if new.shape != old.shape or new.dtype != old.dtype:
                 fracs[index] = 1.0
@@ -45,7 +49,8 @@ class WriteWatch:
                 counts[index] = (new != old.to(new.device)).sum()
         for index, count in zip(counts, read_together(list(counts.values())), strict=True):
             if count:
-                fracs[index] = count / max(2, len(self._signatures[index]))  # one number may just have been clamped
+                # The last number changes with any other, and a single one may just have been clamped.
+                fracs[index] = max(1, count - 1) / max(2, len(self._signatures[index]) - 1)
         return fracs
 
 
@@ -53,13 +58,18 @@ def signature(tensor: torch.Tensor) -> torch.Tensor:
     """Return numbers that change with the values of a tensor."""
     if tensor.is_cpu and tensor.dtype is torch.float32 and tensor.numel():  # numpy has less overhead per call
         array = tensor.detach().numpy().ravel().view(np.int32)
-        return torch.from_numpy(np.add.reduceat(array, _starts(array.size), dtype=np.int32))
+        columns = array
+        if num_blocks := array.size // _BLOCK_ELEMS:
+            columns = np.add.reduce(array[: num_blocks * _BLOCK_ELEMS].reshape(num_blocks, -1), dtype=np.int32)
+        found = np.add.reduceat(array, _starts(array.size), dtype=np.int32)
+        return torch.from_numpy(np.append(found, np.int32(columns @ _WEIGHTS[: columns.size] % _PRIME)))
     values = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
     words = values.reshape(-1).view(_AS_INTEGERS[values.itemsize])
     end = words.numel() - words.numel() % _BLOCK_ELEMS
-    if not end:
-        return words.clone()
-    return torch.cat([words[:end].view(-1, _BLOCK_ELEMS).sum(dim=1, dtype=words.dtype), words[end:]])
+    blocks = words[:end].view(-1, _BLOCK_ELEMS)
+    across = (blocks.sum(dim=0, dtype=words.dtype) if end else words).long() % _PRIME
+    last = (across * torch.arange(1, len(across) + 1, device=across.device) ** 2).sum(0, keepdim=True) % _PRIME
+    return torch.cat([blocks.sum(dim=1, dtype=words.dtype), words[end:], last.to(words.dtype)])
 
 
 @functools.cache

@@ -94,10 +94,10 @@ class LocalUpdate(WorkerUpdate):
         summed = gradients.state.last
         self._batches.clear()
         self._num_dropped = self._client.num_dropped
-        if run is None or summed.total_weight <= 0 or not gradients.state.gradient.computed:
+        if self._is_alone or summed.total_weight <= 0:
             self.merger.find_writes()
         waited_s = super().apply(gradients, optimizer_index, num_steps=num_steps, run=run)
-        self.merger.note_values()
+        self.merger.note_step()
         self._batch_frac += (self._worker.batch_frac - self._batch_frac) / _FRAC_STEPS
         return waited_s + self.merger.after_step(
             optimizer_index,
@@ -137,9 +137,8 @@ class LocalUpdate(WorkerUpdate):
                 " after the last step (job.epochs calls it after the last epoch)"
             )
 
-    def _step(self, run: Callable[[], object]) -> None:
-        self.merger.find_writes()  # only now, when the replicas have been repaired
-        super()._step(run)
+    def _after_repair(self, source: int | None) -> None:
+        self.merger.find_writes(source)
 
     def _level_replicas(self) -> None:
         """As in sync mode, weights that the script has loaded on the first worker replace all."""

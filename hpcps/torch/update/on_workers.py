@@ -119,6 +119,7 @@ class WorkerUpdate:
         digests, edits = summed.rows[:, 1:3].T
         source = list(summed.computed).index(True)
         replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self.source is not None)
+        self._after_repair(source if summed.is_partial else None)
         with self._options_of(summed.lead) if np.ptp(digests) else contextlib.nullcontext():
             waited_s = time.monotonic() - began_s
             before = self._options() if summed.is_partial else []
@@ -170,6 +171,9 @@ class WorkerUpdate:
         for model in self._models:
             restore_numbers_(model.optimizer.state.values(), model.rule.numbers)
         self._replicas.copy_from(params=False)
+
+    def _after_repair(self, source: int | None) -> None:
+        """Run on all members before a step. If some skip it, ``source`` is the member whose result they take."""
 
     def _step(self, run: Callable[[], object]) -> None:
         began_s = time.monotonic()
