@@ -97,6 +97,8 @@ PATCHES = (
           "Shows the check of the loss that Python reads the local batch"),
     Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
           "Lets torch's clipping functions work on the reduced gradient"),
+    Patch("torch.nn:Parameter", ("__new__",), Use.NATIVE,
+          "Waits for the new values of a parameter that it wraps; only with the optimizer on servers of another host"),
     Patch(f"{_LOADER}:DataLoader", ("_index_sampler",), Use.BALANCING,
           "Gives each worker its part of the global batch"),
     Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__init__", "_reset"), Use.BALANCING,

@@ -78,6 +78,8 @@ class WorkerClient(WorkerCollectives):
         self.min_batch_size = config.partition.min_batch_size
         """The smallest local batch size other than 0."""
         self.measures_memory = False
+        self.trial_exchanges: dict[int, Any] = {}
+        """By size, those that each new group's trial reuses, because shared memory is never freed."""
         self.encoded_pushes: list[RequestHandle] = []
         """Recent pushes that read an encoder's buffer instead of the gradient."""
         self.num_skipped_steps = 0

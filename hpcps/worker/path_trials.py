@@ -399,6 +399,9 @@ def _time_exchanges(
 ) -> tuple[dict[str, float], float]:
     """Measure gradient bytes per second for ``mpi`` or each two-hop transport, and the fraction blocked in Flush."""
     exchange = GroupExchange(client, ExchangeUse(trial_of="servers"))
+    if not everyone:
+        exchange = client.trial_exchanges.setdefault(num_bytes, exchange)
+        exchange.join_group()
     rates = {}
     blocked_frac = 0.0
     exchange.segment(0, SegmentRule(numel=num_bytes // 4, dtype="float32", codec="none"))

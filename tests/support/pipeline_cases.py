@@ -71,6 +71,7 @@ HABITS = {
     "kept state_dict": _kept("state", nn.Module.state_dict, lambda state: list(state.values())),
     "foreach": lambda model: torch._foreach_mul(list(model.parameters()), 2.0),
     "constructor": lambda model: [torch.as_tensor(param, dtype=torch.float64) for param in model.parameters()],
+    "wraps": lambda model: [nn.Parameter(param) for param in model.parameters()],
     "deepcopy": lambda model: list(copy.deepcopy(model).parameters()),
     "evaluates": _evaluated,
     "thread": _in_thread,

@@ -12,15 +12,17 @@ A parameter whose memory can be reached in another way, such as through a view, 
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch.utils._pytree import tree_map_only
 
+from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["PendingParameter", "count_aliases"]
+__all__ = ["PendingParameter", "count_aliases", "patch_constructor"]
 
 _ATTRIBUTES = ("grad", "requires_grad", "dtype", "device", "shape")
 _NEED_NO_VALUES = {
@@ -32,6 +34,8 @@ _INSPECTIONS = frozenset({"__class__", "__dict__", "__deepcopy__", "__reduce_ex_
 """Copying, pickling and ``torch.jit.script`` read these first, and must get the parameter itself."""
 _NUM_OWN_REFERENCES = 2
 """A parameter's tensor is held by its Python object and by its gradient accumulator."""
+_lock = threading.RLock()
+"""Held during a swap, because another thread of the script may use the parameter too."""
 _swapped: dict[int, PendingParameter] = {}
 """By the ``id`` of the script's parameter."""
 
@@ -81,23 +85,25 @@ class PendingParameter:
         if self.param._use_count() != _NUM_OWN_REFERENCES:  # type: ignore[attr-defined]
             return False  # as in a scripted module
         spare.pending = self
-        _swapped[id(self.param)] = self
-        self.tensor = spare
-        try:
-            _swap(self.param, spare)
-        except RuntimeError:  # autocast's cache holds a weak reference
-            self.tensor = _swapped.pop(id(self.param)).param
-        return self.tensor is spare
+        with _lock:
+            _swapped[id(self.param)] = self
+            self.tensor = spare
+            try:
+                _swap(self.param, spare)
+            except RuntimeError:  # autocast's cache holds a weak reference
+                self.tensor = _swapped.pop(id(self.param)).param
+            return self.tensor is spare
 
     def swap_back(self) -> None:
         """Give the parameter its real tensor again. Idempotent."""
-        if self.tensor is not self.param:
-            _swap(self.param, self.tensor)
-            self.tensor = _swapped.pop(id(self.param)).param
+        with _lock:
+            if self.tensor is not self.param:
+                _swap(self.param, self.tensor)
+                self.tensor = _swapped.pop(id(self.param)).param
 
     def has_leaked(self) -> bool:
         """Whether another tensor has taken the stand-in's storage, by ``x.data = p``, which torch does not report."""
-        with torch._C.DisableTorchFunction():
+        with _lock, torch._C.DisableTorchFunction():
             return self.tensor is not self.param and count_aliases(self.param) > 0
 
     def wait(self) -> torch.Tensor:
@@ -112,17 +118,38 @@ def _swap(first: torch.Tensor, second: torch.Tensor) -> None:
     first.__class__, second.__class__ = type(second), type(first)
 
 
-def _pending_of(stand_in: torch.Tensor) -> PendingParameter:
-    """Autograd may keep a stand-in after the swap back, when the spare object holds it."""
-    pending = _swapped.get(id(stand_in)) or object.__getattribute__(stand_in, "pending")
-    return _swapped.get(id(pending.param), pending)
+def _pending_of(stand_in: torch.Tensor) -> PendingParameter | None:
+    """Autograd may keep a stand-in after the swap back, in the spare object. None: another thread has swapped back."""
+    with _lock:
+        if type(stand_in) is not _StandIn:
+            return None
+        pending = _swapped.get(id(stand_in)) or object.__getattribute__(stand_in, "pending")
+        return _swapped.get(id(pending.param), pending)
 
 
 def _resolve(stand_in: torch.Tensor) -> torch.Tensor:
-    pending = _pending_of(stand_in)
+    if (pending := _pending_of(stand_in)) is None:
+        return stand_in
     pending.wait()
     pending.swap_back()
     return pending.param
+
+
+def _values_of(stand_in: torch.Tensor) -> torch.Tensor:
+    pending = _pending_of(stand_in)
+    return (stand_in if pending is None else pending.wait()).detach()
+
+
+def patch_constructor() -> None:
+    """Let ``nn.Parameter(p)`` accept a stand-in, which it would refuse by its type. Idempotent."""
+
+    def wrap(original: Callable[..., Any]) -> Any:
+        def new(cls: type, data: torch.Tensor | None = None, requires_grad: bool = True) -> Any:
+            return original(cls, _resolve(data) if type(data) is _StandIn else data, requires_grad)
+
+        return new
+
+    patch(torch.nn.Parameter, "__new__", wrap)
 
 
 class _StandIn(torch.nn.Parameter):
@@ -133,8 +160,8 @@ class _StandIn(torch.nn.Parameter):
     def __torch_function__(
         cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        if function in _NEED_NO_VALUES and isinstance(args[0], cls):
-            return function(_pending_of(args[0]).tensor, *args[1:])
+        if function in _NEED_NO_VALUES and (pending := _pending_of(args[0])) is not None:
+            return function(pending.tensor, *args[1:])
         found: list[torch.Tensor] = []
 
         def resolve(stand_in: torch.Tensor) -> torch.Tensor:
@@ -153,7 +180,7 @@ class _StandIn(torch.nn.Parameter):
         cls, operation: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         # The caller still refers to the stand-in, so the swap back must wait.
-        args, kwargs = tree_map_only(cls, lambda each: _pending_of(each).wait().detach(), (args, kwargs or {}))
+        args, kwargs = tree_map_only(cls, _values_of, (args, kwargs or {}))
         return operation(*args, **kwargs)
 
     def __getattribute__(self, name: str) -> Any:

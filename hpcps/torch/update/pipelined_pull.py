@@ -12,15 +12,17 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
+from typing import Any
 
 import torch
 
-from hpcps.errors import DataError
+from hpcps.errors import DataError, DeadlineError
+from hpcps.torch.device.devices import accelerator
 from hpcps.torch.intercept.compiler import count_graphs
 from hpcps.torch.model.flat import FlatTensors
-from hpcps.torch.model.pending_parameter import PendingParameter, count_aliases
+from hpcps.torch.model.pending_parameter import PendingParameter, count_aliases, patch_constructor
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.weight_edits import WeightEdits
 
@@ -51,6 +53,7 @@ class PipelinedPull:
         self._edits = edits
         self._lock = threading.RLock()
         self._thread = threading.current_thread()
+        self._streams: dict[torch.device, Any] = {}
         self._clock = 0
         self._watched: Collection[int] = ()
         self._missing: set[int] = set()
@@ -85,6 +88,10 @@ class PipelinedPull:
         self._clock = self._client.protocol.clocks[optimizer_index]
         self._num_steps[optimizer_index] = self._num_steps.get(optimizer_index, 0) + 1
         is_observed = self._num_steps[optimizer_index] <= _NUM_OBSERVED
+        if is_observed:
+            patch_constructor()
+        devices = {param.device for param in flat.params if not param.is_cpu}
+        self._streams = {device: accelerator(device).current_stream(device) for device in devices}
         self._watched = watched
         self._missing = {shard.key for shard in self._client.route.shards if shard.part == optimizer_index}
         self._edits.note(key for key in watched if key not in self._missing)
@@ -145,13 +152,44 @@ class PipelinedPull:
             take = partial(self._take, self._flat.keys_of[index])
             if threading.current_thread() is self._thread:
                 self._client.control.wait(f"the pull responses to step {self._clock}", until=take)
-            while not take():  # another thread must leave the channel's wait and its other events to the script's
-                time.sleep(_POLL_S)
-                self._client.control.process_responses()
+            else:
+                self._poll_until(take)
             # The copies are no part of the script's computation, which a mode or a transform may be recording.
-            with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch(), torch._C._DisableFuncTorch():
+            with (
+                torch._C.DisableTorchFunction(),
+                torch._C._DisableTorchDispatch(),
+                torch._C._DisableFuncTorch(),
+                self._on_step_stream(tensor.device),
+            ):
                 self._flat.install_parameter(index, tensor)
             self._outdated.discard(index)
+
+    @contextlib.contextmanager
+    def _on_step_stream(self, device: torch.device) -> Iterator[None]:
+        """Queue work where a complete step would have, and let a script that is on another stream wait for it."""
+        stream = self._streams.get(device)
+        if stream is None:
+            yield
+            return
+        module = accelerator(device)
+        with module.stream(stream):
+            yield
+        if module.current_stream(device) != stream:
+            module.current_stream(device).wait_stream(stream)
+
+    def _poll_until(self, has_arrived: Callable[[], bool]) -> None:
+        """Wait on another thread, which must leave the channel's wait and its other events to the script's."""
+        limit_s = self._client.config.comm.deadline_s
+        end_s = time.monotonic() + limit_s
+        while not has_arrived():
+            if time.monotonic() > end_s:
+                raise DeadlineError(
+                    f"cannot continue at rank {self._worker.rank}: waited {limit_s:g} s for the pull responses to step"
+                    f" {self._clock}; check the other ranks' logs for the first error, or raise comm.deadline_s",
+                    rank=self._worker.rank,
+                )
+            time.sleep(_POLL_S)
+            self._client.control.process_responses()
 
     def _take(self, keys: Iterable[int]) -> bool:
         for key in self._missing.intersection(keys):
