@@ -13,6 +13,7 @@ from functools import partial
 
 import torch
 
+from hpcps.core.units import KiB
 from hpcps.torch.device.stage import copy_trial
 from hpcps.torch.reduce.gloo_group import GlooGroup, open_gloo
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
@@ -22,12 +23,19 @@ from hpcps.worker.path_trials import Staging, TorchTrial, choose_exchange, choos
 
 __all__ = ["GroupLibraries", "choose_native_reduction"]
 
+_MIN_GLOO_BYTES = 256 * KiB
+"""The trial of a smaller gradient shows only noise, and the step's summary takes as long as its sum."""
+
 
 def choose_native_reduction(client: WorkerClient, params: Sequence[torch.Tensor], *, place: str) -> None:
     """Run `choose_exchange` for a native script, with gloo among the candidates. Collective over the workers."""
+    model_bytes = sum(param.nbytes for param in params)
     with ExitStack() as stack:
 
         def open_trial() -> TorchTrial | None:
+            uses_tcp = any(link.interface for link in client.channel.links)  # gloo cannot beat RDMA
+            if model_bytes < _MIN_GLOO_BYTES or not uses_tcp:
+                return None
             group = open_gloo(client)
             if group is not None:
                 stack.callback(group.close)
@@ -35,7 +43,7 @@ def choose_native_reduction(client: WorkerClient, params: Sequence[torch.Tensor]
             return group.trial if group is not None and works else None
 
         on_gpu = any(not param.is_cpu for param in params)
-        choose_exchange(client, sum(param.nbytes for param in params), on_gpu=on_gpu, open_gloo=open_trial, place=place)
+        choose_exchange(client, model_bytes, on_gpu=on_gpu, open_gloo=open_trial, place=place)
 
 
 class GroupLibraries:
