@@ -21,6 +21,7 @@ import json
 import signal
 import statistics
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -139,6 +140,12 @@ def describe(row: Row, turns: list[dict[str, float]]) -> dict[str, object]:
     return {"label": row.label, "limit": round(row.limit, 3), "seconds": pairs}
 
 
+def store(figures: Mapping[str, object]) -> None:
+    """Replace some figures of the performance page."""
+    stored = json.loads(STORE.read_text()) if STORE.exists() else {}
+    STORE.write_text(json.dumps({**stored, **figures}, indent=1) + "\n")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description="Measure groups, the servers' optimizer and the exchange beside DDP.")
     parser.add_argument("--parts", type=some_of(PARTS), default="all", help=f"all, or of {','.join(PARTS)}")
@@ -157,8 +164,7 @@ def main() -> None:
                 print(f"{part:9} {name:12} {1e3 * turns[-1][name]:5.0f} ms", flush=True)
             found |= {name: describe(row, turns) for name, row in ROWS.items() if row.part == part}
             if args.store:
-                stored = (json.loads(STORE.read_text()) if STORE.exists() else {}) | found
-                STORE.write_text(json.dumps({name: stored[name] for name in ROWS if name in stored}, indent=1) + "\n")
+                store(found)
     for name in found:
         print(f"limit article_{name} {ROWS[name].limit:.2f}")
     for name, each in found.items():

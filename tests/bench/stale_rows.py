@@ -12,7 +12,7 @@ A speed is about the ratio of the step times, divided by that of the steps. The 
 would have with its measured steps if each took only the time of the emulated devices and the links. It leaves out the
 model's real arithmetic, for which all workers share this host's cores.
 
-    python tests/bench/stale_rows.py [--rows article_mnist] [--seeds 0] [--missing] [--judge]
+    python tests/bench/stale_rows.py [--rows article_mnist] [--seeds 0] [--missing] [--judge] [--store]
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from article import store
 from race import some_of
 from runs import ROOT, Figure
 from stale import LINK_FRAC, check_data, measure, parse_run_arguments, read_outcome, steps_of
@@ -33,6 +34,12 @@ from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
 
 BAR = 1.3
 GROUP_SIZE = 3
+TASK_NAMES = {"shakespeare": "Shakespeare", "mnist": "MNIST"}
+LABELS = {
+    "article": "`article` in groups of three / DDP",
+    "article-auto": "the same with `--compression auto` / DDP",
+    "hybrid": "`two-racks`, hybrid / sync mode",
+}
 
 
 class Row(NamedTuple):
@@ -59,19 +66,19 @@ def least_step_s(row: Row) -> float:
     return max(compute_s, compute_s / 3 + sum_s, merge_s)
 
 
-def judge(name: str, out: Path, seeds: Sequence[int]) -> tuple[str, Figure | None]:
+def judge(name: str, out: Path, seeds: Sequence[int], *, stores: bool = False) -> tuple[str, Figure | None]:
     """A row's measurements and its figure, from the stored results."""
     row = ROWS[name]
     folder = out / row.task / row.course
     least_s = least_step_s(row)
     lines = [name]
-    speeds = []
+    pairs = []
     limits = []
     for seed in seeds:
         ours, theirs = (read_outcome(folder, each, seed, sync=row.theirs) for each in (row.ours, row.theirs))
         if ours is None or theirs is None:
             return f"{name}: seed {seed} is not stored", None
-        speeds.append(theirs.seconds / ours.seconds * ours.is_reached)
+        pairs.append([round(theirs.seconds, 2) * ours.is_reached, round(ours.seconds, 2)])
         limits.append(theirs.step_s / least_s / ours.steps_frac)
         lines.append(
             f"  seed {seed}: {'' if ours.is_reached else '>'}{ours.seconds:.1f} s against {theirs.seconds:.1f} s;"
@@ -79,6 +86,10 @@ def judge(name: str, out: Path, seeds: Sequence[int]) -> tuple[str, Figure | Non
             f" {1e3 * theirs.step_s:.0f} ms; {ours.closing_s:.2f} s to close"
         )
     lines.append(f"  limit {statistics.median(limits):.2f}, with steps of {1e3 * least_s:.0f} ms")
+    if stores:
+        label = f"speed to the loss on {TASK_NAMES[row.task]}: {LABELS[row.ours]}"
+        store({name: {"label": label, "limit": round(statistics.median(limits), 3), "seconds": pairs}})
+    speeds = [theirs_s / ours_s for theirs_s, ours_s in pairs]
     return "\n".join(lines), Figure(name=f"loss_{name}", value=statistics.median(speeds), bar=BAR)
 
 
@@ -86,6 +97,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Hybrid mode's speed to sync mode's validation loss.")
     parser.add_argument("--rows", type=some_of(ROWS), default="all", help=f"all, or of {','.join(ROWS)}")
     parser.add_argument("--missing", action="store_true", help="run only what is not stored")
+    parser.add_argument("--store", action="store_true", help="write the figures to results/article.json")
     args = parse_run_arguments(parser, out=ROOT / "out" / "bench-target")
     rows = [ROWS[name] for name in args.rows]
     runs = dict.fromkeys((row.task, row.course, each) for row in rows for each in (row.theirs, row.ours))
@@ -93,7 +105,7 @@ def main() -> None:
         check_data(task)
         if not (args.missing and (args.out / task / course / f"{name}-{seed}.json").exists()):
             measure(task, course, name, seeds=[seed], num_steps=args.steps or steps_of(course, name), out=args.out)
-    texts, figures = zip(*(judge(name, args.out, args.seeds) for name in args.rows), strict=True)
+    texts, figures = zip(*(judge(name, args.out, args.seeds, stores=args.store) for name in args.rows), strict=True)
     print(*texts, *(each.line() for each in figures if each), sep="\n")
 
 
