@@ -38,7 +38,7 @@ MAY_IMPORT = {
     "torch.trace": "torch.intercept",
     "torch.sharded": "torch.intercept torch.trace",
     "torch.server": "kernels compression protocol torch.device",
-    "torch.model": "protocol worker torch.intercept torch.device torch.state torch.server",
+    "torch.model": "kernels protocol worker torch.intercept torch.device torch.state torch.server",
     "torch.reduce": "kernels transport.base compression exchange worker torch.device torch.model",
     "torch.loss": "worker torch.intercept torch.device torch.trace torch.reduce",
     "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",

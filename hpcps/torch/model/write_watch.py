@@ -1,7 +1,7 @@
 """Finds the tensors whose values have changed, however they were written: ``p.data`` has no version counter.
 
-A tensor's signature has the sum of the bits of each block of elements. Its last number comes from the sums across
-blocks, which show a permutation within one. It stays on the device.
+A tensor's signature has the sum of the bits of each block of elements. Its last number also shows a permutation
+within a block: on the CPU it is a checksum, which alone tells an unchanged tensor. It stays on the device.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from hpcps.kernels import checksum
 from hpcps.torch.device.host_bridge import read_together
 
 __all__ = ["WriteWatch", "signature"]
@@ -20,7 +21,6 @@ __all__ = ["WriteWatch", "signature"]
 _BLOCK_ELEMS = 255
 """Odd, so that the sum, which wraps around, changes if all signs or exponents change alike."""
 _PRIME = 2**31 - 1
-_WEIGHTS = np.arange(1, _BLOCK_ELEMS + 1) ** 2
 _AS_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -42,6 +42,9 @@ class WriteWatch:
         counts: dict[int, torch.Tensor] = {}
         for index in range(len(self._tensors)) if indices is None else indices:
             old = self._signatures[index]
+            words = _host_words(self._tensors[index])
+            if words is not None and old.is_cpu and _checksum(words) == old.numpy()[-1]:
+                continue
             new = signature(self._tensors[index])
             if new.shape != old.shape or new.dtype != old.dtype:
                 fracs[index] = 1.0
@@ -56,13 +59,12 @@ class WriteWatch:
 
 def signature(tensor: torch.Tensor) -> torch.Tensor:
     """Return numbers that change with the values of a tensor."""
-    if tensor.is_cpu and tensor.dtype is torch.float32 and tensor.numel():  # numpy has less overhead per call
-        array = tensor.detach().numpy().ravel().view(np.int32)
-        columns = array
-        if num_blocks := array.size // _BLOCK_ELEMS:
-            columns = np.add.reduce(array[: num_blocks * _BLOCK_ELEMS].reshape(num_blocks, -1), dtype=np.int32)
-        found = np.add.reduceat(array, _starts(array.size), dtype=np.int32)
-        return torch.from_numpy(np.append(found, np.int32(columns @ _WEIGHTS[: columns.size] % _PRIME)))
+    if (array := _host_words(tensor)) is not None:
+        starts = _starts(array.size)
+        found = np.empty(starts.size + 1, np.int32)
+        np.add.reduceat(array, starts, dtype=np.int32, out=found[:-1])
+        found[-1] = _checksum(array)
+        return torch.from_numpy(found)
     values = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
     words = values.reshape(-1).view(_AS_INTEGERS[values.itemsize])
     end = words.numel() - words.numel() % _BLOCK_ELEMS
@@ -70,6 +72,17 @@ def signature(tensor: torch.Tensor) -> torch.Tensor:
     across = (blocks.sum(dim=0, dtype=words.dtype) if end else words).long() % _PRIME
     last = (across * torch.arange(1, len(across) + 1, device=across.device) ** 2).sum(0, keepdim=True) % _PRIME
     return torch.cat([blocks.sum(dim=1, dtype=words.dtype), words[end:], last.to(words.dtype)])
+
+
+def _host_words(tensor: torch.Tensor) -> NDArray[np.int32] | None:
+    """Return the bits of a float32 tensor on the CPU, where numpy has less overhead per call; else None."""
+    if not (tensor.is_cpu and tensor.dtype is torch.float32 and tensor.numel()):
+        return None
+    return tensor.detach().numpy().ravel().view(np.int32)
+
+
+def _checksum(words: NDArray[np.int32]) -> int:
+    return checksum(words.view(np.uint8)) % _PRIME
 
 
 @functools.cache

@@ -167,4 +167,5 @@ def is_whole(tensor: torch.Tensor) -> bool:
 
 
 def _digest(tensors: Sequence[torch.Tensor]) -> int:
-    return hash(tuple(zlib.crc32(signature(each).cpu().numpy().tobytes()) for each in tensors))
+    # The last number of a signature depends on the kind of device.
+    return hash(tuple(zlib.crc32(signature(each)[:-1].cpu().numpy().tobytes()) for each in tensors))
