@@ -23,6 +23,7 @@ import numpy as np
 from hpcps.comm.bulk_queue import BulkQueue
 from hpcps.comm.early_payloads import EarlyPayloads, early_head
 from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
+from hpcps.comm.peer_copies import PeerCopies
 from hpcps.comm.push_window import AwaitedResponse, PushWindow
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
@@ -110,6 +111,7 @@ class Channel(Inbox):
         self._responses = [LinkMeter() for _ in servers]
         self._bulk_queues: dict[int, BulkQueue] = defaultdict(BulkQueue)
         self._window = PushWindow()
+        self._copies = PeerCopies(transport)
         self._sums = InOrder(transport)
         self._small_sums: dict[bool, SmallSums] = {}
         """By ``everyone``. A fault-tolerant job keeps MPI's collectives, which fail when a member dies."""
@@ -226,6 +228,10 @@ class Channel(Inbox):
     def broadcast(self, buffer: Array, root: int) -> RequestHandle:
         """Broadcast the buffer of the worker with world rank ``root``. Collective over the workers."""
         return self._collective(_bytes(buffer), partial(self.transport.broadcast, root=root), size=len(self._workers))
+
+    def copy(self, buffer: Array, *, source: int, target: int) -> RequestHandle:
+        """Copy a worker's buffer into another's, by world ranks. Only these two call it, in the same order."""
+        return self._collective(_bytes(buffer), partial(self._copies.begin, source=source, target=target), size=2)
 
     # --- pushes, pull responses and bulk messages ------------------------------------------------------
 

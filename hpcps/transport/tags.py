@@ -16,6 +16,8 @@ class Tag(enum.IntEnum):
     BULK = 13
     EARLY_PUSH = 14
     """A gradient that is sent before its step, or the header that commits it."""
+    COPY = 15
+    """A buffer that one worker copies to another."""
     RELEASE = 16
     """Sequence numbers of the messages whose bodies the receiver has released."""
     PROBE = 17

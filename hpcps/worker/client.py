@@ -391,10 +391,6 @@ class WorkerClient(WorkerCollectives):
         """Return the rank of the member that pushes the shard for the group."""
         return owner_of(self.route.shards[key], self.group)
 
-    def sum(self, key: int, gradient: Array, *, all_members: bool) -> RequestHandle:
-        """Sum a shard's gradient over the group, into every member or only into the shard's owner."""
-        return self.channel.sum(gradient, self.owner(key), all_members=all_members)
-
     # --- groups and servers ---------------------------------------------------------------------------
 
     def adopt(

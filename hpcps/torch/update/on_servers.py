@@ -129,7 +129,7 @@ class ServerUpdate:
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)
         reducer.decisions.end(commits=True)
-        self._send_to_idle(computed=computed)
+        self._send_to_idle()
         contribution = Contribution(
             weight=summed.step_weight,
             share_frac=self._worker.batch_frac,
@@ -258,21 +258,17 @@ class ServerUpdate:
         self._flat.fetch_gradients({shard.key for shard in own} - on_device.keys())
         return client.compression.encode_on_device(on_device)
 
-    def _send_to_idle(self, *, computed: bool) -> None:
+    def _send_to_idle(self) -> None:
         """Send the members without samples the shards that they push, including the other scripts' changes to them."""
         if self._sharded or not self._last.is_partial:
             return
         idle, first = self._idle()
-        sums = []
+        copies = []
         for shard in self._client.route.shards:
-            if self._client.owner(shard.key) in idle:
-                gradient = self.reducer.shards[shard.key]
-                if not computed:
-                    gradient[:] = 0
-                elif self._worker.rank != first:
-                    gradient = np.zeros_like(gradient)
-                sums.append(self._client.sum(shard.key, gradient, all_members=False))
-        self._client.control.wait("the gradients of the group", handles=sums)
+            owner = self._client.owner(shard.key)
+            if owner in idle and self._worker.rank in (first, owner):
+                copies.append(self._client.channel.copy(self.reducer.shards[shard.key], source=first, target=owner))
+        self._client.control.wait("the gradients of the group", handles=copies)
 
     def _idle(self) -> tuple[list[int], int]:
         """Return the members without samples, and the first member with samples, which stands in for them."""
