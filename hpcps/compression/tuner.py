@@ -22,6 +22,9 @@ __all__ = ["Candidate", "CodecDecision", "CodecTuner", "ExchangeTime"]
 
 MIN_STEP_FRAC = 0.03
 """A lossier codec must save at least this fraction of the step time."""
+STEP_FRAC_PER_ERROR = 0.1
+"""And this fraction for each unit of relative error that it adds: error feedback delays that part of the gradient,
+which costs steps."""
 MIN_GAIN_S = 50e-6
 """Smaller gains do not justify a lossy gradient."""
 KEEP_GAIN_FRAC = 0.5
@@ -129,7 +132,8 @@ class CodecTuner:
         for name in allowed:
             total_s, wait_s = times[best]
             gain_frac = self._config.min_gain_frac if best == "none" else self._config.switch_gain_frac
-            min_gain_s = max(gain_frac * total_s, MIN_STEP_FRAC * (compute_s + wait_s), MIN_GAIN_S)
+            step_frac = max(MIN_STEP_FRAC, STEP_FRAC_PER_ERROR * (allowed[name].error - allowed[best].error))
+            min_gain_s = max(gain_frac * total_s, step_frac * (compute_s + wait_s), MIN_GAIN_S)
             if wait_s - times[name].wait_s > min_gain_s * (KEEP_GAIN_FRAC if name == self.current else 1.0):
                 best = name
         return best
