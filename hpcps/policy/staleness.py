@@ -8,16 +8,27 @@ The caller applies the factor to the gradient (SGD) or to the update (Adam, whic
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from hpcps.core.config import StalenessConfig
 from hpcps.core.decay import DECAY_RULES
 from hpcps.errors import ProtocolError
 
-__all__ = ["StalenessDecision", "StalenessPolicy"]
+__all__ = ["StalenessDecision", "StalenessPolicy", "usual_staleness"]
 
 MIN_FACTOR = 1e-30
 """Lower bound on the factor. It is nonzero in float32 too, so a window's total weight never vanishes."""
+
+
+def usual_staleness(recent: Iterable[int], num_groups: int) -> int:
+    """Return the median of a shard's recent staleness, but less than one push per group above the lower quartile.
+
+    The order of arrival explains that much. Without the bound, late would be usual once half of the groups are late.
+    """
+    ordered = sorted(recent) or [0]
+    last = len(ordered) - 1
+    return min(ordered[last // 2], ordered[last // 4] + num_groups - 1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

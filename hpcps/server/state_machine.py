@@ -9,13 +9,12 @@ its duplicate detection and its pending responses.
 
 from __future__ import annotations
 
-import statistics
 from collections import Counter, deque
 from collections.abc import Container, Iterable, Sequence
 
 from hpcps.core.layout import Shard
 from hpcps.errors import ProtocolError
-from hpcps.policy.staleness import StalenessPolicy
+from hpcps.policy.staleness import StalenessPolicy, usual_staleness
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import CURRENT, Kind, PushHeader
 from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response, Token
@@ -322,7 +321,7 @@ class ServerProtocol:
         is_current = header.assigns or (header.is_change and header.base_version == CURRENT)
         staleness = 0 if is_current else state.version - header.base_version
         alone = self._num_groups == 1  # no other group to compare with
-        usual = staleness if alone else statistics.median_low(state.staleness or [0])
+        usual = staleness if alone else usual_staleness(state.staleness, self._num_groups)
         # A change that only misses its round's window is too rare to be usual, and too large to lose.
         if header.is_change:
             usual = max(usual, self._num_groups - 1)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -153,6 +153,8 @@ class GuardConfig:
 _QUORUM_FRAC = 0.5
 _PULL_WAIT_FRAC = 0.5
 _PULL_WAIT_S = 0.01
+_WINDOW_WAIT_FRAC = 1.5
+"""The ``mad`` deadline is at most a step; the rest is for the push and the response."""
 
 
 @accepts_deprecated("window")
@@ -212,7 +214,7 @@ class StalenessConfig:
     patience: NonNegative = setting(
         _PULL_WAIT_FRAC,
         "fraction of a step that a worker waits for its pull response (async, hybrid); also limited by"
-        " staleness.pull_wait_s",
+        " staleness.pull_wait_s. With a window.deadline, the defaults of both stand for 1.5 steps",
     )
     patience_s: NonNegative = setting(
         _PULL_WAIT_S,
@@ -230,6 +232,11 @@ class StalenessConfig:
 
     def __post_init__(self) -> None:
         require(self.decay in DECAY_RULES, "staleness.decay", self.decay, " or ".join(DECAY_RULES), "choose one")
+
+    def for_window(self, window: WindowConfig) -> StalenessConfig:
+        """Lengthen the default pull wait beyond a window's deadline, which would else make all gradients staler."""
+        is_default = (self.pull_wait_frac, self.pull_wait_s) == (_PULL_WAIT_FRAC, _PULL_WAIT_S)
+        return replace(self, patience=_WINDOW_WAIT_FRAC) if is_default and window.deadline != "none" else self
 
     @property
     def wait_bound_s(self) -> float:
