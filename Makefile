@@ -165,7 +165,10 @@ bench-quality: build #> effect of codecs and mixed precision on model quality
 	$(PY) tests/bench/precision.py
 	$(PY) tests/bench/safeguards.py
 
-bench-adaptive: build #> adaptation to changing speeds, data and servers; 20 minutes (HPCPS_DATA)
+bench-mechanisms: build #> each mechanism on and off, three of them as root; 20 minutes (ARGS=--help)
+	PYTHONPATH=tests/support:docs $(ONE_THREAD) $(PY) tests/bench/mechanisms.py $(ARGS)
+
+bench-adaptive: build #> adaptation to changing speeds and servers; 20 minutes (HPCPS_DATA)
 	$(PY) tests/bench/adaptive.py
 
 bench-large: build #> a model of 2.2 GB in one tensor; needs 18 GB of memory

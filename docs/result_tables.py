@@ -69,6 +69,7 @@ def read_tables(folder: Path) -> dict[str, Table]:
     """All tables, by ``file.table``."""
     tables = {f"race.{name}": table for name, table in _race_tables(read_race(folder / "race.json")).items()}
     tables["recommender.race"] = _recommender_table(json.loads((folder / "recommender.json").read_text("utf-8")))
+    tables["mechanisms.gains"] = mechanisms_table(json.loads((folder / "mechanisms.json").read_text("utf-8")))
     for path in sorted(folder.glob("*.toml")):
         for name, stored in tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal).items():
             rows = [[_stored_cell(cell) for cell in row] for row in stored.pop("rows", ())]
@@ -112,6 +113,40 @@ def _recommender_table(parts: Mapping[str, Mapping[str, Sequence[Mapping[str, fl
         command="make bench ONLY=recommender ARGS=--store",
         runs="medians of alternating pairs",
         columns=("hpcps", "Width 16", "Width 64", "Pairs"),
+        rows=rows,
+    )
+
+
+def mechanism_gains(row: Mapping[str, Any], key: str) -> list[float]:
+    """For each seed of a row of tests/bench/mechanisms.py: ``seconds`` or ``loss`` without the mechanism over with."""
+    return [pair["off"][key] / pair["on"][key] for pair in row["seeds"].values() if key in pair["on"]]
+
+
+def mechanisms_table(stored: Mapping[str, Mapping[str, Any]]) -> Table:
+    """The table of such rows, by name."""
+
+    def spread(ratios: Sequence[float], digits: int, name: str) -> Cell:
+        if not ratios:
+            return Cell()
+        median, low, high = (f"{pick(ratios):.{digits}f}" for pick in (statistics.median, min, max))
+        return Cell(value=median, range=f"{low} to {high}" if low != high else "", name=name)
+
+    rows = []
+    for name, row in stored.items():
+        limits = [pair["limit"] for pair in row["seeds"].values() if "limit" in pair]
+        rows.append(
+            [
+                *(Cell(value=str(label)) for label in (*row["labels"], row["num_steps"])),
+                spread(mechanism_gains(row, "seconds"), 2, f"{name}.speed"),
+                Cell(value=f"{statistics.median(limits):.2f}" if limits else ""),
+                spread([1 / gain for gain in mechanism_gains(row, "loss")], 3, f"{name}.loss"),
+            ]
+        )
+    counts = " or ".join(sorted({str(len(row["seeds"])) for row in stored.values()}))
+    return Table(
+        command="make bench ONLY=mechanisms ARGS=--store",
+        runs=f"medians of {counts} alternating pairs of whole runs, each with its own seed",
+        columns=("Mechanism", "Case", "Off", "Steps", "Speed, on / off", "Limit", "Loss, on / off"),
         rows=rows,
     )
 

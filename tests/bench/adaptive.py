@@ -1,13 +1,11 @@
-"""The bench of adaptation: what runs do whose speeds, data and servers change, as ratios measured in one run.
+"""The bench of adaptation: what runs do whose speeds and servers change, as ratios measured in one run.
 
     part       what happens                                                       program
     throttle   a worker becomes three times slower, and fast again                 throttle.py
     alibaba    recorded step times of four real jobs: virtual time, and a run      alibaba.py
-    lengths    samples of uneven length, split by cost or by count                 by_cost.py
     migrate    1 GiB of parameters change their servers while it trains            migrate.py
     relief     one of two servers becomes four times slower                        relief.py
     still      equal workers: what adaptation costs where there is nothing to do   still.py
-    classes    four kinds of worker that begin in two groups                       classes.py
     quotas     real computation under changing CPU quotas                          quotas.py
 
 Each part is a program of its own, which prints what it found and a line a figure, and keeps its runs in a folder of its
@@ -28,9 +26,7 @@ from runs import run_program
 
 HERE = Path(__file__).resolve().parent
 LIMIT_S = 420.0
-PARTS = {
-    name: f"{name}.py" for name in ("throttle", "alibaba", "lengths", "migrate", "relief", "still", "classes", "quotas")
-} | {"lengths": "by_cost.py"}
+PARTS = {name: f"{name}.py" for name in ("throttle", "alibaba", "migrate", "relief", "still", "quotas")}
 
 
 def run_part(name: str, out: Path) -> str:

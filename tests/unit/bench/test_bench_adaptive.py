@@ -5,7 +5,6 @@ from __future__ import annotations
 import gzip
 from pathlib import Path
 
-import classes
 import numpy as np
 import pytest
 import quota
@@ -115,16 +114,6 @@ def step_of(rank: int, number: int, begin_s: float, end_s: float, num_samples: i
         pull_bytes=0,
         raw_bytes=0,
     )
-
-
-def test_speeds_of_a_group_are_those_of_its_ranks() -> None:
-    assert classes.speeds_of((1, 4, 8)) == (8.0, 4.0, 1.0)
-
-
-def test_a_rate_counts_the_part_of_a_step_that_is_inside() -> None:
-    steps = (step_of(1, 1, 0.0, 4.0, 40), step_of(1, 2, 4.0, 6.0, 40), step_of(2, 1, 0.0, 8.0, 40))
-    run = RunEvents(folder=Path("run"), steps=as_steps(steps))
-    assert classes.rate(run, 2.0, 6.0) == pytest.approx((20 + 40 + 20) / 4.0)
 
 
 def test_the_bytes_of_an_mlp() -> None:
