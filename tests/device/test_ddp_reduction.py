@@ -61,8 +61,14 @@ def test_nccl_sums_wait_for_the_end_of_a_ddp_scripts_backward(monkeypatch, is_dd
 def test_the_exchange_is_used_only_if_it_is_faster_with_its_copies_and_fits(
     monkeypatch, dtype, copy_s, free_bytes, keeps_torch
 ):
-    monkeypatch.setattr(path_trials, "_time_against_torch", lambda *_: (1e6, 1.5e6))
-    monkeypatch.setattr(path_trials, "_best_s", lambda _, run: run() or copy_s)
+    measure = path_trials._time_against_torch
+
+    def with_fixed_rates(client, model_bytes, path, _, *, staging, own_rate):
+        """torch sums 1 MB/s, and the exchange 1.5 MB/s without its copies."""
+        return measure(client, model_bytes, path, lambda size: lambda: size / 1e6, staging=staging, own_rate=1.5e6)
+
+    monkeypatch.setattr(path_trials, "_time_against_torch", with_fixed_rates)
+    monkeypatch.setattr(path_trials, "_best_s", lambda _, run, **__: run() or copy_s)
     monkeypatch.setattr(reduction, "available_memory", lambda *_, **__: free_bytes)
     outcome = run_ranks(lambda job: choose(job, dtype)[1] is None, num_workers=2, config=RunConfig(ddp=True))
     assert outcome.results == [keeps_torch] * 2
