@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import datetime
 import functools
+import os
 import threading
 import types
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures.thread import _threads_queues
 from dataclasses import dataclass, field
 from typing import Any
 from unittest import mock
@@ -28,6 +30,9 @@ _RECENT_GROUPS = deque(maxlen=32)
 """A gloo thread needs the GIL to free its last collective, and the group's destructor waits for it with the GIL held.
 So a group is freed only after many later ones have run.
 """
+
+# Python 3.11 lets a loader's process that a pool's thread has forked join that thread at exit, and fail with code 1.
+os.register_at_fork(after_in_child=_threads_queues.clear)
 
 
 def make_dataset(size: int = 200, seed: int = 0) -> TensorDataset:
