@@ -5,7 +5,8 @@ change like a negative gradient, so that momentum can carry progress from one pe
 only part of the global batch counts as that fraction of a step. Momentum costs one more copy of the shard.
 
 Rate and momentum act only on the pieces that an optimizer has moved. A piece that a script has written becomes the mean
-of the groups' values, and loses its momentum (``worker/assignments.py``).
+of the groups' values, and loses its momentum (``worker/assignments.py``). What a stalled group then sends
+for that piece up to that turn is dropped, including its own write, which would undo the other groups' steps since.
 
 Source: A. Douillard et al., DiLoCo: Distributed Low-Communication Training of Language Models, 2023 (arXiv:2311.08105).
 """
@@ -14,13 +15,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from hpcps.comm.channel import Array, Bytes
+from hpcps.compression.dispatch import decode
+from hpcps.core.codecs import Codec
 from hpcps.core.config import MergeConfig
 from hpcps.core.layout import Shard
-from hpcps.protocol.messages import Mark
+from hpcps.protocol.messages import Mark, PushHeader
 from hpcps.server.actions import Close
 
 __all__ = ["OuterOptimizer"]
@@ -41,20 +45,44 @@ class OuterOptimizer:
         self._config = config
         self._momentum: Array | None = None
         self._ranges = [slice(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
-        self._assigned: dict[int, tuple[Array, list[float]]] = {}
-        """By piece: the mean of the values in the window, and their weights. Such a window closes at once."""
+        self._assigned: dict[int, tuple[Array, list[PushHeader]]] = {}
+        """By piece: the mean of the values in the window, and their pushes. Such a window closes at once."""
+        self._assigned_at: dict[int, tuple[int, int]] = {}
+        """By piece: the generation and the clock of its last assignment."""
         self._has_warned = False
 
-    def take_values(self, payload: Bytes, marks: Sequence[int], *, weight: float) -> Bytes:
-        """Keep the assigned pieces of a push for `updated`, and return the change of the others."""
-        change = payload.view(self._shard.dtype).copy()
-        for index, at in enumerate(self._ranges):
-            if marks[index] & Mark.VALUES:
-                mean, weights = self._assigned.setdefault(index, (change[at].copy(), []))
-                weights.append(weight)
-                _blend_(mean, change[at], weight / sum(weights))
-                change[at] = 0
-        return change.view(np.uint8)
+    def take_change(
+        self, header: PushHeader, payload: Bytes, marks: Sequence[int], *, newest_clock: int
+    ) -> tuple[PushHeader, Bytes, Sequence[int]]:
+        """Keep the assigned pieces of a push for `updated`, and return the push without them and outdated ones."""
+        pushed_at = (header.generation, header.clock)
+        is_late = header.clock < newest_clock
+        outdated = {index for index, at in self._assigned_at.items() if is_late and pushed_at <= at}
+        if not (header.assigns or outdated):
+            return header, payload, marks
+        if header.codec is Codec.NONE:
+            change = payload.view(self._shard.dtype).copy()
+        else:
+            change = np.empty(self._shard.numel, self._shard.dtype)
+            decode(header.codec, payload, change)
+        assigned = {index for index, mark in enumerate(marks) if mark & Mark.VALUES} - outdated
+        for index in assigned:
+            values = change[self._ranges[index]]
+            mean, pushes = self._assigned.setdefault(index, (values.copy(), []))
+            pushes.append(header)
+            _blend_(mean, values, header.weight / sum(each.weight for each in pushes))
+        for index in assigned | outdated:
+            change[self._ranges[index]] = 0
+        if assigned and header.clock < newest_clock - 1:
+            logger.warning(
+                "rank %d has written to the weights of shard %d while its group was %d merges behind, which replaces"
+                " the other groups' newer steps on them; put a barrier before the write",
+                header.sender,
+                header.key,
+                newest_clock - header.clock,
+            )
+        kept = [0 if index in outdated else mark for index, mark in enumerate(marks)]
+        return replace(header, codec=Codec.NONE), change.view(np.uint8), kept
 
     def updated(self, values: Array, change: Array, *, marks: Sequence[int], window: Close) -> Array:
         """Return the values after a window, given its mean change and the union of its pieces' marks."""
@@ -73,6 +101,7 @@ class OuterOptimizer:
 
     def before_load(self, old: Array, new: Array) -> None:
         """Forget the momentum of the pieces that get other values from a worker."""
+        self._assigned_at.clear()
         for at in self._ranges:
             if self._momentum is not None and not np.allclose(new[at], old[at], rtol=_ROUNDING_FRAC, atol=1e-7):
                 self._momentum[at] = 0
@@ -106,10 +135,11 @@ class OuterOptimizer:
         update *= self._config.outer_lr
 
     def _assign(self, index: int, values: Array, change: Array, *, mark: int, window: Close) -> Array:
-        mean, weights = self._assigned.pop(index)
+        mean, pushes = self._assigned.pop(index)
+        self._assigned_at[index] = min((each.generation, each.clock) for each in pushes)
         if self._momentum is not None:
             self._momentum[self._ranges[index]] = 0
-        others_frac = 1 - sum(weights) / window.total_weight
+        others_frac = 1 - sum(each.weight for each in pushes) / window.total_weight
         if mark & Mark.TRAINED and not mark & Mark.REPLACES and others_frac > 0:
             _blend_(mean, values + change / others_frac, others_frac)
         elif mark & Mark.MOVED and not self._has_warned:

@@ -185,19 +185,12 @@ class ShardStore:
             frame.message.release()
             return
         state.window_bytes += state.shard.num_bytes
-        for index, present in enumerate(frame.presence):
-            state.presence[index] |= present
         payload = frame.payload
-        if header.assigns and header.clock < state.options_clock - 1:
-            logger.warning(
-                "rank %d has written to the weights of shard %d while its group was %d merges behind, which replaces"
-                " the other groups' newer steps on them; put a barrier before the write",
-                header.sender,
-                header.key,
-                state.options_clock - header.clock,
-            )
-        if header.assigns:
-            payload = state.outer.take_values(payload, frame.presence, weight=header.weight)
+        marks: Sequence[int] = frame.presence
+        if header.is_change:
+            header, payload, marks = state.outer.take_change(header, payload, marks, newest_clock=state.options_clock)
+        for index, mark in enumerate(marks):
+            state.presence[index] |= mark
         state.total.add(payload, action.weight, codec=header.codec)
         if state.total.num_pending == 1:
             self._free_pending(state)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import shutil
+import threading
 from functools import partial
 
 import pytest
@@ -18,6 +19,8 @@ from torch.nn.functional import cross_entropy
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError, DataError
+from hpcps.policy import window
+from hpcps.server import state_machine
 from hpcps.torch.model.write_watch import WriteWatch
 
 pytestmark = pytest.mark.slow
@@ -127,6 +130,30 @@ def test_a_rollback_while_merges_are_in_flight_holds_exactly(run, rate, changes)
     scripts = run(after_step, **changes)
     for script in scripts:
         assert all(torch.equal(each, script.history[0]) for each in [*script.history[14:], final(scripts)])
+
+
+@pytest.mark.parametrize("changes", [{}, {"compression": {"rules": ["*=fp16"]}, "dtype": torch.float32}])
+def test_a_stalled_groups_late_rollback_keeps_the_other_groups_newer_steps(monkeypatch, changes):
+    monkeypatch.setattr(state_machine, "_ASSIGN_WAIT_S", 0.0)
+    monkeypatch.setattr(state_machine, "_ASSIGN_WAIT_PERIODS", 0)
+    monkeypatch.setattr(window, "_stuck_s", lambda _: 0.01)
+    is_ahead = threading.Event()
+
+    def after_step(script, number):
+        stalls = script.index >= 2
+        if number == 1 and stalls:
+            assert is_ahead.wait(60)
+            script.optimizer.param_groups[0]["lr"] = 50.0
+        roll_back(script, number, at=3)
+        if not stalls:
+            script.optimizer.param_groups[0]["lr"] = 0.1 * (number < 6)
+        if number == 8:
+            is_ahead.set()
+
+    scripts = native(after_step, **AT_ONCE, **changes)
+    trained = scripts[0].history[7]
+    assert (trained - scripts[0].history[0]).abs().max() > 0.01
+    torch.testing.assert_close(final(scripts), trained, atol=1e-3, rtol=0)
 
 
 @pytest.mark.full
