@@ -196,7 +196,9 @@ class _Link(torch.autograd.Function):
         ctx.set_materialize_grads(False)
         if has_values:
             return torch.Tensor._make_subclass(_StandIn, param.data)
-        made = torch.Tensor._make_subclass(_StandIn, param.new_full((), torch.nan).expand(param.shape).data)
+        # On a device a fill would be one more kernel, and might run after the storage has been locked.
+        element = param.new_full((), torch.nan) if param.is_cpu else param.new_empty(())
+        made = torch.Tensor._make_subclass(_StandIn, element.expand(param.shape).data)
         torch._C._set_throw_on_mutable_data_ptr(made)
         return made
 
