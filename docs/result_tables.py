@@ -69,6 +69,7 @@ def read_tables(folder: Path) -> dict[str, Table]:
     """All tables, by ``file.table``."""
     tables = {f"race.{name}": table for name, table in _race_tables(read_race(folder / "race.json")).items()}
     tables["recommender.race"] = _recommender_table(json.loads((folder / "recommender.json").read_text("utf-8")))
+    tables["article.ratios"] = _article_table(json.loads((folder / "article.json").read_text("utf-8")))
     tables["mechanisms.gains"] = mechanisms_table(json.loads((folder / "mechanisms.json").read_text("utf-8")))
     for path in sorted(folder.glob("*.toml")):
         for name, stored in tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal).items():
@@ -117,6 +118,29 @@ def _recommender_table(parts: Mapping[str, Mapping[str, Sequence[Mapping[str, fl
     )
 
 
+def _article_table(stored: Mapping[str, Mapping[str, Any]]) -> Table:
+    """Ratios within each turn of tests/bench/article.py and stale_rows.py, from their pairs of seconds by figure."""
+    rows = []
+    for name, row in stored.items():
+        ratios = [first / second for first, second in row["seconds"]]
+        limit = Cell(value=f"{row['limit']:.2f}")
+        rows.append([Cell(value=row["label"]), _spread(ratios, 2, name), limit, Cell(value=str(len(ratios)))])
+    return Table(
+        command="make bench ONLY=article,target ARGS=--store",
+        runs="medians of alternating pairs",
+        columns=("hpcps", "Ratio", "Limit", "Pairs"),
+        rows=rows,
+    )
+
+
+def _spread(ratios: Sequence[float], digits: int, name: str) -> Cell:
+    """The median with the range."""
+    if not ratios:
+        return Cell()
+    median, low, high = (f"{pick(ratios):.{digits}f}" for pick in (statistics.median, min, max))
+    return Cell(value=median, range=f"{low} to {high}" if low != high else "", name=name)
+
+
 def mechanism_gains(row: Mapping[str, Any], key: str) -> list[float]:
     """For each seed of a row of tests/bench/mechanisms.py: ``seconds`` or ``loss`` without the mechanism over with."""
     return [pair["off"][key] / pair["on"][key] for pair in row["seeds"].values() if key in pair["on"]]
@@ -124,22 +148,15 @@ def mechanism_gains(row: Mapping[str, Any], key: str) -> list[float]:
 
 def mechanisms_table(stored: Mapping[str, Mapping[str, Any]]) -> Table:
     """The table of such rows, by name."""
-
-    def spread(ratios: Sequence[float], digits: int, name: str) -> Cell:
-        if not ratios:
-            return Cell()
-        median, low, high = (f"{pick(ratios):.{digits}f}" for pick in (statistics.median, min, max))
-        return Cell(value=median, range=f"{low} to {high}" if low != high else "", name=name)
-
     rows = []
     for name, row in stored.items():
         limits = [pair["limit"] for pair in row["seeds"].values() if "limit" in pair]
         rows.append(
             [
                 *(Cell(value=str(label)) for label in (*row["labels"], row["num_steps"])),
-                spread(mechanism_gains(row, "seconds"), 2, f"{name}.speed"),
+                _spread(mechanism_gains(row, "seconds"), 2, f"{name}.speed"),
                 Cell(value=f"{statistics.median(limits):.2f}" if limits else ""),
-                spread([1 / gain for gain in mechanism_gains(row, "loss")], 3, f"{name}.loss"),
+                _spread([1 / gain for gain in mechanism_gains(row, "loss")], 3, f"{name}.loss"),
             ]
         )
     counts = " or ".join(sorted({str(len(row["seeds"])) for row in stored.values()}))
