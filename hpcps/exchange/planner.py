@@ -32,6 +32,7 @@ from hpcps.policy.paths import MARGIN_FRAC
 from hpcps.policy.racks import MAX_FAN_IN, RackPlacement, place_in_racks
 
 __all__ = [
+    "bucket_bytes_of",
     "Topology",
     "find_topology",
     "group_topology",
@@ -199,8 +200,7 @@ def make_collective_plan(
     busy_s: float = 0.0,
 ) -> ExchangePlan:
     """Split uncompressed segments into ordered buckets for MPI or gloo. See `make_plan` for the arguments."""
-    wanted = max(_MIN_BUCKET_BYTES, -(-int(volume_of(segments, 0).raw_bytes) // _NUM_BUCKETS))
-    size = min(wanted, most_bytes or _MAX_BUCKET_BYTES)
+    size = bucket_bytes_of(int(volume_of(segments, 0).raw_bytes), most_bytes)
     return ExchangePlan(
         nodes=tuple((rank,) for rank in workers),
         segments=tuple(replace(each, push=("none",) * len(workers)) for each in segments),
@@ -280,3 +280,9 @@ def _chunk_elems(segment: Segment, wire_bytes: float, bound_bytes: float) -> int
     largest = max(payload_bytes(codec, segment.numel, segment.dtype) for codec in {*segment.push, segment.response})
     stretch = min(_MAX_STRETCH, segment.numel * itemsize / largest)
     return int(min(bound_bytes, wire_bytes * stretch)) // itemsize
+
+
+def bucket_bytes_of(model_bytes: int, most_bytes: int) -> int:
+    """Return the size of an all-reduce's buckets; ``most_bytes`` of 0 stands for the default limit."""
+    wanted = max(_MIN_BUCKET_BYTES, -(-model_bytes // _NUM_BUCKETS))
+    return min(wanted, most_bytes or _MAX_BUCKET_BYTES)

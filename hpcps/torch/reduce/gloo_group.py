@@ -86,15 +86,16 @@ class GlooGroup:
         self._num_open += 1
         self._started.put((self._group.allreduce([torch.from_numpy(buffer)], self._options), done))
 
-    def trial(self, num_bytes: int) -> Callable[[], None]:
-        """See `TorchTrial`."""
+    def trial(self, num_bytes: int, *, bucket_bytes: int) -> Callable[[], None]:
+        """See `TorchTrial`. It sums in buckets as training does, because each has a cost that grows with the group."""
         channel = self._client.channel
-        buffer = np.zeros(num_bytes // 4, np.float32)
+        buckets = np.array_split(np.zeros(num_bytes // 4, np.float32), max(1, round(num_bytes / bucket_bytes)))
 
         def run() -> None:
-            handle = RequestHandle()
-            channel.transport.call(partial(self.all_reduce, buffer, partial(channel.finish, handle)))
-            self._client.control.wait("the trial of gloo", handles=(handle,))
+            handles = [RequestHandle() for _ in buckets]
+            for bucket, handle in zip(buckets, handles, strict=True):
+                channel.transport.call(partial(self.all_reduce, bucket, partial(channel.finish, handle)))
+            self._client.control.wait("the trial of gloo", handles=handles)
 
         return run
 

@@ -14,6 +14,7 @@ from functools import partial
 import torch
 
 from hpcps.core.units import KiB
+from hpcps.exchange.planner import bucket_bytes_of
 from hpcps.torch.device.stage import copy_trial
 from hpcps.torch.reduce.gloo_group import GlooGroup, open_gloo
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
@@ -40,7 +41,8 @@ def choose_native_reduction(client: WorkerClient, params: Sequence[torch.Tensor]
             if group is not None:
                 stack.callback(group.close)
             works = client.gather([group is not None], "the other groups to set up gloo").all()
-            return group.trial if group is not None and works else None
+            bucket_bytes = bucket_bytes_of(model_bytes, client.config.comm.shard_bytes)
+            return partial(group.trial, bucket_bytes=bucket_bytes) if group is not None and works else None
 
         on_gpu = any(not param.is_cpu for param in params)
         choose_exchange(client, model_bytes, on_gpu=on_gpu, open_gloo=open_trial, place=place)
