@@ -17,11 +17,16 @@ from hpcps import kernels
 from hpcps.core.codecs import CODECS, Codec
 from hpcps.kernels import Bytes, RealArray
 
-__all__ = ["decode", "decode_accumulate", "encode", "to_builtin"]
+__all__ = ["decode", "decode_accumulate", "encode", "is_builtin", "to_builtin"]
 
 _NUM_BUILTIN = len(Codec)
 _FINITE = 0
 _NOT_FINITE = 1
+
+
+def is_builtin(codec: int) -> bool:
+    """Return whether the kernels implement a codec."""
+    return codec < _NUM_BUILTIN
 
 
 def encode(

@@ -17,17 +17,20 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS
+from hpcps.core.codecs import CodecSpec
 from hpcps.exchange.devices import PendingResponse, ResponseEncoder, ResponseShape
 from hpcps.exchange.payload import AGGREGATOR_HOP, Format, push_format, response_format
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Transport
+from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream
 from hpcps.transport.timeline import Timeline
 
 __all__ = ["Aggregator", "Slot"]
 
+_SUM = "a sum of gradients"
 _READS_AHEAD = 10
 """Reads posted per sender. A sender splits its in-flight bytes among all aggregators, so more would not help."""
 
@@ -92,6 +95,7 @@ class Aggregator:
 
     Attributes:
         device: may sum and encode the compressed chunks of later plans.
+        engine: the progress engine, if it carries this rank's chunks of the current plan.
     """
 
     hop = AGGREGATOR_HOP
@@ -105,6 +109,7 @@ class Aggregator:
         self._on_response = on_response
         self._responses = InOrder(transport)
         self.device: ResponseEncoder | None = None
+        self.engine: Engine | None = None
         self._slots: dict[int, Slot] = {}
         self._slot_cycle: Iterator[Slot] = iter(())
         self._next: Slot | None = None
@@ -115,6 +120,8 @@ class Aggregator:
 
     def configure(self, plan: ExchangePlan) -> None:
         """Switch to a new plan and reset the residuals. No gradient may be in flight."""
+        if self.engine is not None:
+            self.engine.set_slots([], reads_ahead=0, is_sharded=False)
         for stream in (self.hop.push, self.hop.put):
             self._transport.cancel_reads(stream)
         self._plan = plan
@@ -125,28 +132,26 @@ class Aggregator:
         if encoded and self.device is not None and self.device.accepts([slot.shape for slot in encoded]):
             for slot in encoded:
                 slot.device = self.device
-        self._slot_cycle = itertools.cycle(slots)
-        self._next = next(self._slot_cycle, None)
-        self._buffer_bytes = max(
-            (each.num_bytes for slot in slots for each in (*slot.formats, slot.response)), default=0
-        )
-        self._total = np.empty(max((slot.raw_bytes for slot in slots), default=0), np.uint8)
         self._free = []
-        rank = self._transport.rank
-        expected = dict[tuple[int, int], list[Slot]]()
+        self.engine = None if any(slot.device for slot in slots) else self._engine_for(plan)
+        if self.engine is None:
+            self._start_reads(plan, slots)
+            return
+        self.engine.set_slots(slots, reads_ahead=_READS_AHEAD, is_sharded=plan.is_sharded)
         for slot in slots:
-            for position, source in enumerate(slot.sources):
-                if source != rank:
-                    expected.setdefault((position, source), []).append(slot)
-        for (position, source), sender_slots in expected.items():
-            sender = _Sender(position, source, self.hop.push_stream(plan, source, rank), itertools.cycle(sender_slots))
-            for _ in sender_slots[:_READS_AHEAD]:
-                self._post_read(sender)
+            self._set_residual(slot, None)
 
     def add_own(self, number: int, payload: Bytes) -> None:
         """Add the part of this rank's node. The payload must not change until the response."""
         slot = self._slots[number]
         self._add(slot, slot.sources.index(self._transport.rank), payload)
+
+    def on_engine_report(self, report: EngineReport) -> None:
+        """Record the engine's sums."""
+        spans = report.summing
+        self._traffic.note_sum(report.summed_bytes, sum(ended_s - began_s for began_s, ended_s in spans))
+        for began_s, ended_s in spans if self._timeline.is_on else ():
+            self._timeline.add("apply", began_s, what=_SUM, ended_s=ended_s)
 
     def residuals(self, segment: int) -> Bytes:
         """Return the concatenated residuals of this rank's chunks of a segment; empty if there are none."""
@@ -160,8 +165,46 @@ class Aggregator:
         at = 0
         for slot in self._slots_of(segment):
             own = values[at : at + slot.raw_bytes]
-            slot.residual = own.copy().view(slot.dtype) if own.any() else None
+            self._set_residual(slot, own.copy().view(slot.dtype) if own.any() else None)
             at += own.size
+
+    def _engine_for(self, plan: ExchangePlan) -> Engine | None:
+        """The engine has only two-sided messages between hosts, with built-in codecs and no checksum."""
+        transport = self._transport
+        if transport.engine is None or plan.is_collective or plan.racks or plan.checksum or len(plan.nodes) == 1:
+            return None
+        aggregators = {chunk.aggregator for chunk in plan.chunks}
+        has_puts = any(plan.is_put(plan.nodes[0][0], rank) for rank in aggregators)
+        hosts = {transport.memory_of(node[0]) for node in plan.nodes}
+        servers = aggregators.difference(*plan.nodes)
+        shares_host = len(hosts) < len(plan.nodes) or any(transport.memory_of(rank) in hosts for rank in servers)
+        codecs = {CodecSpec.parse(name).codec for each in plan.segments for name in {*each.push, each.response}}
+        return None if has_puts or shares_host or not all(map(dispatch.is_builtin, codecs)) else transport.engine
+
+    def _set_residual(self, slot: Slot, residual: Array | None) -> None:
+        slot.residual = residual
+        if self.engine is not None:
+            if slot.response.is_lossy and self._feedback:
+                slot.residual = slot.host_residual()
+            self.engine.set_residual(slot.number, slot.residual)
+
+    def _start_reads(self, plan: ExchangePlan, slots: list[Slot]) -> None:
+        self._slot_cycle = itertools.cycle(slots)
+        self._next = next(self._slot_cycle, None)
+        self._buffer_bytes = max(
+            (each.num_bytes for slot in slots for each in (*slot.formats, slot.response)), default=0
+        )
+        self._total = np.empty(max((slot.raw_bytes for slot in slots), default=0), np.uint8)
+        rank = self._transport.rank
+        expected = dict[tuple[int, int], list[Slot]]()
+        for slot in slots:
+            for position, source in enumerate(slot.sources):
+                if source != rank:
+                    expected.setdefault((position, source), []).append(slot)
+        for (position, source), sender_slots in expected.items():
+            sender = _Sender(position, source, self.hop.push_stream(plan, source, rank), itertools.cycle(sender_slots))
+            for _ in sender_slots[:_READS_AHEAD]:
+                self._post_read(sender)
 
     def _slots_of(self, segment: int) -> list[Slot]:
         return [slot for slot in self._slots.values() if slot.chunk.segment == segment]
@@ -229,7 +272,7 @@ class Aggregator:
         self._free += slot.borrowed
         slot.borrowed, slot.num_missing = [], len(slot.parts)
         self._traffic.note_sum(len(slot.parts) * slot.raw_bytes, time.monotonic() - began_s)
-        self._timeline.add("apply", began_s, what="a sum of gradients")
+        self._timeline.add("apply", began_s, what=_SUM)
         if pending is None:
             self._responses.call(partial(self._on_sum, slot, payload, buffer))
         else:

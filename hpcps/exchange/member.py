@@ -5,14 +5,17 @@
     response    the delegate decodes it and copies it into every gradient of the node, or passes it to its device
 
 With one node there is only the intra-node sum. In a collective plan MPI or gloo sums each chunk in place. Runs on the
-progress thread only.
+progress thread only, except for `Member.post`.
+
+Where the progress engine carries the chunks, this module only sums the node and deals with the device. A worker that
+needs neither leaves the whole gradient to the engine.
 """
 
 from __future__ import annotations
 
 import struct
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,10 +29,11 @@ from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, push_forma
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
+from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream, Tag
 
-__all__ = ["AllReduce", "Batch", "Member", "NodeMemory", "Payloads", "Round"]
+__all__ = ["AllReduce", "Batch", "Member", "NodeMemory", "Payloads", "Round", "Task"]
 
 Payloads: TypeAlias = Mapping[int, Callable[[], tuple[Bytes, int]]]
 """For each chunk encoded on a device, by number: a function that returns its payload and non-finite count."""
@@ -71,6 +75,7 @@ class Round:
 
     Args:
         finish: called when this worker's gradient holds the sum.
+        is_on_host: no part of the gradient is on a device.
         is_node_sum: the devices have already summed the node's gradients, and each delegate holds its chunks.
         target: receives this delegate's sums, which the node's devices then share; None to deliver them on the host.
         on_sum: gets the number of each of this delegate's chunks whose sum has reached its host gradient.
@@ -80,16 +85,17 @@ class Round:
     """
 
     finish: Callable[[], None]
+    is_on_host: bool = False
     is_node_sum: bool = False
     target: ResponseTarget | None = None
     on_sum: Callable[[int], None] | None = None
     ready: list[tuple[float, int]] = field(default_factory=list)
     ended_s: float = 0.0
-    num_not_finite: dict[int, int] = field(default_factory=dict)
+    num_not_finite: Counter[int] = field(default_factory=Counter)
 
 
 @dataclass(slots=True, eq=False)
-class _Task:
+class Task:
     """A chunk for which this worker is the delegate."""
 
     number: int
@@ -108,6 +114,8 @@ class _Task:
     response: Format
     outgoing: Bytes
     incoming: Bytes
+    pushed: Bytes | None = None
+    """Keeps alive the last payload that the engine was given."""
 
 
 class Member:
@@ -117,13 +125,17 @@ class Member:
         transport: this rank's transport.
         traffic: byte counters.
         add_own: passes a chunk's number and payload to the aggregator on this rank.
+
+    Attributes:
+        engine: that of the aggregator on this rank; set before `configure`.
     """
 
     def __init__(self, transport: Transport, *, traffic: Traffic, add_own: Callable[[int, Bytes], None]) -> None:
         self._transport = transport
         self._traffic = traffic
         self._add_own = add_own
-        self._tasks: dict[int, _Task] = {}
+        self.engine: Engine | None = None
+        self._tasks: dict[int, Task] = {}
         self._num_chunks = self._local_index = 0
         self._is_only_node = True
         self._collective_size = 0
@@ -135,7 +147,7 @@ class Member:
         self._num_ready = self._num_finished = self._num_rounds = self._num_open = 0
         self._round: Round | None = None
         self._batches = InOrder(transport)
-        self._waiting: deque[_Task] = deque()
+        self._waiting: deque[Task] = deque()
         self._payloads: dict[int, Callable[[], tuple[Bytes, int]]] = {}
         transport.handlers[Tag.PROGRESS] = self._on_progress
 
@@ -159,6 +171,23 @@ class Member:
         self._num_ready = self._num_finished = self._num_rounds = 0
         numbers = [number for number in range(self._num_chunks) if plan.delegate(node, number) == rank]
         self._tasks = {number: _make_task(plan, number, node, memory) for number in numbers}
+        if self.engine is not None:
+            self.engine.set_tasks(list(self._tasks.values()))
+
+    def post(self, round_: Round, batch: Batch, *, is_first: bool) -> None:
+        """From the script's thread: `submit` a batch, and `begin` the round with its first one."""
+        if self.engine is None or self._peers or not (round_.is_on_host and self._tasks):
+            if is_first:
+                self._transport.call(partial(self.begin, round_))
+            self._transport.call(partial(self.submit, batch))
+            return
+        if is_first:
+            self._round = round_
+        elif batch.stop <= round_.ready[-1][1]:
+            return
+        round_.ready.append((time.monotonic(), batch.stop))
+        if not self.engine.submit(batch.stop, reports_sums=round_.on_sum is not None):
+            self._transport.call(lambda: None)
 
     def begin(self, round_: Round) -> None:
         """Start the exchange of the next gradient."""
@@ -178,6 +207,21 @@ class Member:
         else:
             dispatch.decode(task.response.codec, payload, task.gradients[self._holder])
             self._distribute(task)
+
+    def on_engine_report(self, report: EngineReport) -> None:
+        """Receive what the engine has finished."""
+        round_ = self._round
+        if round_ is None:
+            return
+        for number, size in report.responses:
+            self._use_response(self._tasks[number], size)
+        for number, count in report.not_finite:
+            round_.num_not_finite[self._tasks[number].segment] += count
+        if round_.on_sum is not None:
+            for number in report.sums:
+                round_.on_sum(number)
+        if report.is_complete:
+            self._end(round_)
 
     @property
     def _target(self) -> ResponseTarget | None:
@@ -217,7 +261,7 @@ class Member:
             self._push(self._waiting.popleft(), round_)
         self._end_if_complete()
 
-    def _push(self, task: _Task, round_: Round) -> None:
+    def _push(self, task: Task, round_: Round) -> None:
         if self._collective_size:
             self._start_collective(task)
             return
@@ -229,16 +273,20 @@ class Member:
             return
         payload = self._encode(task, round_)
         raw = task.raw[self._holder]
+        # The response cannot arrive before the aggregator has the whole push, so both can use the gradient's memory.
+        into = raw if task.response.is_plain else task.incoming
+        if self.engine is not None:
+            task.pushed = payload
+            self.engine.push(task.number, payload, into)
+            return
         if task.aggregator == self._transport.rank:
             self._add_own(task.number, task.push.open(payload, task.aggregator))
             return
-        # The response cannot arrive before the aggregator has the whole push, so both can use the gradient's memory.
-        into = raw if task.response.is_plain else task.incoming
         self._transport.read(task.aggregator, task.response_stream, into, partial(self._on_received, task))
         self._transport.write(task.aggregator, task.push_stream, payload)
         self._traffic.note_sent(payload.size, raw_bytes=raw.size)
 
-    def _start_collective(self, task: _Task) -> None:
+    def _start_collective(self, task: Task) -> None:
         on_device = self._on_device.pop(task.number, None)
         if on_device is not None:
             self._transport.reduce(on_device, self._close_task)
@@ -251,7 +299,7 @@ class Member:
         self._traffic.note_sent(moved, raw_bytes=moved)
         self._traffic.received_bytes += moved
 
-    def _encode(self, task: _Task, round_: Round) -> Bytes:
+    def _encode(self, task: Task, round_: Round) -> Bytes:
         if task.push.is_plain and task.residual is None:
             return task.raw[self._holder]
         if task.number in self._payloads:
@@ -262,17 +310,20 @@ class Member:
         if not task.push.is_lossy:  # the residual of an earlier codec has now been sent
             task.residual = None
         if num_not_finite:
-            round_.num_not_finite[task.segment] = round_.num_not_finite.get(task.segment, 0) + num_not_finite
+            round_.num_not_finite[task.segment] += num_not_finite
         return payload
 
-    def _on_received(self, task: _Task, size: int) -> None:
+    def _on_received(self, task: Task, size: int) -> None:
         self._traffic.received_bytes += size
+        self._use_response(task, size)
+
+    def _use_response(self, task: Task, size: int) -> None:
         if task.response.is_plain:
             self._distribute(task)
         else:
             self.on_response(task.number, task.incoming[:size])
 
-    def _distribute(self, task: _Task) -> None:
+    def _distribute(self, task: Task) -> None:
         """Copy the sum of a chunk to the workers of the node that need it."""
         if task.root not in (None, self._transport.rank):
             self._close_task()
@@ -302,14 +353,17 @@ class Member:
             self._num_finished = following
             self._send_progress()
         if all(finished >= following for _, finished in self._peers.values()):
-            self._round = None
-            self._num_rounds = following
-            round_.ended_s = time.monotonic()
-            round_.target = None  # the round is kept for its timings and must not keep device buffers alive
-            round_.finish()
+            self._end(round_)
+
+    def _end(self, round_: Round) -> None:
+        self._round = None
+        self._num_rounds += 1
+        round_.ended_s = time.monotonic()
+        round_.target = None  # the round is kept for its timings and must not keep device buffers alive
+        round_.finish()
 
 
-def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> _Task:
+def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> Task:
     chunk = plan.chunks[number]
     shared = memory[chunk.segment]
     push = push_format(plan, chunk, node)
@@ -320,7 +374,7 @@ def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[Node
         residual = None
     target = plan.first_hop(node, number)
     hop = RELAY_HOP if plan.racks else AGGREGATOR_HOP
-    return _Task(
+    return Task(
         number=number,
         segment=chunk.segment,
         aggregator=target,

@@ -49,6 +49,7 @@ class Format:
 
     Attributes:
         num_bytes: maximum payload size.
+        keep: the number of elements that top-k sends.
         is_plain: the payload is the raw elements, so it can be sent and received in place.
     """
 
@@ -61,12 +62,12 @@ class Format:
         self.is_lossy = spec.codec is not Codec.NONE
         self.is_plain = not (self.is_lossy or checksum)
         self.num_bytes = spec.wire_bytes(numel, WIRE_DTYPES[dtype]) + _CHECKSUM_BYTES * checksum
-        self._keep = spec.keep(numel)
+        self.keep = spec.keep(numel)
         self._checksum = checksum
 
     def encode(self, values: Array, out: Bytes, residual: Array | None) -> tuple[Bytes, int]:
         """Return the payload, a view of ``out``, and the number of non-finite elements, which skip the residual."""
-        num_bytes, num_not_finite = dispatch.encode(self.codec, values, out, residual=residual, keep=self._keep)
+        num_bytes, num_not_finite = dispatch.encode(self.codec, values, out, residual=residual, keep=self.keep)
         return self.seal(out[:num_bytes], out), num_not_finite
 
     def seal(self, payload: Bytes, out: Bytes) -> Bytes:

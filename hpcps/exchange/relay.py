@@ -52,6 +52,9 @@ class Relay(Aggregator):
         pending.buffer[: payload.size] = payload
         self._forward(pending, payload.size)
 
+    def _engine_for(self, plan: ExchangePlan) -> None:
+        return None
+
     def _numbers(self, plan: ExchangePlan) -> list[int]:
         return [number for number, chunk in enumerate(plan.chunks) if self._transport.rank in chunk.relays]
 

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Bytes",
+    "Engine",
     "RealArray",
     "RowMemory",
     "RowTable",
@@ -57,6 +58,8 @@ num_threads = _kernels.num_threads
 sum_rows = _kernels.sum_rows
 find_ids = _kernels.find_ids
 unique_ids = _kernels.unique_ids
+Engine = getattr(_kernels, "Engine", None)
+"""The class that `hpcps.transport.engine` describes. The numpy fallback has none."""
 if not TYPE_CHECKING:
     RowMemory = _kernels.RowMemory
     RowTable = _kernels.RowTable

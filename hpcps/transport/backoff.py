@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__all__ = ["Backoff"]
+__all__ = ["Backoff", "wakeup_timeout_s"]
 
 _FREE_POLLS = 15
 """Polls without sleep after the last progress; measured to keep intra-node round trips below 100 us."""
@@ -22,6 +22,11 @@ _WAKEUP_GROWTH = 8.0
 """With nothing in flight; otherwise the sleep doubles. Each empty poll interrupts the training thread."""
 _IDLE_GROWTH = 1.02
 """Slow growth, so that a one-second pause adds only a few milliseconds of latency."""
+
+
+def wakeup_timeout_s(*, has_inflight: bool) -> float:
+    """Return the longest sleep of a rank that every arrival wakes."""
+    return _WAKEUP_INFLIGHT_S if has_inflight else _WAKEUP_LONGEST_S
 
 
 class Backoff:
@@ -59,7 +64,7 @@ class Backoff:
         if self._polls <= self._free_polls:
             return 0.0
         if self.has_wakeups and not needs_polling:
-            longest_s = _WAKEUP_INFLIGHT_S if has_inflight else _WAKEUP_LONGEST_S
+            longest_s = wakeup_timeout_s(has_inflight=has_inflight)
             growth = 2.0 if has_inflight else _WAKEUP_GROWTH
             return min(_WAKEUP_FIRST_S * growth ** min(self._polls - self._free_polls - 1, 7), longest_s)
         if self._polls > _IDLE_AFTER and not has_inflight:

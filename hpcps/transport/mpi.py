@@ -12,11 +12,12 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcps.errors import ChannelError, RankLost
-from hpcps.transport.backoff import Backoff
+from hpcps.transport.backoff import Backoff, wakeup_timeout_s
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
 from hpcps.transport.chunking import pieces
 from hpcps.transport.collectives import Collectives
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
+from hpcps.transport.engine_requests import EngineRequests, open_engine
 from hpcps.transport.envelopes import may_use_wildcards
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
@@ -41,7 +42,7 @@ _STOP_S = 10.0
 """Time allowed for the progress thread to stop."""
 _ABORT_S = 1.0
 """Time allowed for the progress thread to call Abort. If it has exited, the caller does; if it hangs, no thread may."""
-_abandoned: list[MPI.Request] = []
+_abandoned: list[object] = []
 """Kept alive because MPI may still write into their buffers."""
 
 
@@ -90,7 +91,12 @@ class MpiTransport(Transport):
         self.is_fault_tolerant = fault_tolerant
         # Open MPI accepts device memory only in blocking reductions
         self.may_reduce_on_device = not world.library.startswith("Open MPI")
+        # A fault-tolerant job must test each send by itself, and an emulated link delays the streams in Python.
+        wants_engine = len(set(memory_ids)) > 1 and not (fault_tolerant or link_bytes_per_s)
+        self.engine: Any = open_engine(world.data, wakeup) if wants_engine else None
         self.requests = Requests(fault_tolerant=fault_tolerant)
+        if self.engine is not None:
+            self.requests = EngineRequests(self.engine, lambda report: self.on_engine_report(report))
         self.collectives = Collectives(self.requests)
         self._has_local_peers = bool(local_peers.ranks)
         self.progress = ProgressThread(
@@ -101,6 +107,7 @@ class MpiTransport(Transport):
             # within a host, each poll advances a collective by only a few small fragments
             is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and self._is_awaited(),
             wake_interval_s=lambda: self.wake_interval_s if backoff.has_wakeups and self._is_behind_script() else 0.0,
+            engine_sleep=self._sleep_in_engine if self.engine is not None and backoff.has_wakeups else None,
             wakeup=wakeup,
             backoff=backoff,
             on_error=self._fail,
@@ -174,6 +181,8 @@ class MpiTransport(Transport):
 
     def limit_writes(self, num_bytes: int) -> None:
         self.streams.limit_bytes = num_bytes
+        if self.engine is not None:
+            self.engine.limit_writes(num_bytes)
 
     def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
         self.collectives.reduce(buffer, done, root=root)
@@ -222,6 +231,8 @@ class MpiTransport(Transport):
         control = self._world.control
         yield from _completion(control.Ibarrier())
         self.streams.close()
+        if self.engine is not None:
+            self.engine.stop_writes()
         discard_messages()
         if self.windows is not None:
             self.windows.drain()
@@ -235,6 +246,8 @@ class MpiTransport(Transport):
         while (self.messenger.received < expected).any():
             yield False
         self.requests.cancel()
+        if self.engine is not None:
+            self.engine.cancel_reads()
         if self.windows is not None:
             self.windows.free()
         done()
@@ -249,6 +262,8 @@ class MpiTransport(Transport):
     def abandon(self) -> None:
         self._close_wakeups(has_stopped=self.progress.abandon(_STOP_S))
         _abandoned.extend(self.requests.pending)
+        if self.engine is not None:
+            _abandoned.append(self)
 
     def abort(self, code: int) -> None:
         self.progress.call(lambda: all_ranks().Abort(code))
@@ -261,10 +276,19 @@ class MpiTransport(Transport):
             raise ChannelError(
                 f"cannot shut down rank {self.rank}: the progress thread hangs; see its stack", rank=self.rank
             )
+        if self.engine is not None:
+            self.engine.close()
         self._wakeup.close()
         self._local_peers.close()
 
+    def _sleep_in_engine(self) -> bool:
+        has_inflight = self.messenger.has_inflight or self.collectives.has_inflight or self._is_streaming()
+        return bool(self.engine.sleep(wakeup_timeout_s(has_inflight=has_inflight)))
+
     def _is_writing(self) -> bool:
+        return self._is_streaming() or (self.engine is not None and self.engine.is_sending())
+
+    def _is_streaming(self) -> bool:
         return self.streams.has_inflight or (self.windows is not None and self.windows.has_inflight)
 
     def _is_behind_script(self) -> bool:

@@ -36,6 +36,7 @@ class ProgressThread:
         is_polled: returns whether an operation is in flight whose completion triggers no wakeup.
         is_urgent: returns whether to only yield the CPU between polls instead of sleeping.
         wake_interval_s: returns the least time between two wakeups by the network.
+        engine_sleep: if every arrival triggers a wakeup, sleeps in the progress engine until there is work for Python.
         wakeup: wakes the thread.
         backoff: its sleep schedule.
         on_error: called once with the exception of an operation or a poll; the thread then exits.
@@ -50,6 +51,7 @@ class ProgressThread:
         is_polled: Callable[[], bool] = lambda: False,
         is_urgent: Callable[[], bool] = lambda: False,
         wake_interval_s: Callable[[], float] = lambda: 0.0,
+        engine_sleep: Callable[[], bool] | None = None,
         wakeup: WakeupPipe,
         backoff: Backoff,
         on_error: Callable[[BaseException], None],
@@ -64,6 +66,7 @@ class ProgressThread:
         self._queue: queue.SimpleQueue[Operation] = queue.SimpleQueue()
         self._calls: deque[Callable[[], None]] = deque()
         self._wake_interval_s = wake_interval_s
+        self._engine_sleep = engine_sleep
         self._woken_s = 0.0
         self._stopping = self._abandoned = False
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -115,8 +118,12 @@ class ProgressThread:
                     os.sched_yield()
                     continue
                 needs_polling = bool(active) or self._is_polled()
+                interval_s = 0.0 if needs_polling else self._wake_interval_s()
+                if self._engine_sleep is not None and not (needs_polling or interval_s):
+                    self._wakeup.wait_in(self._engine_sleep, unless=self._has_new)
+                    continue
                 sleep_s = self._backoff.next_s(needs_polling=needs_polling, has_inflight=self._has_inflight())
-                if sleep_s > 0 and self._sleep(sleep_s, 0.0 if needs_polling else self._wake_interval_s()):
+                if sleep_s > 0 and self._sleep(sleep_s, interval_s):
                     self._backoff.on_wakeup()
         except BaseException as error:  # the main thread must learn of every failure
             self._on_error(error)

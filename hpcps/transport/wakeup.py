@@ -9,6 +9,7 @@ import contextlib
 import os
 import select
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 
 __all__ = ["PeerWakeups", "WakeupPipe", "find_event_loops"]
@@ -33,16 +34,18 @@ class WakeupPipe:
     """One thread waits; any thread, or any process of the same user, may notify it."""
 
     def __init__(self) -> None:
-        self._read_fd, self.write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        self.read_fd, self.write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         """Any write to ``write_fd`` is a notification."""
         self._epoll = select.epoll()
-        self.add([self._read_fd])
+        self._epoll.register(self.read_fd, select.EPOLLIN)
+        self.loop_fds: list[int] = []
         self._is_waiting = False
 
     def add(self, files: Iterable[int]) -> None:
         """Also wake up while one of these descriptors is readable."""
         for file in files:
             self._epoll.register(file, select.EPOLLIN)
+            self.loop_fds.append(file)
 
     def notify(self) -> None:
         """Wake the waiting thread, if there is one."""
@@ -58,26 +61,30 @@ class WakeupPipe:
             unless: returns whether work is pending, whose notification may have come before this call.
             hears_network: the descriptors of `add` end the sleep too.
         """
+        return self.wait_in(partial(self._sleep, longest_s, hears_network and longest_s >= _SHORT_S), unless=unless)
+
+    def wait_in(self, sleep: Callable[[], bool], *, unless: Callable[[], object]) -> bool:
+        """Like `wait`, in a function that watches and empties the pipe itself."""
         self._is_waiting = True
-        woken = unless() or self._sleep(longest_s, hears_network and longest_s >= _SHORT_S)
+        woken = unless() or sleep()
         self._is_waiting = False
         return bool(woken)
 
     def _sleep(self, longest_s: float, hears_network: bool) -> bool:
         """Return False on timeout. select has sub-millisecond timeouts, but cannot watch high descriptors."""
-        if not hears_network and self._read_fd < _SELECT_FILES:
-            found = select.select([self._read_fd], [], [], longest_s)[0]
+        if not hears_network and self.read_fd < _SELECT_FILES:
+            found = select.select([self.read_fd], [], [], longest_s)[0]
         else:
             found = [file for file, _ in self._epoll.poll(longest_s, _MAX_EVENTS)]
-        if self._read_fd in found:
-            os.read(self._read_fd, 1 << 16)
+        if self.read_fd in found:
+            os.read(self.read_fd, 1 << 16)
         return bool(found)
 
     def close(self) -> None:
         """Close the pipe."""
         self._is_waiting = False
         self._epoll.close()
-        os.close(self._read_fd)
+        os.close(self.read_fd)
         os.close(self.write_fd)
 
 

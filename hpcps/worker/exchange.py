@@ -164,18 +164,21 @@ class GroupExchange:
         self,
         batch: Batch,
         *,
+        is_on_host: bool = False,
         is_node_sum: bool = False,
         target: ResponseTarget | None = None,
         on_sum: Callable[[int], None] | None = None,
     ) -> None:
         """Submit chunks that are ready. The first batch of a gradient begins its `Round`."""
+        is_first = self._round is None
         if self._round is None:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
             self.handle = RequestHandle(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
             finish = partial(self._channel.finish, self.handle)
-            self._round = Round(finish=finish, is_node_sum=is_node_sum, target=target, on_sum=on_sum)
-            self._transport.call(partial(self._member.begin, self._round))
-        self._transport.call(partial(self._member.submit, batch))
+            self._round = Round(
+                finish=finish, is_on_host=is_on_host, is_node_sum=is_node_sum, target=target, on_sum=on_sum
+            )
+        self._member.post(self._round, batch, is_first=is_first)
 
     def facts(self) -> list[float]:
         """Return the summary values: whether a new plan follows, and the last round's transfer and wait times."""

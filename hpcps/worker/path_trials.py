@@ -407,7 +407,7 @@ def _time_exchanges(
     exchange.segment(0, SegmentRule(numel=num_bytes // 4, dtype="float32", codec="none"))
 
     def run(num_chunks: int) -> None:
-        exchange.submit(Batch(stop=num_chunks))
+        exchange.submit(Batch(stop=num_chunks), is_on_host=True)
         client.control.wait(_TRIAL, handles=[each for each in (exchange.handle,) if each])
         exchange.end_round(np.zeros((1, NUM_FACTS)))
 

@@ -16,7 +16,7 @@ MAY_IMPORT = {
     "core": "",
     "kernels": "",
     "policy": "",
-    "transport": "",
+    "transport": "kernels",
     "launch": "",
     "files": "kernels",
     "telemetry": "files",

@@ -144,7 +144,9 @@ class ChunkReducer(Reducer):
         batch = Batch(stop=stop) if transfers is None else transfers.start_transfer(begin, stop, nccl)
         if not self._libraries.stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
-            self._exchange.submit(batch, is_node_sum=nccl is not None, target=target, on_sum=self._on_sum)
+            self._exchange.submit(
+                batch, is_on_host=transfers is None, is_node_sum=nccl is not None, target=target, on_sum=self._on_sum
+            )
 
     def clear(self, begin: int) -> None:
         plan = self._exchange.plan
