@@ -32,8 +32,8 @@ from hpcps.policy.paths import MARGIN_FRAC
 from hpcps.policy.racks import MAX_FAN_IN, RackPlacement, place_in_racks
 
 __all__ = [
-    "bucket_bytes_of",
     "Topology",
+    "bucket_bytes_of",
     "find_topology",
     "group_topology",
     "make_collective_plan",
@@ -167,17 +167,11 @@ def make_plan(
         [replace(each, aggregator=each.owner) for each in chunks] if is_sharded else _place(chunks, hosts, placement)
     )
     racks = placement.racks if isinstance(placement, RackPlacement) else ()
-    sharing = {host: len(rack) for rack in racks for host in rack}
-    limits = {
-        rank: in_flight_bytes(_bottleneck_rate(rates, host, placement, sharing.get(host, 1)) / len(ranks), wire_bytes)
-        for host, ranks in enumerate(() if is_local else hosts)
-        for rank in ranks
-    }
     plan = ExchangePlan(
         nodes=topology.nodes,
         segments=tuple(segments),
         chunks=tuple(chunks),
-        in_flight_bytes=limits,
+        in_flight_bytes={} if is_local else _write_limits(hosts, rates, placement, wire_bytes),
         error_feedback=error_feedback,
         checksum=checksum,
         racks=tuple(tuple(host for host in rack if host < len(topology.nodes)) for rack in racks),
@@ -187,6 +181,12 @@ def make_plan(
         wake_interval_s=0.0 if is_local else wake_interval_s(max(each.link_bytes_per_s for each in rates)),
     )
     return plan, placement
+
+
+def bucket_bytes_of(model_bytes: int, most_bytes: int) -> int:
+    """Return the size of an all-reduce's buckets; ``most_bytes`` of 0 stands for the default limit."""
+    wanted = max(_MIN_BUCKET_BYTES, -(-model_bytes // _NUM_BUCKETS))
+    return min(wanted, most_bytes or _MAX_BUCKET_BYTES)
 
 
 def make_collective_plan(
@@ -267,6 +267,19 @@ def _assign_ranks(chunks: Sequence[Chunk], hosts: Sequence[tuple[int, ...]], fra
     return [chunks[number].delegate(hosts[host], number) for number, host in enumerate(assigned)]
 
 
+def _write_limits(
+    hosts: Sequence[tuple[int, ...]], rates: Sequence[HostRates], placement: Placement, wire_bytes: int
+) -> dict[int, int]:
+    """Return the bytes that each rank keeps in flight. Ranks share their host's link, and hosts their rack's uplink."""
+    racks = placement.racks if isinstance(placement, RackPlacement) else ()
+    sharing = {host: len(rack) for rack in racks for host in rack}
+    return {
+        rank: in_flight_bytes(_bottleneck_rate(rates, host, placement, sharing.get(host, 1)) / len(ranks), wire_bytes)
+        for host, ranks in enumerate(hosts)
+        for rank in ranks
+    }
+
+
 def _bottleneck_rate(rates: Sequence[HostRates], host: int, placement: Placement, num_sharing: int = 1) -> float:
     """Return the bytes per second of the slowest link that a host's pushes cross, of an uplink its part."""
     own = rates[host]
@@ -280,9 +293,3 @@ def _chunk_elems(segment: Segment, wire_bytes: float, bound_bytes: float) -> int
     largest = max(payload_bytes(codec, segment.numel, segment.dtype) for codec in {*segment.push, segment.response})
     stretch = min(_MAX_STRETCH, segment.numel * itemsize / largest)
     return int(min(bound_bytes, wire_bytes * stretch)) // itemsize
-
-
-def bucket_bytes_of(model_bytes: int, most_bytes: int) -> int:
-    """Return the size of an all-reduce's buckets; ``most_bytes`` of 0 stands for the default limit."""
-    wanted = max(_MIN_BUCKET_BYTES, -(-model_bytes // _NUM_BUCKETS))
-    return min(wanted, most_bytes or _MAX_BUCKET_BYTES)

@@ -46,6 +46,7 @@ _KEPT = "same as before the checkpoint, to keep the rounding"
 _TRIAL = "the trial of a reduction"
 _NCCL_GROUP = "ranks "
 """Begins the key of a group's choice for or against NCCL in `WorkerCollectives.reductions`."""
+_CROSSES_ONCE = "only two hops cross each uplink once"
 _OVER_UPLINK = "rma", "the uplink is the limit"
 _BREAK_EVEN_BYTES_PER_S = 10e9 / 8
 """The link rate above which encoding on the CPU takes longer than it saves; from ``make bench ONLY=cpu``."""
@@ -100,23 +101,9 @@ def choose_exchange(
         return [_report(client, PathEvent(what="reduction", chosen="torch", reason=why_torch), place)]
     if place == "workers":
         _warn_of_fast_links(client)
-    roles = client.roles
-    memory_of = client.channel.transport.memory_of
-    transport, why_transport = _given_transport(client)
-    topology = find_topology(roles.workers, roles.servers, memory_of)
-    if not topology.servers and (not transport or (transport == "rma" and len(topology.nodes) > 1)):
-        transport = "p2p"
-        why_transport = "no server sums gradients, so nothing is pushed into a window"
-    reduction, why_reduction = _given_reduction(client, place)
-    if client.has_racks and not reduction:  # a trial would take seconds over a slow uplink
-        reduction = "servers"
-        why_reduction = "only two hops cross each uplink once"
+    (transport, why_transport), (reduction, why_reduction) = _given_paths(client, place, on_gpu=on_gpu)
+    if why_reduction == _CROSSES_ONCE:
         torch_trial = None
-        transport, why_transport = (transport, why_transport) if transport else _OVER_UPLINK
-    may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.intra_node_reduce == "auto"
-    if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
-        reduction = "servers"
-        why_reduction = "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
     if open_gloo and not reduction and _may_use_torch(client) and not client.gather([on_gpu], _TRIAL).any():
         torch_trial = open_gloo()
     paths = [] if reduction in ("mpi", "torch") else [transport] if transport else ["rma", "p2p"]
@@ -148,7 +135,7 @@ def choose_exchange(
     events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
     if reduction == "mpi" and place == "workers":
         _warn_of_unused_codec(client, "MPI")
-    if why_reduction != ONE_HOST or not client.spans_hosts(roles.workers) or len(client.grouping.groups) == 1:
+    if why_reduction != ONE_HOST or not client.spans_hosts(client.roles.workers) or len(client.grouping.groups) == 1:
         client.reductions[place] = reduction  # otherwise later groups may span hosts, and need the trial
     client.is_exchange_one_sided = transport == "rma"
     if place == "servers":
@@ -285,6 +272,27 @@ def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:
     event = msgspec.structs.replace(event, optimizer_on=place)
     client.report(event)
     return event
+
+
+def _given_paths(client: WorkerClient, place: str, *, on_gpu: bool) -> tuple[tuple[str, str], tuple[str, str]]:
+    """Like `_given_transport` and `_given_reduction`, but also with what the cluster's layout decides for a sum."""
+    roles = client.roles
+    memory_of = client.channel.transport.memory_of
+    transport, why_transport = _given_transport(client)
+    topology = find_topology(roles.workers, roles.servers, memory_of)
+    if not topology.servers and (not transport or (transport == "rma" and len(topology.nodes) > 1)):
+        transport = "p2p"
+        why_transport = "no server sums gradients, so nothing is pushed into a window"
+    reduction, why_reduction = _given_reduction(client, place)
+    if client.has_racks and not reduction:  # a trial would take seconds over a slow uplink
+        reduction = "servers"
+        why_reduction = _CROSSES_ONCE
+        transport, why_transport = (transport, why_transport) if transport else _OVER_UPLINK
+    may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.intra_node_reduce == "auto"
+    if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
+        reduction = "servers"
+        why_reduction = "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
+    return (transport, why_transport), (reduction, why_reduction)
 
 
 def _given_transport(client: WorkerClient) -> tuple[str, str]:
