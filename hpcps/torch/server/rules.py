@@ -19,12 +19,14 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from hpcps.core.host_memory import keep_freed_memory
 from hpcps.core.layout import Shard, TensorSpec
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
 from hpcps.protocol.update_rule import Flag, Rule, RuleSpec, RuleState, split_state
 from hpcps.torch.device.arrays import as_tensor
 from hpcps.torch.device.devices import cpu_default_device
+from hpcps.torch.server.sliced_step import step_in_slices
 
 __all__ = [
     "ELEMENTWISE",
@@ -257,6 +259,7 @@ class TorchRule(Rule):
         self._decay_options = _DECAY_OPTIONS.get(base, ())
         self._spec = spec
         self._shard = shard
+        self._has_stepped = False
         self._pieces = [(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
         self._shapes = [tensors[piece.tensor].shape or (piece.numel,) for piece in shard.pieces]
         self._group_of = [tensors[piece.tensor].param_group for piece in shard.pieces]
@@ -288,6 +291,8 @@ class TorchRule(Rule):
             if params:
                 options = {**_settings(spec.option_names, row), **_choose(dict(flags), faster)}
                 self._groups.append({"params": params, "hpcps_group": index, **options})
+        # Only a server's own CPU shards may be fused. If they are not, a step is many operators with temporaries.
+        self._has_temporaries = fused and not all(group.get("fused") for group in self._groups)
 
     def prepare(self) -> None:
         self._get_optimizer()
@@ -344,11 +349,20 @@ class TorchRule(Rule):
             for (param, part), has_begun in zip(here, begun, strict=True):
                 param.grad = (part.to_sparse(1) if self._is_sparse else part) if has_begun is turn else None
             with cpu_default_device():
-                # Skip the script's global optimizer hooks, which are meant for its own optimizer.
-                self._class.step.__wrapped__(optimizer)
+                self._run(optimizer)
         self._rescale_counts(here, step_frac)
         for param, _ in here:
             param.grad = None
+
+    def _run(self, optimizer: torch.optim.Optimizer) -> None:
+        step = self._class.step.__wrapped__  # the script's global hooks are meant for its own optimizer
+        if self._has_temporaries and not self._has_stepped:  # not earlier: a script's process may still adopt the shard
+            keep_freed_memory()
+        self._has_stepped = True
+        if self._has_temporaries and self._spec.kind in ELEMENTWISE and not self._is_whole:
+            step_in_slices(optimizer, step)
+        else:
+            step(optimizer)
 
     def _fractional_options(self, group: Mapping[str, Any], step_frac: float) -> dict[str, Any]:
         """Scale a group's learning rate and decay rates for a fractional step."""
