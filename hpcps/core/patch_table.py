@@ -70,6 +70,7 @@ _PEAKS = (
 )  # fmt: skip
 _WAITS = "Keeps waits for other ranks out of a worker's measured speed"
 _SHARD_WAITS = "Keeps the transfer of shards out of the measured speed and of the check of the loss"
+_ADDRESSES = "Ends the pipelined pull of a parameter whose address the script has; only with such a pull"
 _LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
 _RANKS = "Makes hpcps's workers the ranks that the script starts"
 
@@ -93,8 +94,13 @@ PATCHES = (
           "Finds the model, times its steps and takes over the reduction of its gradients"),
     Patch("torch.autograd", ("backward",), Use.DDP | Use.NATIVE,
           "Weights the loss by the local batch size, and notices a loss scale"),
-    Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING,
-          "Shows the check of the loss that Python reads the local batch"),
+    Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING | Use.NATIVE,
+          "Shows the check of the loss that Python reads the local batch, and a pipelined pull that numpy has a"
+          " parameter's address"),
+    Patch("torch:Tensor", ("data_ptr", "const_data_ptr"), Use.NATIVE, _ADDRESSES, optional=("const_data_ptr",)),
+    Patch("torch:UntypedStorage", ("data_ptr",), Use.NATIVE, _ADDRESSES),
+    *(Patch(f"torch.{graph}", ("capture_begin",), Use.NATIVE, _ADDRESSES, is_importable=False)
+      for graph in ("cuda.graphs:CUDAGraph", "xpu.graphs:XPUGraph", "accelerator.graphs:Graph")),
     Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
           "Lets torch's clipping functions work on the reduced gradient"),
     Patch("torch.nn:Parameter", ("__new__",), Use.NATIVE,

@@ -22,7 +22,8 @@ def missing_targets(rows: Iterable[Patch] = PATCHES) -> list[str]:
     sentences = []
     for row in rows:
         package = re.split("[.:]", row.owner)[0]
-        if not _is_expected(package, since=row.since) or not (row.is_importable or row.owner in sys.modules):
+        is_loaded = row.owner.partition(":")[0] in sys.modules
+        if not _is_expected(package, since=row.since) or not (row.is_importable or is_loaded):
             continue
         try:
             missing = _missing(row)

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import torch
 from ranks import run_ranks
 from torch import nn
+from torch.utils.dlpack import from_dlpack, to_dlpack
 
 import hpcps.torch as ht
 from hpcps.core.config import CommConfig, RunConfig
@@ -17,7 +18,7 @@ from hpcps.torch.device.devices import accelerator
 
 NUM_STEPS = 9
 LATE_STEP = 5
-"""A habit begins here, after the steps that only observe."""
+"""A habit begins here, when the pull has been pipelined for some steps."""
 BATCH = 6
 _SCRIPTING = threading.Lock()
 POINTS = torch.randn(NUM_STEPS * BATCH, 16, generator=torch.Generator().manual_seed(1))
@@ -45,6 +46,17 @@ def _replaced(model):
     return []
 
 
+def _assigned(model):
+    others = [torch.empty(0, device=param.device) for param in model.parameters()]
+    for other, param in zip(others, model.parameters(), strict=True):
+        other.data = param
+    return others
+
+
+def _exported(model):
+    return [from_dlpack(to_dlpack(param)) for param in model.parameters()]
+
+
 def _kept(name, make, read):
     def habit(model):
         if not hasattr(model, name):
@@ -69,6 +81,11 @@ HABITS = {
     "replaces": _replaced,
     "state_dict": lambda model: list(model.state_dict().values()),
     "kept state_dict": _kept("state", nn.Module.state_dict, lambda state: list(state.values())),
+    "assigns": _assigned,
+    "assigns in inference mode": lambda model: torch.inference_mode()(_assigned)(model),
+    "kept assignment": _kept("others", _assigned, list),
+    "dlpack": _exported,
+    "kept dlpack": _kept("exported", _exported, list),
     "foreach": lambda model: torch._foreach_mul(list(model.parameters()), 2.0),
     "constructor": lambda model: [torch.as_tensor(param, dtype=torch.float64) for param in model.parameters()],
     "wraps": lambda model: [nn.Parameter(param) for param in model.parameters()],
@@ -78,6 +95,11 @@ HABITS = {
 }
 CPU_HABITS = {
     "saves": _saved,
+    "saves after dlpack": lambda model: _exported(model) + _saved(model),
+    "copies in C++": lambda model: [torch.asarray(each, copy=True, requires_grad=False) for each in model.parameters()],
+    "kept storage": _kept(
+        "storage", lambda model: model[4].bias.untyped_storage(), lambda each: [torch.empty(0).set_(each)]
+    ),
     "kept array": _kept(
         "arrays", lambda model: [model[4].weight.detach().numpy()], lambda each: [torch.tensor(each[0])]
     ),

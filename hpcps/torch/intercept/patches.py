@@ -21,6 +21,7 @@ from hpcps.torch.intercept.sites import is_own_call
 __all__ = [
     "DIFFERENTIABLE_GATHER",
     "is_fetching",
+    "watch_arrays",
     "watch_backward",
     "watch_backward_return",
     "watch_batch_samplers",
@@ -50,6 +51,8 @@ class _Watchers(threading.local):
     current: BackwardWatcher | None = None
     on_return: Callable[[], None] | None = None
     clipping: ClipWatcher | None = None
+    on_export: Callable[[torch.Tensor], None] | None = None
+    on_array: Callable[[torch.Tensor], None] | None = None
     is_fetching = False
     on_exhausted: Callable[[], None] | None = None
 
@@ -110,20 +113,29 @@ def watch_clipping(watcher: ClipWatcher | None) -> None:
 @functools.cache
 def watch_exports(watcher: Callable[[torch.Tensor], None]) -> None:
     """Call ``watcher(tensor)`` when Python reads a tensor under a dispatch mode, which sees no operator for that."""
-
-    def watched(original: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(original)
-        def export(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-            if torch._C._len_torch_dispatch_stack() and not is_own_call():
-                watcher(tensor)
-            return original(tensor, *args, **kwargs)
-
-        export.__module__ = "torch"  # for pickle, which finds a function by its name
-        export.__qualname__ = f"Tensor.{original.__name__}"
-        return uncompiled(export)
-
+    _Watchers.on_export = staticmethod(watcher)
     for name in ("tolist", "numpy"):
-        patch(torch.Tensor, name, watched)
+        patch(torch.Tensor, name, _watched_export)
+
+
+def watch_arrays(watcher: Callable[[torch.Tensor], None]) -> None:
+    """Call ``watcher(tensor)`` when the script views a tensor as a numpy array."""
+    _Watchers.on_array = staticmethod(watcher)
+    patch(torch.Tensor, "numpy", _watched_export)
+
+
+def _watched_export(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def export(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        if _watchers.on_export is not None and torch._C._len_torch_dispatch_stack() and not is_own_call():
+            _watchers.on_export(tensor)
+        if _watchers.on_array is not None and original.__name__ == "numpy" and not is_own_call():
+            _watchers.on_array(tensor)
+        return original(tensor, *args, **kwargs)
+
+    export.__module__ = "torch"  # for pickle, which finds a function by its name
+    export.__qualname__ = f"Tensor.{original.__name__}"
+    return uncompiled(export)
 
 
 def watch_batch_samplers(replace: Callable[[DataLoader[Any]], object]) -> None:

@@ -19,6 +19,7 @@ from hpcps.errors import DataError
 from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
 from hpcps.torch.device.stage import GradientBuffer
+from hpcps.torch.intercept.addresses import address_of
 from hpcps.torch.model.aliasing import describe_shared_memory
 from hpcps.worker.client import Array
 
@@ -251,7 +252,7 @@ class FlatTensors:
             self._copy_to(index, param)
 
     def _copy_to(self, index: int, param: torch.Tensor) -> None:
-        if param.data_ptr() != self.value_views[index].data_ptr():
+        if address_of(param) != address_of(self.value_views[index]):
             param.copy_(self.value_views[index])
         self._seen[index] = _state(param)
 
@@ -261,10 +262,10 @@ class FlatTensors:
         own = [
             index
             for index, (param, view) in enumerate(zip(self.params, self.value_views, strict=True))
-            if param.data_ptr() != view.data_ptr()
+            if address_of(param) != address_of(view)
         ]
         changed = {index for index, param in enumerate(self.params) if _state(param) != self._seen[index]}
-        if any(self.params[index].data_ptr() != self._seen[index][1] for index in changed):
+        if any(address_of(self.params[index]) != self._seen[index][1] for index in changed):
             self._check_not_tied()
         with torch.no_grad():
             local = [index for index in own if self.params[index].device == self.value_views[index].device]
@@ -318,7 +319,7 @@ def _differ(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> list[bool]:
 
 def _state(param: torch.Tensor) -> tuple[int, int]:
     """A value that changes when a script writes to a parameter or replaces its storage; misses ``p.data.clamp_()``."""
-    return param._version, param.data_ptr()
+    return param._version, address_of(param)
 
 
 def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
@@ -326,7 +327,7 @@ def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
 
     A single process steps the device's buffer in place, without gaps; there a misaligned parameter keeps its storage.
     """
-    is_aligned = view.device.type == "cpu" or view.data_ptr() % ALIGNMENT_BYTES == 0
+    is_aligned = view.device.type == "cpu" or address_of(view) % ALIGNMENT_BYTES == 0
     with torch.no_grad():
         view.copy_(param)
         if param.dtype == view.dtype and param.device == view.device and param.is_contiguous() and is_aligned:

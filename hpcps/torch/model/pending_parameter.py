@@ -1,17 +1,19 @@
 """Lets a parameter wait for its new values at its first use, whoever uses it.
 
-While the values are in flight, the script's parameter object holds a stand-in without data, and a spare object holds
-the real tensor. They are swapped like those of ``torch.utils.swap_tensors``, so identity, attributes and hooks stay.
+While the values are in flight, the script's parameter object holds a stand-in on the same memory, and a spare object
+holds the real tensor. They are swapped as by ``torch.utils.swap_tensors``, so identity, attributes and hooks stay.
 
-    a call from Python    waits, swaps back, and runs as it would have
-    a call from C++       (``torch.tensor``, TorchScript) waits, and runs on the real tensor
-    a raw pointer         is an error
+    a call from Python      waits, swaps back, and runs as it would have
+    an operator from C++    (TorchScript, ``x.data = p``) waits, and runs on the real tensor
+    a pointer from C++      (``to_dlpack``, a custom kernel) waits, because torch first asks for the tensor's size
 
-A parameter whose memory can be reached in another way, such as through a view, is never swapped.
+The caller must not swap a parameter whose memory can be reached in another way, such as through a view.
 """
 
 from __future__ import annotations
 
+import functools
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -20,9 +22,10 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from hpcps.core.patching import patch
+from hpcps.torch.intercept.addresses import mark_exposed
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["PendingParameter", "count_aliases", "patch_constructor"]
+__all__ = ["PendingParameter", "count_aliases", "watch_aliasing"]
 
 _ATTRIBUTES = ("grad", "requires_grad", "dtype", "device", "shape")
 _NEED_NO_VALUES = {
@@ -32,6 +35,12 @@ _NEED_NO_VALUES = {
 """What a training loop asks of all parameters between a step and the next forward pass."""
 _INSPECTIONS = frozenset({"__class__", "__dict__", "__deepcopy__", "__reduce_ex__"})
 """Copying, pickling and ``torch.jit.script`` read these first, and must get the parameter itself."""
+_LAYOUT_QUERIES = frozenset(
+    f"aten::{prefix}{name}"
+    for prefix in ("", "sym_")
+    for name in ("size", "stride", "numel", "storage_offset", "is_contiguous")
+) | {"aten::dim", "aten::is_strides_like_format", "aten::is_non_overlapping_and_dense"}
+"""What C++ asks of a tensor with a custom layout, before it can use the memory."""
 _NUM_OWN_REFERENCES = 2
 """A parameter's tensor is held by its Python object and by its gradient accumulator."""
 _lock = threading.RLock()
@@ -41,9 +50,18 @@ _swapped: dict[int, PendingParameter] = {}
 
 
 def count_aliases(tensor: torch.Tensor) -> int:
-    """Return how many other tensors share a tensor's storage. A numpy array holds one."""
+    """Return how many other tensors and Python references hold a tensor's storage. A numpy array has one tensor."""
+    return _count_holders(tensor) - _num_own_holders()
+
+
+def _count_holders(tensor: torch.Tensor) -> int:
     storage = tensor.untyped_storage()
-    return int(torch._C._storage_Use_Count(storage._cdata)) - 2  # the tensor and the storage's Python object
+    return int(torch._C._storage_Use_Count(storage._cdata)) + sys.getrefcount(storage)
+
+
+@functools.cache
+def _num_own_holders() -> int:
+    return _count_holders(torch.empty(1, device="cpu"))
 
 
 class PendingParameter:
@@ -52,28 +70,20 @@ class PendingParameter:
     Args:
         param: the script's parameter.
         wait: blocks until the new values are in the tensor that it gets; idempotent.
-        on_bypass: called in backward if the parameter has entered the graph other than by a call from Python.
 
     Attributes:
         tensor: the object that holds the real tensor.
-        was_awaited: a use has waited for the values.
     """
 
-    def __init__(
-        self,
-        param: torch.nn.Parameter,
-        *,
-        wait: Callable[[PendingParameter], None],
-        on_bypass: Callable[[PendingParameter], None],
-    ) -> None:
+    def __init__(self, param: torch.nn.Parameter, *, wait: Callable[[PendingParameter], None]) -> None:
         self.param = param
         self.tensor: torch.Tensor = param
-        self.was_awaited = False
-        self.on_bypass = on_bypass
         self._wait = wait
+        self._spare: torch.Tensor | None = None
+        """Outlives the swap back, which may happen while C++ is inside a method of the stand-in."""
 
-    def swap_in(self, *, has_values: bool) -> bool:
-        """Put the stand-in into the parameter, if nothing else holds its tensor. ``has_values`` gives it the data."""
+    def swap_in(self) -> bool:
+        """Put the stand-in into the parameter, if nothing else holds its tensor."""
         if (
             type(self.param) is not torch.nn.Parameter
             or not self.param.requires_grad
@@ -81,7 +91,7 @@ class PendingParameter:
         ):
             return False
         with torch.enable_grad(), torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
-            spare = _Link.apply(self.param, self, has_values)  # type: ignore[no-untyped-call]
+            spare = _Link.apply(self.param, self)  # type: ignore[no-untyped-call]
         if self.param._use_count() != _NUM_OWN_REFERENCES:  # type: ignore[attr-defined]
             return False  # as in a scripted module
         spare.pending = self
@@ -92,7 +102,9 @@ class PendingParameter:
                 _swap(self.param, spare)
             except RuntimeError:  # autocast's cache holds a weak reference
                 self.tensor = _swapped.pop(id(self.param)).param
-            return self.tensor is spare
+                return False
+            self._spare = spare
+            return True
 
     def swap_back(self) -> None:
         """Give the parameter its real tensor again. Idempotent."""
@@ -101,15 +113,14 @@ class PendingParameter:
                 _swap(self.param, self.tensor)
                 self.tensor = _swapped.pop(id(self.param)).param
 
-    def has_leaked(self) -> bool:
-        """Whether another tensor has taken the stand-in's storage, by ``x.data = p``, which torch does not report."""
-        with _lock, torch._C.DisableTorchFunction():
-            return self.tensor is not self.param and count_aliases(self.param) > 0
+    def close(self) -> None:
+        """Swap back and drop the stand-in."""
+        self.swap_back()
+        self._spare = None
 
     def wait(self) -> torch.Tensor:
         """Return the real tensor, once it has the new values."""
         self._wait(self)
-        self.was_awaited = True
         return self.tensor
 
 
@@ -119,12 +130,15 @@ def _swap(first: torch.Tensor, second: torch.Tensor) -> None:
 
 
 def _pending_of(stand_in: torch.Tensor) -> PendingParameter | None:
-    """Autograd may keep a stand-in after the swap back, in the spare object. None: another thread has swapped back."""
+    """Autograd may keep a stand-in after the swap back, in the spare object.
+
+    Returns: None while the stand-in is being made, or if another thread has swapped back.
+    """
     with _lock:
         if type(stand_in) is not _StandIn:
             return None
         pending = _swapped.get(id(stand_in)) or object.__getattribute__(stand_in, "pending")
-        return _swapped.get(id(pending.param), pending)
+        return None if pending is None else _swapped.get(id(pending.param), pending)
 
 
 def _resolve(stand_in: torch.Tensor) -> torch.Tensor:
@@ -140,8 +154,18 @@ def _values_of(stand_in: torch.Tensor) -> torch.Tensor:
     return (stand_in if pending is None else pending.wait()).detach()
 
 
-def patch_constructor() -> None:
-    """Let ``nn.Parameter(p)`` accept a stand-in, which it would refuse by its type. Idempotent."""
+def _answer_query(operation: Any, stand_in: torch.Tensor) -> int | None:
+    """Wait, and give C++ the stand-in's own layout, for which None stands."""
+    if (pending := _pending_of(stand_in)) is not None:
+        stand_in = pending.wait()
+    if type(stand_in) is not _StandIn:  # else it is still being made
+        mark_exposed(stand_in)  # a kernel may keep the pointer
+    with torch._C.DisableTorchFunction():
+        return len(torch.Tensor.stride(stand_in)) if operation is torch.ops.aten.dim.default else None
+
+
+def watch_aliasing() -> None:
+    """Let ``nn.Parameter(p)`` and ``x.data = p`` wait, which torch does not report to the class of p. Idempotent."""
 
     def wrap(original: Callable[..., Any]) -> Any:
         def new(cls: type, data: torch.Tensor | None = None, requires_grad: bool = True) -> Any:
@@ -150,10 +174,31 @@ def patch_constructor() -> None:
         return new
 
     patch(torch.nn.Parameter, "__new__", wrap)
+    with _lock:
+        _watch_assignments()
+
+
+@functools.cache
+def _watch_assignments() -> torch.library.Library:
+    """Add a kernel to the one operator that ``x.data = p`` calls. It lasts as long as the cache keeps the library."""
+    operation = torch.ops.aten._has_compatible_shallow_copy_type.default
+    key = torch._C.DispatchKey.PythonTLSSnapshot  # plain tensors lack it, so they never get here
+
+    def check(keys: Any, target: torch.Tensor, source: torch.Tensor) -> Any:
+        if (pending := _pending_of(source)) is not None:
+            pending.wait()
+        with torch._C.DisableTorchFunction():
+            return operation.redispatch(keys.remove(key), target, source)
+
+    library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
+    library.impl(operation, uncompiled(check), key.name, with_keyset=True)  # type: ignore[no-untyped-call]
+    return library
 
 
 class _StandIn(torch.nn.Parameter):
     """A parameter whose new values are in flight; ``--set comm.pipeline=off`` avoids it."""
+
+    pending: PendingParameter | None = None
 
     @classmethod
     @uncompiled
@@ -179,33 +224,27 @@ class _StandIn(torch.nn.Parameter):
     def __torch_dispatch__(  # type: ignore[override]
         cls, operation: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        # The caller still refers to the stand-in, so the swap back must wait.
+        if operation._schema.name in _LAYOUT_QUERIES:
+            return _answer_query(operation, args[0])
         args, kwargs = tree_map_only(cls, _values_of, (args, kwargs or {}))
         return operation(*args, **kwargs)
 
     def __getattribute__(self, name: str) -> Any:
-        return getattr(_resolve(self), name) if name in _INSPECTIONS else object.__getattribute__(self, name)
+        return object.__getattribute__(_resolve(self) if name in _INSPECTIONS else self, name)
 
 
 class _Link(torch.autograd.Function):
     """Makes a stand-in whose gradient goes to the parameter."""
 
     @staticmethod
-    def forward(ctx: Any, param: torch.Tensor, pending: PendingParameter, has_values: bool) -> torch.Tensor:
+    def forward(ctx: Any, param: torch.Tensor, pending: PendingParameter) -> torch.Tensor:
         ctx.pending = pending
         ctx.set_materialize_grads(False)
-        if has_values:
-            return torch.Tensor._make_subclass(_StandIn, param.data)
-        # On a device a fill would be one more kernel, and might run after the storage has been locked.
-        element = param.new_full((), torch.nan) if param.is_cpu else param.new_empty(())
-        made = torch.Tensor._make_subclass(_StandIn, element.expand(param.shape).data)
-        torch._C._set_throw_on_mutable_data_ptr(made)
-        return made
+        return torch.Tensor._make_subclass(_StandIn, param.data, dispatch_sizes_strides_policy="sizes")  # type: ignore[call-arg]
 
     @staticmethod
-    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None]:
         pending = ctx.pending
-        pending.on_bypass(pending)
         pending.wait()
         pending.swap_back()  # the parameter's hooks expect the script's own object
-        return gradient, None, None
+        return gradient, None

@@ -1,8 +1,8 @@
 """Lets ``optimizer.step()`` return before the servers have responded, so that the pull overlaps with the next forward.
 
 Each parameter waits for its own shards at its first use (``torch/model/pending_parameter.py``), so the script sees the
-values that it would have seen after a complete step. The first steps wait for everything and only observe: a parameter
-that reaches a custom kernel directly, which may read its memory, is always awaited within the step.
+values that it would have seen after a complete step. The step itself waits for a parameter that the script could read
+unnoticed: through another tensor, or by an address.
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ from typing import Any
 
 import torch
 
-from hpcps.errors import DataError, DeadlineError
+from hpcps.errors import DeadlineError
 from hpcps.torch.device.devices import accelerator
+from hpcps.torch.intercept.addresses import address_of, is_exposed, watch_addresses, watch_captures
 from hpcps.torch.intercept.compiler import count_graphs
 from hpcps.torch.model.flat import FlatTensors
-from hpcps.torch.model.pending_parameter import PendingParameter, count_aliases, patch_constructor
+from hpcps.torch.model.pending_parameter import PendingParameter, count_aliases, watch_aliasing
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.weight_edits import WeightEdits
 
 __all__ = ["PipelinedPull"]
 
-_NUM_OBSERVED = 3
-"""Steps of each optimizer that only observe."""
 _NUM_VIEW_ALIASES = 2
 """Tensors by which `FlatTensors` refers to a parameter that lives in its buffer: the view, and the view's base."""
 _POLL_S = 0.001
@@ -61,18 +60,20 @@ class PipelinedPull:
         self._outdated: set[int] = set()
         """Indices of the parameters that lack their new values."""
         self._pending: dict[int, PendingParameter] = {}
-        self._excluded: set[int] = set()
-        self._num_steps: dict[int, int] = {}
         self._wait_s = 0.0
-        _open.add(self)
+        config = self._client.config
+        roles = self._client.roles
+        is_remote = self._client.crosses_network((*roles.servers, *roles.workers))
+        self._is_on = config.comm.pipeline and not config.overlap and is_remote and count_graphs() is None
+        if self._is_on:  # the parameters have just moved into the flat buffers, so nobody knows their addresses yet
+            watch_addresses()
+            watch_aliasing()
+            watch_captures(_stop_before_capture)
+            _open.add(self)
 
     def is_possible(self) -> bool:
-        """Whether the step would wait for a network, and no compiled code reads the parameters."""
-        client = self._client
-        config = client.config
-        is_awaited = len(client.grouping.groups) == 1 and not config.overlap
-        is_remote = client.crosses_network((*client.roles.servers, *client.roles.workers))
-        return config.comm.pipeline and is_awaited and is_remote and count_graphs() is None
+        """Whether the step would wait for a network, and no compiled or captured code reads the parameters."""
+        return self._is_on and len(self._client.grouping.groups) == 1 and count_graphs() is None
 
     def max_inflight(self) -> int:
         """Return how many shards keep every link and server busy, or 0 if their order does not matter."""
@@ -86,10 +87,6 @@ class PipelinedPull:
         flat = self._flat
         self._thread = threading.current_thread()
         self._clock = self._client.protocol.clocks[optimizer_index]
-        self._num_steps[optimizer_index] = self._num_steps.get(optimizer_index, 0) + 1
-        is_observed = self._num_steps[optimizer_index] <= _NUM_OBSERVED
-        if is_observed:
-            patch_constructor()
         devices = {param.device for param in flat.params if not param.is_cpu}
         self._streams = {device: accelerator(device).current_stream(device) for device in devices}
         self._watched = watched
@@ -97,15 +94,11 @@ class PipelinedPull:
         self._edits.note(key for key in watched if key not in self._missing)
         self._outdated = set(range(len(flat.params)))
         for index, param in enumerate(flat.params):
-            if is_observed or not self._may_defer(index):
+            pending = PendingParameter(param, wait=partial(self._wait_for, index))
+            if self._may_defer(index) and pending.swap_in():
+                self._pending[index] = pending
+            else:
                 self._install(index, param)
-            if self._may_defer(index) or is_observed:
-                on_bypass = partial(self._on_bypass, index, is_observed)
-                pending = PendingParameter(param, wait=partial(self._wait_for, index), on_bypass=on_bypass)
-                if pending.swap_in(has_values=is_observed):
-                    self._pending[index] = pending
-                else:
-                    self._install(index, param)
 
     def complete(self) -> None:
         """Wait for all parameters."""
@@ -116,7 +109,7 @@ class PipelinedPull:
     def abandon(self) -> None:
         """Give all parameters their tensors back, without waiting."""
         for pending in self._pending.values():
-            pending.swap_back()
+            pending.close()
         self._pending = {}
         self._outdated = set()
 
@@ -128,17 +121,16 @@ class PipelinedPull:
 
     def _may_defer(self, index: int) -> bool:
         param = self._flat.params[index]
-        num_own = _NUM_VIEW_ALIASES if param.data_ptr() == self._flat.value_views[index].data_ptr() else 0
-        is_missing = not self._missing.isdisjoint(self._flat.keys_of[index])
-        return is_missing and index not in self._excluded and count_aliases(param) == num_own
+        return (
+            not self._missing.isdisjoint(self._flat.keys_of[index])
+            # Any other storage may be older than the watch of addresses.
+            and address_of(param) == address_of(self._flat.value_views[index])
+            and not is_exposed(param)
+            and count_aliases(param) == _NUM_VIEW_ALIASES
+        )
 
     def _wait_for(self, index: int, pending: PendingParameter) -> None:
         if index in self._outdated:
-            if pending.has_leaked():
-                raise DataError(
-                    f"cannot assign {self._flat.names[index]} to another tensor's data at rank {self._worker.rank}: its"
-                    " new values had not arrived; write x.data = p.data, or pass --set comm.pipeline=off"
-                )
             began_s = time.monotonic()
             is_own_thread = threading.current_thread() is self._thread
             with self._worker.metrics.waiting() if is_own_thread else contextlib.nullcontext():
@@ -199,13 +191,12 @@ class PipelinedPull:
                     self._edits.add(key)
         return self._missing.isdisjoint(keys)
 
-    def _on_bypass(self, index: int, had_values: bool, pending: PendingParameter) -> None:
-        self._excluded.add(index)
-        if not (had_values or pending.was_awaited):
-            raise DataError(
-                f"cannot train at rank {self._worker.rank}: {self._flat.names[index]} was read through its address, as"
-                " by a CUDA graph, before the servers had sent its new values; pass --set comm.pipeline=off"
-            )
+
+def _stop_before_capture() -> None:
+    """The replay of a device graph reads parameters by their addresses."""
+    for pull in list(_open):
+        pull._is_on = False
+        pull.complete()
 
 
 def _complete_before_fork() -> None:

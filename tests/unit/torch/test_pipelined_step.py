@@ -9,7 +9,6 @@ import torch
 from pipeline_cases import CPU_HABITS, HABITS, LATE_STEP, NUM_STEPS, run, train
 
 from hpcps.comm.channel import Channel
-from hpcps.errors import DataError
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 NOTHING = HABITS["nothing"]
@@ -29,9 +28,10 @@ def test_the_script_sees_the_new_values(name):
     assert results[0][1][LATE_STEP] == 6
 
 
-def test_it_can_be_switched_off_and_keeps_the_bits():
-    (got, _), _ = run(NOTHING, dtype=torch.bfloat16)
-    (expected, num_pending), _ = run(NOTHING, dtype=torch.bfloat16, pipeline=False)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_it_can_be_switched_off_and_keeps_the_bits(dtype):
+    (got, _), _ = run(NOTHING, dtype=dtype)
+    (expected, num_pending), _ = run(NOTHING, dtype=dtype, pipeline=False)
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
     assert not any(num_pending)
 
@@ -68,24 +68,69 @@ def with_kernel(*, since, is_raw):
     return forward
 
 
-@pytest.mark.parametrize(("since", "is_raw"), [(0, True), (0, False), (LATE_STEP, False)])
+@pytest.mark.parametrize(("since", "is_raw"), [(0, True), (0, False), (LATE_STEP, False), (LATE_STEP, True)])
 def test_a_custom_kernel_gets_values_and_gives_gradients(since, is_raw):
     assert_like_one_process(run(NOTHING, forward=with_kernel(since=since, is_raw=is_raw)))
 
 
-def test_a_read_by_address_that_begins_late_is_an_error():
-    with pytest.raises(DataError, match=r"4\.bias was read through its address.*comm\.pipeline=off"):
-        run(NOTHING, forward=with_kernel(since=LATE_STEP, is_raw=True))
+ADDRESSES = {
+    "parameter": lambda param: param.data_ptr(),
+    "view": lambda param: param.data[1:].data_ptr() - 4,
+    "storage": lambda param: param.untyped_storage().data_ptr(),
+    "array": lambda param: param.detach().numpy().ctypes.data,
+}
 
 
-def test_an_assignment_that_torch_does_not_report_is_an_error():
-    def assign(model):
-        model.other = torch.zeros(3)
-        model.other.data = model[4].bias
-        return [model.other]
+def read_bias(model):
+    return [torch.tensor((ctypes.c_float * 3).from_address(model.address)[:])]
 
-    with pytest.raises(DataError, match=r"4\.bias.*write x\.data = p\.data"):
-        run(assign)
+
+@pytest.mark.full(ci=4)
+@pytest.mark.parametrize("taken_at", [0, LATE_STEP])
+@pytest.mark.parametrize("name", ADDRESSES)
+def test_the_step_waits_for_a_parameter_whose_address_is_known(name, taken_at):
+    def take(model, optimizer, step):
+        if step == taken_at:
+            model.address = ADDRESSES[name](model[4].bias)
+
+    results = run(read_bias, before_step=take)
+    assert_like_one_process(results, read_bias, before_step=take)
+    assert results[0][1][-1] == 5
+
+
+def test_the_step_waits_for_parameters_that_have_kept_their_storage():
+    (_, num_pending), _ = run(NOTHING, dtype=torch.bfloat16)
+    assert not any(num_pending)
+
+
+@pytest.mark.parametrize("name", ["saves", "deepcopy", "evaluates", "state_dict", "assigns"])
+def test_pipelining_continues_after_a_use_that_keeps_nothing(name):
+    def use(model, x, step):
+        if step == 2:
+            (HABITS | CPU_HABITS)[name](model)
+        return model(x)
+
+    assert run(NOTHING, forward=use)[0][1][3:] == [6] * (NUM_STEPS - 3)
+
+
+def test_the_capture_of_a_graph_ends_the_pipelining():
+    class Driver(torch.cuda.CUDAGraph.__base__):
+        def capture_begin(self, *args, **kwargs):
+            assert {type(param) for param in self.model.parameters()} == {torch.nn.Parameter}
+
+    class Graph(torch.cuda.CUDAGraph, Driver):
+        _tracker = None
+
+    def capture(model, x, step):
+        if step == LATE_STEP:
+            graph = (Driver if torch.version.cuda else object).__new__(Graph)
+            graph.model = model
+            graph.capture_begin()
+        return model(x)
+
+    results = run(NOTHING, forward=capture, num_workers=1)
+    assert_like_one_process(results)
+    assert results[0][1][LATE_STEP:] == [6, 0, 0, 0]
 
 
 @pytest.fixture
