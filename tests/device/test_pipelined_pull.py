@@ -10,7 +10,9 @@ from test_training import KIND, ROUNDING
 
 @pytest.mark.slow
 @pytest.mark.full(ci=3)
-@pytest.mark.parametrize("name", ["clamps the first", "constructor", "evaluates", "kept state_dict", "replaces"])
+@pytest.mark.parametrize(
+    "name", ["clamps the first", "constructor", "evaluates", "kept state_dict", "replaces", "kept assignment", "dlpack"]
+)
 @pytest.mark.parametrize("pipeline", [True, False])
 def test_the_script_sees_the_new_values_and_its_writes_count(name, pipeline):
     expected, _ = train(None, HABITS[name])

@@ -185,9 +185,9 @@ def _watch_assignments() -> torch.library.Library:
     key = torch._C.DispatchKey.PythonTLSSnapshot  # plain tensors lack it, so they never get here
 
     def check(keys: Any, target: torch.Tensor, source: torch.Tensor) -> Any:
-        if (pending := _pending_of(source)) is not None:
-            pending.wait()
         with torch._C.DisableTorchFunction():
+            if (pending := _pending_of(source)) is not None:
+                return operation(target, pending.wait())  # some devices refuse any subclass
             return operation.redispatch(keys.remove(key), target, source)
 
     library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
