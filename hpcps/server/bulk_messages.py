@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -42,6 +42,7 @@ class ShardArrays:
         options: the latest optimizer options.
         options_clock: clock of the push that carried them, -1 for none.
         window_bytes: uncompressed size of the gradients in the open window.
+        assigned_at: by piece, the generation and the clock of the last assignment of local steps.
     """
 
     arrays: Mapping[str, Array]
@@ -49,6 +50,7 @@ class ShardArrays:
     options: list[float]
     options_clock: int
     window_bytes: int
+    assigned_at: dict[int, tuple[int, int]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +83,7 @@ class _Head:
     options: list[float]
     options_clock: int
     window_bytes: int
+    assigned_at: dict[int, tuple[int, int]]
     names: list[str]
     dtypes: list[str]
     shapes: list[list[int]]
@@ -106,6 +109,7 @@ def pack_shard(bulk: ShardTransfer) -> tuple[bytes, Bytes]:
         options=given.options,
         options_clock=given.options_clock,
         window_bytes=given.window_bytes,
+        assigned_at=given.assigned_at,
         names=names,
         dtypes=dtypes,
         shapes=shapes,
@@ -135,6 +139,7 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
         found, state = _HEADS.decode(head)
         arrays = unpack_arrays(found.names, found.dtypes, found.shapes, body)
         is_valid = min(found.key, found.epoch, found.window_bytes, found.options_clock + 1) >= 0
+        is_valid &= all(0 <= piece < len(found.presence) for piece in found.assigned_at)
         if not is_valid or not all(math.isfinite(number) for number in (found.began_s, *found.options)):
             raise ValueError(f"a number is out of range in {found}")
     except (ValueError, TypeError, RecursionError) as error:
@@ -145,6 +150,7 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
         options=found.options,
         options_clock=found.options_clock,
         window_bytes=found.window_bytes,
+        assigned_at=found.assigned_at,
     )
     return ShardTransfer(key=found.key, epoch=found.epoch, spent_s=found.began_s, state=state, data=given)
 

@@ -47,8 +47,8 @@ class OuterOptimizer:
         self._ranges = [slice(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
         self._assigned: dict[int, tuple[Array, list[PushHeader]]] = {}
         """By piece: the mean of the values in the window, and their pushes. Such a window closes at once."""
-        self._assigned_at: dict[int, tuple[int, int]] = {}
-        """By piece: the generation and the clock of its last assignment."""
+        self.assigned_at: dict[int, tuple[int, int]] = {}
+        """By piece: the generation and the clock of its last assignment. It migrates; no push outlives a checkpoint."""
         self._has_warned = False
 
     def take_change(
@@ -57,7 +57,7 @@ class OuterOptimizer:
         """Keep the assigned pieces of a push for `updated`, and return the push without them and outdated ones."""
         pushed_at = (header.generation, header.clock)
         is_late = header.clock < newest_clock
-        outdated = {index for index, at in self._assigned_at.items() if is_late and pushed_at <= at}
+        outdated = {index for index, at in self.assigned_at.items() if is_late and pushed_at <= at}
         if not (header.assigns or outdated):
             return header, payload, marks
         if header.codec is Codec.NONE:
@@ -101,7 +101,7 @@ class OuterOptimizer:
 
     def before_load(self, old: Array, new: Array) -> None:
         """Forget the momentum of the pieces that get other values from a worker."""
-        self._assigned_at.clear()
+        self.assigned_at.clear()
         for at in self._ranges:
             if self._momentum is not None and not np.allclose(new[at], old[at], rtol=_ROUNDING_FRAC, atol=1e-7):
                 self._momentum[at] = 0
@@ -136,7 +136,7 @@ class OuterOptimizer:
 
     def _assign(self, index: int, values: Array, change: Array, *, mark: int, window: Close) -> Array:
         mean, pushes = self._assigned.pop(index)
-        self._assigned_at[index] = min((each.generation, each.clock) for each in pushes)
+        self.assigned_at[index] = min((each.generation, each.clock) for each in pushes)
         if self._momentum is not None:
             self._momentum[self._ranges[index]] = 0
         others_frac = 1 - sum(each.weight for each in pushes) / window.total_weight

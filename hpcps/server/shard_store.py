@@ -353,6 +353,7 @@ class ShardStore:
             options=list(state.options),
             options_clock=state.options_clock,
             window_bytes=state.window_bytes,
+            assigned_at=state.outer.assigned_at,
         )
 
     def import_shard(self, shard: Shard, rule: Rule, given: ShardArrays, *, version: int) -> None:
@@ -392,6 +393,7 @@ class ShardStore:
         state.options = tuple(given.options)
         state.options_clock = given.options_clock
         state.window_bytes = given.window_bytes
+        state.outer.assigned_at = dict(given.assigned_at)
         self._states[shard.key] = state
         self._update_agreement_shards()
         self._set_version(state, version)

@@ -112,6 +112,7 @@ DAMAGE: list[tuple[str, Any, str]] = [
     ("epoch", -1, "out of range"),
     ("window_bytes", -1, "out of range"),
     ("options_clock", -2, "out of range"),
+    ("assigned_at", {2: [1, 1]}, "out of range"),
     ("began_s", float("nan"), "out of range"),
     ("options", [0.1, float("inf")], "out of range"),
     ("names", ["values"], "1 names, 7 dtypes and 7 shapes"),
