@@ -3,6 +3,7 @@
     the script                      the tensor's next push
     writes to a tensor              its values, which replace the changes of the groups that have not written
     writes to it in every step      its values, averaged with all groups', also while the writes change nothing
+    then to a part of another       the same once: a clamp, or the rounding of SAM, may change it in one group only
     freezes it                      the same once, and then nothing
     freezes it between its steps    its change, as if it were never frozen
 
@@ -31,6 +32,8 @@ class Assignments:
         self._tensors = [[piece.tensor for piece in shard.pieces] for shard in shards]
         self._marks: list[dict[int, Mark]] = [{} for _ in shards]
         """By key and tensor."""
+        self._replaced: list[set[int]] = [set() for _ in shards]
+        """By key: the tensors of which a write has changed most."""
         self._frozen = set(frozen)
         self._step = 0
         self._trained_at: dict[int, int] = {}
@@ -53,8 +56,10 @@ class Assignments:
         self._step += 1
         self._mark(filter(self.is_constrained, self._constrained_until), Mark.VALUES)
 
-    def record(self, written: Collection[int], frozen: Collection[int]) -> None:
-        """Record the tensors that have been written since the last call, and all that are frozen now."""
+    def record(self, written: Collection[int], frozen: Collection[int], *, replaced: Collection[int]) -> None:
+        """Record the tensors written since the last call, all that are frozen now, and the mostly ``replaced`` ones."""
+        for known in self._replaced:
+            known.update(each for each in replaced if not self.is_constrained(each))
         self.note_trained((self._frozen | self._toggled).difference(frozen))
         frozen = {each for each in frozen if not (each in self._toggled and self._is_recent(each))}
         self._trained_at |= dict.fromkeys(frozen - self._frozen - self._toggled, self._step)
@@ -79,7 +84,10 @@ class Assignments:
     def take(self, key: int) -> list[Mark]:
         """Return the marks of a shard's pieces for a push, and forget its writes."""
         marks = self._marks[key]
+        if any(map(self.is_constrained, self._constrained_until)):
+            marks |= dict.fromkeys(marks.keys() - self._replaced[key], Mark.VALUES)
         self._marks[key] = {}
+        self._replaced[key].clear()
         return [marks.get(each, Mark(0) if each in self._frozen else Mark.TRAINED) for each in self._tensors[key]]
 
     def _is_recent(self, tensor: int) -> bool:

@@ -157,13 +157,15 @@ class Merger:
         Args:
             source: if some members have skipped the batch, the index of one that has not. Then it is collective.
         """
-        written = list(self._parameters.changed())
+        fracs = self._parameters.changed()
+        written = list(fracs)
+        replaced = [each for each in written if fracs[each] > _REPLACED_FRAC]
         frozen = list(self._parameters.frozen())
         if source is not None:
-            own = json.dumps([written, frozen]).encode()
-            written, frozen = json.loads(self._client.broadcast_bytes(own, source=source, everyone=False))
+            own = json.dumps([written, frozen, replaced]).encode()
+            written, frozen, replaced = json.loads(self._client.broadcast_bytes(own, source=source, everyone=False))
         had_constraints = self._assignments.has_constraints
-        self._assignments.record(written, frozen)
+        self._assignments.record(written, frozen, replaced=replaced)
         if written:
             self._parameters.note_values(written)
         if self._assignments.has_constraints > had_constraints and self._client.rank == self._client.group.workers[0]:
@@ -385,7 +387,8 @@ class Merger:
         with np.errstate(all="ignore"):
             np.subtract(self._bases[key], change, out=change)
         for index, piece in enumerate(shard.pieces):
-            if marks[index] is Mark.TRAINED and change[piece.offset : piece.offset + piece.numel].any():
+            part = change[piece.offset : piece.offset + piece.numel]
+            if marks[index] is Mark.TRAINED and (part[:1].any() or part.any()):  # the first mostly saves the pass
                 marks[index] |= Mark.MOVED
         weight = work.weight
         if any(Mark.VALUES in mark for mark in marks):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import math
 import shutil
@@ -21,6 +22,7 @@ from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError, DataError
 from hpcps.policy import window
 from hpcps.server import state_machine
+from hpcps.server.migration import Migration
 from hpcps.torch.model.write_watch import WriteWatch
 
 pytestmark = pytest.mark.slow
@@ -68,9 +70,9 @@ class Script:
                 break
 
 
-def native(after_step, *, dtype=torch.float64, folder=None, faults=None, **changes):
+def native(after_step, *, dtype=torch.float64, folder=None, faults=None, num_workers=4, kind=Script, **changes):
     def worker(job):
-        script = Script(job.worker_index, dtype)
+        script = kind(job.worker_index, dtype)
         script.job = job
         script.optimizer = ht.DistributedOptimizer(script.optimizer, script.model, job)
         loader = ht.DistributedLoader(make_dataset(32 * NUM_STEPS), 32, job, shuffle=False)
@@ -81,20 +83,21 @@ def native(after_step, *, dtype=torch.float64, folder=None, faults=None, **chang
         return script
 
     config = resolve([nested_layer("test", SETTINGS | changes)]).config
-    return run_ranks(worker, num_workers=4, num_servers=2 if faults else 1, config=config, faults=faults).results
+    num_servers = 2 if faults else 1
+    return run_ranks(worker, num_workers=num_workers, num_servers=num_servers, config=config, faults=faults).results
 
 
-def ddp_script(rank, after_step, dtype=torch.float64, make_optimizer=None):
-    script = Script(rank.index, dtype, make_optimizer and partial(make_optimizer, rank=rank))
+def ddp_script(rank, after_step, dtype=torch.float64, make_optimizer=None, kind=Script):
+    script = kind(rank.index, dtype, make_optimizer and partial(make_optimizer, rank=rank))
     script.rank = rank
     script.train(rank.wrap(script.model), rank.loader(make_dataset(32 * NUM_STEPS)), after_step, rank.backward)
     rank.group.barrier().wait()
     return script
 
 
-def ddp(after_step, *, dtype=torch.float64, make_optimizer=None, **changes):
-    script = partial(ddp_script, after_step=after_step, dtype=dtype, make_optimizer=make_optimizer)
-    return with_hpcps(script, 4, **SETTINGS | changes).results
+def ddp(after_step, *, dtype=torch.float64, make_optimizer=None, num_workers=4, kind=Script, **changes):
+    script = partial(ddp_script, after_step=after_step, dtype=dtype, make_optimizer=make_optimizer, kind=kind)
+    return with_hpcps(script, num_workers, **SETTINGS | changes).results
 
 
 def warnings_of(scripts):
@@ -132,12 +135,24 @@ def test_a_rollback_while_merges_are_in_flight_holds_exactly(run, rate, changes)
         assert all(torch.equal(each, script.history[0]) for each in [*script.history[14:], final(scripts)])
 
 
-@pytest.mark.parametrize("changes", [{}, {"compression": {"rules": ["*=fp16"]}, "dtype": torch.float32}])
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"compression": {"rules": ["*=fp16"]}, "dtype": torch.float32}, {"faults": Faults(seed=1)}],
+    ids=["plain", "compressed", "migrated"],
+)
 def test_a_stalled_groups_late_rollback_keeps_the_other_groups_newer_steps(monkeypatch, changes):
     monkeypatch.setattr(state_machine, "_ASSIGN_WAIT_S", 0.0)
     monkeypatch.setattr(state_machine, "_ASSIGN_WAIT_PERIODS", 0)
     monkeypatch.setattr(window, "_stuck_s", lambda _: 0.01)
     is_ahead = threading.Event()
+    has_moved = threading.Event()
+    receive_shard = Migration.receive_shard
+
+    def receive_and_tell(*args, **kwargs):
+        has_moved.set()
+        return receive_shard(*args, **kwargs)
+
+    monkeypatch.setattr(Migration, "receive_shard", receive_and_tell)
 
     def after_step(script, number):
         stalls = script.index >= 2
@@ -148,6 +163,9 @@ def test_a_stalled_groups_late_rollback_keeps_the_other_groups_newer_steps(monke
         if not stalls:
             script.optimizer.param_groups[0]["lr"] = 0.1 * (number < 6)
         if number == 8:
+            if "faults" in changes:
+                script.job.use_servers([1])
+                assert has_moved.wait(60)
             is_ahead.set()
 
     scripts = native(after_step, **AT_ONCE, **changes)
@@ -310,6 +328,16 @@ def test_parameters_that_are_frozen_between_backward_and_step_are_trained():
     assert train_linear(before_step=lambda model: model.requires_grad_(False), merge={}) == [-NUM_STEPS]
 
 
+def test_a_write_of_every_step_that_changes_a_tensor_in_one_group_only_keeps_the_other_groups_steps():
+    def before_batch(job, model, optimizer, step):
+        optimizer.param_groups[0]["lr"] = float(job.worker_index >= 2 and step >= 8)
+        model[0].data[0] += 2**-10
+        model[1].data[0] += 2**-10 * (step == 14 and job.worker_index < 2)
+
+    found = train_linear(before_batch, merge={"max_delay_frac": 0})
+    assert found == pytest.approx([-(NUM_STEPS - 8) / 2] * len(found), abs=0.05)
+
+
 @pytest.mark.full(ci=1)
 @pytest.mark.parametrize("period", [4, 12])
 @pytest.mark.parametrize("through_data", [False, True])
@@ -332,6 +360,91 @@ def test_a_write_that_keeps_the_sum_of_a_block_is_found(dtype, write):
     watch = WriteWatch([values, torch.zeros(0, dtype=dtype)])
     write(values[:2])
     assert list(watch.changed()) == [0]
+
+
+# --- groups of three -----------------------------------------------------------------------------------
+
+THREES = {"num_workers": 6, "sync_group_size": 3, "capacity": SETTINGS["capacity"] | {"prior": [3, 3, 3, 1, 1, 1]}}
+
+
+class Sharpness(Script):
+    """SAM. ``restore`` is how it removes the perturbation, which ``is_local`` takes from each rank's own gradient."""
+
+    def __init__(self, *args, restore, is_local=False):
+        super().__init__(*args)
+        self.restore = restore
+        self.is_local = is_local
+
+    def train(self, model, batches, after_step, backward=torch.Tensor.backward):
+        for x, y in batches:
+            self.optimizer.zero_grad()
+            with model.no_sync() if self.is_local else contextlib.nullcontext():
+                backward(cross_entropy(model(x), y))
+            self.history.append(self.values())
+            norm = torch.stack([param.grad.norm() for param in self.params]).norm()
+            kept = [(param, param.data.clone(), 0.05 * param.grad / norm) for param in self.params]
+            for param, _, offset in kept:
+                param.detach().add_(offset)
+            self.optimizer.zero_grad()
+            backward(cross_entropy(model(x), y))
+            # A merge follows the groups' first step at once, when its rounding cannot be told from a single write.
+            is_first = self.is_local and len(self.history) <= 2
+            for param, values, offset in kept:
+                if self.restore == "subtract" and not is_first:
+                    param.detach().sub_(offset)
+                else:
+                    param.data = values
+            self.optimizer.step()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("run", "is_local"), [(native, False), (ddp, False), (ddp, True)])
+def test_sam_keeps_the_merges_and_merges_no_perturbation(run, is_local):
+    run = partial(run, None, kind=partial(Sharpness, restore="rebind", is_local=is_local), **THREES)
+    expected = run(sync_mode="sync", sync_group_size=0, local_steps="auto", merge={}, **EVEN)[0].values()
+    exact = final(run(merge={"max_delay_frac": 0}))
+    scripts = run(merge={"max_delay_frac": 0}, kind=partial(Sharpness, restore="subtract", is_local=is_local))
+    moved = (expected - scripts[0].history[0]).norm()
+    histories = [torch.stack(each.history) for each in scripts]
+    assert (exact - expected).norm() < 0.05 * moved
+    torch.testing.assert_close(final(scripts), exact, rtol=0, atol=1e-12)
+    for index, history in enumerate(histories):
+        torch.testing.assert_close(history, histories[index // 3 * 3], rtol=0, atol=1e-12)
+
+
+def clamp(script, number):
+    for param in script.params:
+        param.data.clamp_(-0.125, 0.125)
+
+
+@pytest.mark.full
+@both
+def test_a_clamp_after_every_step_holds_in_groups_of_three(run):
+    scripts = run(clamp, **THREES, **TOPK)
+    assert not torch.equal(torch.stack(scripts[0].history), torch.stack(scripts[3].history))
+    for index, script in enumerate(scripts):
+        assert torch.equal(torch.stack(script.history), torch.stack(scripts[index // 3 * 3].history))
+        assert torch.stack([*script.history[1:], final(scripts)]).abs().max() <= 0.125
+
+
+@pytest.mark.full
+@both
+def test_a_rollback_holds_in_groups_of_three(run):
+    scripts = run(partial(roll_back, at=10), **THREES, **TOPK)
+    assert torch.equal(final(scripts), scripts[0].history[0])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("resumed_as", [THREES, {}], ids=["the same groups", "other groups"])
+@pytest.mark.parametrize("write", [clamp, partial(roll_back, at=11)], ids=["clamp", "rollback"])
+def test_a_resume_has_the_write_that_followed_the_checkpoints_step(tmp_path, write, resumed_as):
+    initial = native(write, folder=tmp_path, **THREES, **TOPK)[0].history[0]
+    for each in sorted(tmp_path.glob("step-*"))[1:]:
+        shutil.rmtree(each)
+    scripts = native(write, folder=tmp_path, **resumed_as, **TOPK)
+    assert 0 < len(scripts[0].history) < NUM_STEPS
+    seen = torch.stack([*scripts[0].history, *scripts[-1].history, final(scripts)])
+    assert seen.abs().max() <= 0.125 if write is clamp else (seen == initial).all()
 
 
 # --- divided updates -----------------------------------------------------------------------------------
