@@ -1,7 +1,10 @@
 """Finds the tensors whose values have changed, however they were written: ``p.data`` has no version counter.
 
 A tensor's signature has the sum of the bits of each block of elements. Its last number also shows a permutation
-within a block: on the CPU it is a checksum, which alone tells an unchanged tensor. It stays on the device.
+within a block: on the CPU it is a checksum. It stays on the device.
+
+The checksum alone finds every write, so a watch reads float32 on the CPU only once. In place of the sums it keeps a
+sample of the blocks, from which it estimates how much has changed.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ __all__ = ["WriteWatch", "signature"]
 
 _BLOCK_ELEMS = 255
 """Odd, so that the sum, which wraps around, changes if all signs or exponents change alike."""
+_NUM_SAMPLED = 32
 _PRIME = 2**31 - 1
 _AS_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -29,32 +33,76 @@ class WriteWatch:
 
     def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
         self._tensors = tensors
-        self._signatures = [signature(each) for each in tensors]
+        self._noted: dict[int, torch.Tensor | _HostValues] = {}
+        self.note()
 
     def note(self, indices: Iterable[int] | None = None) -> None:
         """Remember the present values of all tensors, or of some."""
         for index in range(len(self._tensors)) if indices is None else indices:
-            self._signatures[index] = signature(self._tensors[index])
+            tensor = self._tensors[index]
+            old = self._noted.get(index)
+            if isinstance(old, _HostValues) and old.is_view_of(tensor):
+                old.note()
+            else:
+                words = _host_words(tensor)
+                self._noted[index] = signature(tensor) if words is None else _HostValues(words)
 
     def changed(self, indices: Iterable[int] | None = None) -> dict[int, float]:
         """Return the changed fraction of the signature, by the index of each changed tensor. Waits for the device."""
         fracs: dict[int, float] = {}
-        counts: dict[int, torch.Tensor] = {}
+        counts: dict[tuple[int, int], torch.Tensor] = {}
         for index in range(len(self._tensors)) if indices is None else indices:
-            old = self._signatures[index]
-            words = _host_words(self._tensors[index])
-            if words is not None and old.is_cpu and _checksum(words) == old.numpy()[-1]:
+            old = self._noted[index]
+            if isinstance(old, _HostValues):
+                if frac := old.changed_frac(self._tensors[index]):
+                    fracs[index] = frac
                 continue
             new = signature(self._tensors[index])
             if new.shape != old.shape or new.dtype != old.dtype:
                 fracs[index] = 1.0
             elif not (new.is_cpu and old.is_cpu and torch.equal(new, old)):
-                counts[index] = (new != old.to(new.device)).sum()
-        for index, count in zip(counts, read_together(list(counts.values())), strict=True):
+                counts[index, len(old)] = (new != old.to(new.device)).sum()
+        for (index, length), count in zip(counts, read_together(list(counts.values())), strict=True):
             if count:
                 # The last number changes with any other, and a single one may just have been clamped.
-                fracs[index] = max(1, count - 1) / max(2, len(self._signatures[index]) - 1)
+                fracs[index] = max(1, count - 1) / max(2, length - 1)
         return fracs
+
+
+class _HostValues:
+    """The checksum and the sample of a tensor's `_host_words`. It keeps the views, which are slow to make."""
+
+    def __init__(self, words: NDArray[np.int32]) -> None:
+        num_blocks, num_last = divmod(words.size, _BLOCK_ELEMS)
+        end = words.size - num_last
+        self._stride = (num_blocks + num_last) // _NUM_SAMPLED | 1
+        self._place = words.ctypes.data, words.size, torch.float32
+        self._bytes = words.view(np.uint8)
+        self._blocks = words[:end].reshape(-1, _BLOCK_ELEMS)[:: self._stride]
+        self._last = words[end + -num_blocks % self._stride :: self._stride]
+        self.note()
+
+    def is_view_of(self, tensor: torch.Tensor) -> bool:
+        return (
+            tensor.is_cpu
+            and tensor.is_contiguous()
+            and self._place == (tensor.data_ptr(), tensor.numel(), tensor.dtype)
+        )
+
+    def note(self) -> None:
+        self._checksum = checksum(self._bytes)
+        self._sample = self._blocks.copy(), self._last.copy()
+
+    def changed_frac(self, tensor: torch.Tensor) -> float:
+        found = self._bytes if self.is_view_of(tensor) else _host_words(tensor)
+        if found is not None and checksum(found.view(np.uint8)) == self._checksum:
+            return 0.0
+        if (tensor.numel(), tensor.dtype) != self._place[1:]:
+            return 1.0
+        blocks, last = self._sample
+        old = np.concatenate([blocks.sum(axis=1, dtype=np.int32), last])
+        new = signature(tensor).cpu().numpy()[: -1 : self._stride]
+        return max(1, int((new != old).sum())) / max(2, len(old))
 
 
 def signature(tensor: torch.Tensor) -> torch.Tensor:
@@ -63,7 +111,7 @@ def signature(tensor: torch.Tensor) -> torch.Tensor:
         starts = _starts(array.size)
         found = np.empty(starts.size + 1, np.int32)
         np.add.reduceat(array, starts, dtype=np.int32, out=found[:-1])
-        found[-1] = _checksum(array)
+        found[-1] = checksum(array.view(np.uint8)) % _PRIME
         return torch.from_numpy(found)
     values = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
     words = values.reshape(-1).view(_AS_INTEGERS[values.itemsize])
@@ -79,10 +127,6 @@ def _host_words(tensor: torch.Tensor) -> NDArray[np.int32] | None:
     if not (tensor.is_cpu and tensor.dtype is torch.float32 and tensor.numel()):
         return None
     return tensor.detach().numpy().ravel().view(np.int32)
-
-
-def _checksum(words: NDArray[np.int32]) -> int:
-    return checksum(words.view(np.uint8)) % _PRIME
 
 
 @functools.cache
