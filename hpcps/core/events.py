@@ -359,7 +359,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):
-    """A decision about a DDP script: which loader is balanced, or how its loss is weighted.
+    """A notice about the script, such as which loader is balanced, or how its loss is weighted.
 
     Args:
         text: the message for the user.

@@ -321,7 +321,7 @@ class LocalSteps:
             self._notices.say(
                 "each group steps the script's optimizer by itself. The groups merge when all workers have left the"
                 " training loop and one reads the model, so the final model is the merged one; a saved optimizer state"
-                " is that of the saving rank's group, like any number that is computed from weights or gradients"
+                " is that of the saving rank's group, like all else that is computed from weights or gradients"
             )
         assert self._carried is not None and self._optimizers is not None
         if self._merger is None:

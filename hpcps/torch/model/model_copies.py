@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpcps.core.instances import instances, subclasses
 from hpcps.worker.client import Array
 
 __all__ = ["ModelCopies", "ModelCopy", "is_plain", "sample"]
@@ -55,9 +54,8 @@ class ModelCopies:
         self._params = [each for each in params if is_plain(each) and each.is_floating_point()]
         self._initial = self._sample_by_shape()
 
-    def find(self, known: Iterable[torch.Tensor]) -> list[ModelCopy]:
-        """Search the process. Gradients, optimizer state and the ``known`` tensors are left out."""
-        objects = instances([torch.Tensor, torch.nn.Parameter, *subclasses([torch.nn.Module, torch.optim.Optimizer])])
+    def find(self, objects: list[Any], known: Iterable[torch.Tensor]) -> list[ModelCopy]:
+        """Search the process's tensors and modules. Gradients, optimizer state and ``known`` tensors are left out."""
         loose = self._candidates(objects, known)
         if not loose:
             return []

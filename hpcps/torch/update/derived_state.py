@@ -5,7 +5,8 @@
     copies of the model found by ``torch/model/model_copies.py``, if every worker has them
 
 They get the groups' weighted mean, which is right for whatever is linear in the parameters. Whole numbers, such as
-masks, get the first worker's values. A warning names what differs and cannot be merged.
+masks, get the first worker's values. A warning names what differs and cannot be merged, and all else
+that each group has computed for itself (``group_state.py``).
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import json
 import os
 import uuid
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,7 @@ import torch
 
 from hpcps.torch.model.model_copies import ModelCopies, ModelCopy, is_plain, sample
 from hpcps.torch.model.write_watch import signature
+from hpcps.torch.update.group_state import GroupState, state_holders
 from hpcps.torch.update.replicas import broadcast_tensors
 from hpcps.worker.client import WorkerClient
 
@@ -30,6 +32,7 @@ __all__ = ["DerivedState", "is_whole"]
 
 _PROCESS = uuid.uuid4().hex
 _WHAT = "the other groups to merge"
+_MAX_NAMES = 8
 _CHUNK_ELEMS = 1 << 22
 _ROUNDING_FRAC = 1e-5
 _DISTANCE_FACTOR = 1.5
@@ -67,11 +70,28 @@ class DerivedState:
         self._has_own_process = len(set(map(tuple, processes))) == len(processes)
         self._local = {name for name in digests[0] if len({each.get(name) for each in digests}) > 1}
         """The tensors that have differed within one group."""
+        self._group_state = GroupState(self._gather, self._groups) if self._has_own_process else None
 
-    def merge(self, batch_frac: float) -> None:
-        """Make the state equal on all workers, given this group's fraction of the global batch."""
+    def merge(self, batch_frac: float, *, checks: bool = True, merged_later: Iterable[torch.Tensor] = ()) -> None:
+        """Make the state equal on all workers.
+
+        Args:
+            batch_frac: this group's fraction of the global batch.
+            checks: the parameters are equal, so name what still differs, once.
+            merged_later: tensors not to name.
+        """
+        objects = state_holders() if self._has_own_process else []
+        self._merge_tensors(objects, batch_frac)
+        if not checks or self._group_state is None:
+            return
+        if names := self._group_state.find(self._groups, objects, known=merged_later):
+            self._group_state = None
+            more = f" (with {', '.join(names[1:_MAX_NAMES])})" if names[1:] else ""
+            self._say_unmerged(names[0] + more, "each group has computed its own, and a mean of those may be wrong")
+
+    def _merge_tensors(self, objects: list[Any], batch_frac: float) -> None:
         named = self._named()
-        copies = self._copies.find(self._untrained().values()) if self._has_own_process else []
+        copies = self._copies.find(objects, self._untrained().values())
         copies.sort(key=lambda each: each.distance)
         own = [
             batch_frac / len(self._client.group.workers),
@@ -90,6 +110,11 @@ class DerivedState:
                 self._average(tensor.data, frac)
 
     @property
+    def _groups(self) -> list[list[int]]:
+        workers = self._client.roles.workers
+        return [[workers.index(rank) for rank in group.workers] for group in self._client.grouping.groups]
+
+    @property
     def _index(self) -> int:
         return self._client.roles.workers.index(self._client.rank)
 
@@ -100,7 +125,7 @@ class DerivedState:
 
     def _choose_named(self, named: Mapping[str, torch.Tensor], found: Sequence[Any]) -> list[torch.Tensor]:
         workers = self._client.roles.workers
-        groups = [[workers.index(rank) for rank in group.workers] for group in self._client.grouping.groups]
+        groups = self._groups
         chosen = []
         for name in found[0]:
             forms, digests = zip(*(each.get(name, ("", 0)) for each in found), strict=True)

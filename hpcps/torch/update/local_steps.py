@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from hpcps.core.events import ScriptEvent
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.buffers import BufferSync
@@ -29,6 +30,10 @@ _SKIPPED = 3
 """The column of the skipped steps in a summary row: behind the step count and `WorkerUpdate.facts`."""
 _FIRST_COUNT = 4
 """The first column of `Merger.count_arrived`."""
+_OWN_STATE = (
+    "the groups merge the model and its copies; each keeps its own optimizer state, and all else that the script"
+    " computes from weights or gradients"
+)
 
 
 class LocalUpdate(WorkerUpdate):
@@ -57,9 +62,11 @@ class LocalUpdate(WorkerUpdate):
         parameters = ShardParameters(params, lambda: [model.optimizer for model in models])
         self.merger = Merger(worker.client, parameters, num_optimizers=len(models))
         untrained = BufferSync(torch.nn.ModuleList([model.module for model in models]), params, worker)
+        self._untrained = untrained
         self._derived = DerivedState(
             worker.client, params, untrained=lambda: untrained.tensors, warn=self._warn, may_merge=self._is_derived
         )
+        worker.client.report(ScriptEvent(text=_OWN_STATE))
         self.may_be_behind = False
         self._batch_frac = 0.0
         self._num_dropped = worker.client.num_dropped
@@ -119,14 +126,14 @@ class LocalUpdate(WorkerUpdate):
         """Give the servers the merged model, for a checkpoint. Collective over the workers."""
         self._level_replicas()
         self.merger.flush()
-        self._derived.merge(self._batch_frac)
+        self._derived.merge(self._batch_frac, checks=False)
 
     def finish(self) -> None:
         """Merge the groups."""
         self._level_replicas()
         self.merger.merge()
         self.may_be_behind = False
-        self._derived.merge(self._batch_frac)
+        self._derived.merge(self._batch_frac, merged_later=self._untrained.persistent.values())
 
     def close(self) -> None:
         """Stop pushing, and warn if the script's model is not the merged one."""

@@ -9,6 +9,7 @@ import torch
 
 from hpcps.torch.model.model_copies import ModelCopies
 from hpcps.torch.model.write_watch import WriteWatch
+from hpcps.torch.update.group_state import state_holders
 
 
 @pytest.mark.slow
@@ -20,7 +21,7 @@ def test_averages_are_copies_and_a_history_or_unrelated_state_is_not_merged():
     average = {name: 0.9 * each for name, each in model.state_dict().items()}
     history = [model.weight.detach().clone() for _ in range(3)]
     unrelated = [torch.randn_like(each) for each in model.parameters()]
-    found = {id(each.tensors[0]): bool(each.form) for each in copies.find([])}
+    found = {id(each.tensors[0]): bool(each.form) for each in copies.find(state_holders(), [])}
     assert found == {id(teacher.weight): True, id(average["weight"]): True, id(history[0]): False}
     assert not copies.resembles(unrelated[0])
 
@@ -34,3 +35,18 @@ def test_a_write_through_data_is_noticed(dtype, write):
     watch = WriteWatch(tensors)
     write(tensors[1].data)
     assert list(watch.changed()) == [1]
+
+
+@pytest.mark.parametrize("numel", [3, 254, 765, 9000, 100_000])
+def test_a_watch_follows_new_storage_and_tells_one_element_from_all(numel):
+    tensor = torch.arange(1.0, numel + 1)
+    watch = WriteWatch([tensor])
+    tensor.data = tensor.clone()
+    assert not watch.changed()
+    for at in range(0, numel, 1 + numel // 50):
+        tensor.data[at] += 1
+        assert 0 < watch.changed()[0] < 0.5
+        watch.note()
+        assert not watch.changed()
+    tensor.data = tensor * 1.1
+    assert watch.changed() == {0: 1.0}
