@@ -60,6 +60,8 @@ class PipelinedPull:
         self._outdated: set[int] = set()
         """Indices of the parameters that lack their new values."""
         self._pending: dict[int, PendingParameter] = {}
+        self._used: set[int] = set()
+        """The parameters that the script has used through torch during a pull. Native code may read the others."""
         self._wait_s = 0.0
         config = self._client.config
         roles = self._client.roles
@@ -94,11 +96,14 @@ class PipelinedPull:
         self._edits.note(key for key in watched if key not in self._missing)
         self._outdated = set(range(len(flat.params)))
         for index, param in enumerate(flat.params):
-            pending = PendingParameter(param, wait=partial(self._wait_for, index))
+            pending = PendingParameter(param, wait=partial(self._on_use, index))
             if self._may_defer(index) and pending.swap_in():
                 self._pending[index] = pending
-            else:
+        for index, param in enumerate(flat.params):
+            if index not in self._pending:
                 self._install(index, param)
+            elif index not in self._used:
+                self._install(index, self._pending[index].tensor)
 
     def complete(self) -> None:
         """Wait for all parameters."""
@@ -128,6 +133,10 @@ class PipelinedPull:
             and not is_exposed(param)
             and count_aliases(param) == _NUM_VIEW_ALIASES
         )
+
+    def _on_use(self, index: int, pending: PendingParameter) -> None:
+        self._used.add(index)
+        self._wait_for(index, pending)
 
     def _wait_for(self, index: int, pending: PendingParameter) -> None:
         if index in self._outdated:

@@ -9,6 +9,7 @@ import torch
 from pipeline_cases import CPU_HABITS, HABITS, LATE_STEP, NUM_STEPS, run, train
 
 from hpcps.comm.channel import Channel
+from hpcps.torch.intercept.addresses import address_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 NOTHING = HABITS["nothing"]
@@ -96,6 +97,17 @@ def test_the_step_waits_for_a_parameter_whose_address_is_known(name, taken_at):
     results = run(read_bias, before_step=take)
     assert_like_one_process(results, read_bias, before_step=take)
     assert results[0][1][-1] == 5
+
+
+def test_the_step_waits_for_a_parameter_that_only_native_code_reads():
+    def forward(model, x, step):
+        if step == 0:
+            model.address = address_of(model[4].bias)  # unnoticed, as from C++
+            return model(x)
+        (bias,) = read_bias(model)
+        return model[:4](x) @ model[4].weight.T + bias
+
+    assert_like_one_process(run(NOTHING, forward=forward), forward=forward)
 
 
 def test_the_step_waits_for_parameters_that_have_kept_their_storage():
