@@ -44,7 +44,7 @@ class WriteWatch:
             if isinstance(old, _HostValues) and old.is_view_of(tensor):
                 old.note()
             else:
-                words = _host_words(tensor)
+                words = _host_words(tensor) if tensor.is_contiguous() else None  # a copy would stay in memory
                 self._noted[index] = signature(tensor) if words is None else _HostValues(words)
 
     def changed(self, indices: Iterable[int] | None = None) -> dict[int, float]:
