@@ -99,10 +99,10 @@ Slot slot_of(nb::handle given, int64_t& buffer_bytes) {
 }
 
 MpiCalls calls_of(nb::handle library) {
-    const auto at = field<std::array<uintptr_t, 6>>(library, "functions");
+    const auto at = field<std::array<uintptr_t, 7>>(library, "functions");
     const auto get = [&](const char* name) { return field<uintptr_t>(library, name); };
     if (get("status_bytes") > sizeof(Status)) throw nb::value_error("cannot use this MPI: its status is too large");
-    return {at[0], at[1], at[2], at[3], at[4], at[5], get("handle_bytes"), get("status_bytes"),
+    return {at[0], at[1], at[2], at[3], at[4], at[5], at[6], get("handle_bytes"), get("status_bytes"),
             get("comm"), get("byte_type"), get("null_request")};
 }
 
@@ -139,15 +139,14 @@ public:
     }
 
     bool sleep(double seconds) {
-        return without_gil([&] {
-            return poller.sleep(seconds, [&] {
-                // Bounded, so that a stream of chunks does not keep Python's own work waiting.
-                const double end_s = monotonic_s() + MAX_BUSY_S;
-                while (advance())
-                    if (needs_python() || monotonic_s() > end_s) return true;
-                return false;
-            });
-        });
+        const auto work = [&] {
+            // Bounded, so that a stream of chunks does not keep Python's own work waiting.
+            const double end_s = monotonic_s() + MAX_BUSY_S;
+            while (advance())
+                if (needs_python() || monotonic_s() > end_s) return true;
+            return false;
+        };
+        return without_gil([&] { return poller.sleep(seconds, work, [&] { return flow.is_sending(); }); });
     }
 
     void set_slots(const nb::list& given, size_t reads_ahead, bool is_sharded) {

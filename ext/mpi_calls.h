@@ -14,7 +14,7 @@ using Handle = uintptr_t;
 using Status = std::array<uint64_t, 8>;  // larger than that of any MPI
 
 struct MpiCalls {
-    uintptr_t irecv_at, issend_at, testsome_at, get_count_at, cancel_at, wait_at;
+    uintptr_t irecv_at, issend_at, testsome_at, get_count_at, cancel_at, wait_at, error_string_at;
     size_t handle_bytes, status_bytes;
     Handle comm, byte_type, null_request;
 
@@ -70,9 +70,13 @@ private:
     }
 
     template <typename... Arguments>
-    static void call(uintptr_t function, const char* name, Arguments... arguments) {
-        if (const int code = reinterpret_cast<int (*)(Arguments...)>(function)(arguments...))
-            throw std::runtime_error(std::string("MPI_") + name + " returned error code " + std::to_string(code));
+    void call(uintptr_t function, const char* name, Arguments... arguments) const {
+        const int code = reinterpret_cast<int (*)(Arguments...)>(function)(arguments...);
+        if (code == 0) return;
+        std::vector<char> text(1 << 16);  // far above MPI_MAX_ERROR_STRING
+        int length = 0;
+        reinterpret_cast<int (*)(int, char*, int*)>(error_string_at)(code, text.data(), &length);
+        throw std::runtime_error(std::string("MPI_") + name + " failed: " + text.data());
     }
 
     Handle start(uintptr_t function, const char* name, const void* data, int64_t size, int rank, int tag) const {

@@ -17,6 +17,7 @@ namespace {
 // therefore short.
 constexpr double FIRST_TIMEOUT_S = 0.001;
 constexpr double TIMEOUT_GROWTH = 8;
+constexpr double SENDING_TIMEOUT_S = 0.01;
 constexpr int MAX_EVENTS = 8;
 
 bool watch(int epoll_fd, int fd, uint32_t flags) {
@@ -97,7 +98,7 @@ bool Poller::test() {
     return num_done > 0;
 }
 
-bool Poller::sleep(double seconds, const std::function<bool()>& advance) {
+bool Poller::sleep(double seconds, const std::function<bool()>& advance, const std::function<bool()>& is_sending) {
     struct Sleeping {
         std::atomic<bool>& flag;
         ~Sleeping() { flag = false; }
@@ -115,6 +116,7 @@ bool Poller::sleep(double seconds, const std::function<bool()>& advance) {
         }
         if (advance()) return true;
         timeout_s = count > 0 ? FIRST_TIMEOUT_S : timeout_s * TIMEOUT_GROWTH;
+        if (is_sending()) timeout_s = std::min(timeout_s, SENDING_TIMEOUT_S);
     }
     return false;
 }

@@ -27,7 +27,7 @@ public:
     bool test();
 
     // Calls `advance` after each wakeup until it returns true, or the pipe is written. Returns false on timeout.
-    bool sleep(double seconds, const std::function<bool()>& advance);
+    bool sleep(double seconds, const std::function<bool()>& advance, const std::function<bool()>& is_sending);
 
     // Makes a running `sleep` call `advance`. Returns false if there is none. Any thread.
     bool wake();

@@ -16,7 +16,7 @@ from hpcps.transport.wakeup import WakeupPipe
 
 __all__ = ["EngineRequests", "open_engine"]
 
-_FUNCTIONS = ("MPI_Irecv", "MPI_Issend", "MPI_Testsome", "MPI_Get_count", "MPI_Cancel", "MPI_Wait")
+_FUNCTIONS = ("MPI_Irecv", "MPI_Issend", "MPI_Testsome", "MPI_Get_count", "MPI_Cancel", "MPI_Wait", "MPI_Error_string")
 _MAX_STATUS_BYTES = 64
 
 
