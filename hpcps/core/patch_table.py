@@ -101,6 +101,8 @@ PATCHES = (
     Patch("torch:UntypedStorage", ("data_ptr",), Use.NATIVE, _ADDRESSES),
     *(Patch(f"torch.{graph}", ("capture_begin",), Use.NATIVE, _ADDRESSES, is_importable=False)
       for graph in ("cuda.graphs:CUDAGraph", "xpu.graphs:XPUGraph", "accelerator.graphs:Graph")),
+    Patch("importlib.machinery:ExtensionFileLoader", ("create_module",), Use.NATIVE,
+          "Ends a pipelined pull when the script loads a C++ extension of torch; only with such a pull"),
     Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
           "Lets torch's clipping functions work on the reduced gradient"),
     Patch("torch.nn:Parameter", ("__new__",), Use.NATIVE,

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
+import os
 import sys
 from collections.abc import Callable
+from importlib.machinery import ExtensionFileLoader, ModuleSpec
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,7 +19,7 @@ from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.patches import watch_arrays
 from hpcps.torch.intercept.sites import is_own_call
 
-__all__ = ["address_of", "is_exposed", "mark_exposed", "watch_addresses", "watch_captures"]
+__all__ = ["address_of", "is_exposed", "mark_exposed", "watch_addresses", "watch_captures", "watch_extensions"]
 
 address_of = torch.Tensor.data_ptr
 """Without the cost of the patch, for loops over all parameters."""
@@ -67,3 +71,38 @@ def watch_captures(watcher: Callable[[], None]) -> None:
     for module, kind in _GRAPHS.items():
         if module in sys.modules:
             patch(getattr(sys.modules[module], kind), "capture_begin", watched)
+
+
+def watch_extensions(watcher: Callable[[str], None]) -> None:
+    """Call a function with the path of each library, loaded now or imported later, that takes tensors from Python.
+
+    Such a library bypasses torch's dispatcher, and ``data_ptr<T>()`` leaves no trace. The first watcher gets imports.
+    """
+
+    def watched(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def create_module(loader: ExtensionFileLoader, spec: ModuleSpec) -> Any:
+            module = original(loader, spec)
+            if _unwraps_tensors(loader.path):
+                watcher(loader.path)
+            return module
+
+        return create_module
+
+    patch(ExtensionFileLoader, "create_module", watched)
+    mappings = (line.split(maxsplit=5) for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines())
+    paths = {fields[-1] for fields in mappings if "x" in fields[1] and fields[-1].startswith("/")}
+    for path in filter(_unwraps_tensors, sorted(paths)):
+        watcher(path)
+
+
+def _unwraps_tensors(path: str) -> bool:
+    """Return whether a loaded library outside torch is linked with torch's Python bindings."""
+    found = Path(path).resolve()
+    # Some distributions install the bindings outside the package.
+    if found.name.startswith("libtorch_python.") or found.is_relative_to(Path(torch._C.__file__).resolve().parent):
+        return False
+    try:
+        return hasattr(ctypes.CDLL(path, mode=os.RTLD_NOLOAD), "THPVariableClass")
+    except OSError:  # no library, such as the interpreter
+        return False

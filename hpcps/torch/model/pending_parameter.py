@@ -5,9 +5,9 @@ holds the real tensor. They are swapped as by ``torch.utils.swap_tensors``, so i
 
     a call from Python      waits, swaps back, and runs as it would have
     an operator from C++    (TorchScript, ``x.data = p``) waits, and runs on the real tensor
-    a pointer from C++      (``to_dlpack``, a custom kernel) waits, because torch first asks for the tensor's size
+    torch's other C++ code  (``to_dlpack``, a custom autograd function) waits when it asks for the tensor's size
 
-The caller must not swap a parameter whose memory can be reached in another way, such as through a view.
+The caller must not swap a parameter whose memory can be reached in another way, such as by a view or an extension.
 """
 
 from __future__ import annotations

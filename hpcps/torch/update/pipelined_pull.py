@@ -8,6 +8,7 @@ unnoticed: through another tensor, or by an address.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import threading
 import time
@@ -20,7 +21,7 @@ import torch
 
 from hpcps.errors import DeadlineError
 from hpcps.torch.device.devices import accelerator
-from hpcps.torch.intercept.addresses import address_of, is_exposed, watch_addresses, watch_captures
+from hpcps.torch.intercept.addresses import address_of, is_exposed, watch_addresses, watch_captures, watch_extensions
 from hpcps.torch.intercept.compiler import count_graphs
 from hpcps.torch.model.flat import FlatTensors
 from hpcps.torch.model.pending_parameter import PendingParameter, count_aliases, watch_aliasing
@@ -28,6 +29,8 @@ from hpcps.worker.context import WorkerContext
 from hpcps.worker.weight_edits import WeightEdits
 
 __all__ = ["PipelinedPull"]
+
+logger = logging.getLogger(__name__)
 
 _NUM_VIEW_ALIASES = 2
 """Tensors by which `FlatTensors` refers to a parameter that lives in its buffer: the view, and the view's base."""
@@ -70,8 +73,9 @@ class PipelinedPull:
         if self._is_on:  # the parameters have just moved into the flat buffers, so nobody knows their addresses yet
             watch_addresses()
             watch_aliasing()
-            watch_captures(_stop_before_capture)
+            watch_captures(partial(_stop, "a captured graph"))
             _open.add(self)
+            watch_extensions(_stop)
 
     def is_possible(self) -> bool:
         """Whether the step would wait for a network, and no compiled or captured code reads the parameters."""
@@ -201,11 +205,12 @@ class PipelinedPull:
         return self._missing.isdisjoint(keys)
 
 
-def _stop_before_capture() -> None:
-    """The replay of a device graph reads parameters by their addresses."""
+def _stop(reader: str) -> None:
     for pull in list(_open):
-        pull._is_on = False
-        pull.complete()
+        if pull._is_on:
+            logger.info("optimizer.step() waits for all parameters, because %s may read them by address", reader)
+            pull._is_on = False
+            pull.complete()
 
 
 def _complete_before_fork() -> None:
