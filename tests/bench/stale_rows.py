@@ -37,7 +37,7 @@ GROUP_SIZE = 3
 TASK_NAMES = {"shakespeare": "Shakespeare", "mnist": "MNIST"}
 LABELS = {
     "article": "`article` in groups of three / DDP",
-    "article-auto": "the same with `--compression auto` / DDP",
+    "article-auto": "`article` in groups of three with `--compression auto` / DDP",
     "hybrid": "`two-racks`, hybrid / sync mode",
 }
 
