@@ -8,7 +8,8 @@ each sync group:
     own compute | wait             | exchange       the other members wait for the straggler
 
 The slowest member is determined per step. Compute time is a mean, so stalls are included. Exchange time is a median, so
-an evaluation between two steps is excluded; such pauses are reported separately.
+an evaluation between two steps is excluded; such pauses are reported separately. With local steps, all groups of
+hybrid mode advance at the pace of the slowest one.
 
 A throttled worker is charged with the throughput it has lost. The largest loss is the bottleneck. The progress line,
 the report and ``hpcps top`` all use these rules.
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
@@ -28,13 +30,14 @@ from hpcps.core.events import (
     ChangeEvent,
     Event,
     GroupingEvent,
+    OptimizerEvent,
     RunEvent,
     ScriptEvent,
     SharesEvent,
 )
 from hpcps.core.units import format_seconds
 from hpcps.telemetry.exchange_causes import ExchangeCauses
-from hpcps.telemetry.findings import STEP_FIELDS, Diagnosis, Finding, GroupTimes, WorkerTimes
+from hpcps.telemetry.findings import STEP_FIELDS, Diagnosis, Finding, GroupTimes, WorkerTimes, at_common_pace
 
 __all__ = ["SETTLE_STEPS", "STEP_FIELDS", "Evidence", "Finding", "Diagnosis", "WorkerTimes"]
 
@@ -57,6 +60,7 @@ class Evidence:
         self._slower: dict[int, tuple[float, float]] = {}
         """By rank: its slowdown factor since the start, and the time of the last change."""
         self._exchange = ExchangeCauses(config)
+        self._is_on_servers = False
         self._why_even = ""
         """Why a DDP script's batches stay even, with the remedy."""
         self._has_later_sizes = False
@@ -77,6 +81,8 @@ class Evidence:
                 self._has_later_sizes = True
             case GroupingEvent():
                 self._members = event.groups
+            case OptimizerEvent():
+                self._is_on_servers = event.on == "servers"
             case ChangeEvent():
                 self._slower[event.worker] = self._slower.get(event.worker, (1.0, 0.0))[0] * event.ratio, event.t_s
 
@@ -134,7 +140,12 @@ class Evidence:
         first = [(rank,) for rank in steps] if self._config.sync_mode == "async" else [tuple(steps)]
         rows = {rank: np.asarray(own, np.float64) for rank, own in steps.items()}
         members = ({rank: rows[rank] for rank in group if rank in rows} for group in self._members or first)
-        return [group for group in map(GroupTimes.of, filter(None, members)) if group.workers]
+        groups = [group for group in map(GroupTimes.of, filter(None, members)) if group.workers]
+        return at_common_pace(groups) if len(groups) > 1 and self._has_common_pace else groups
+
+    @property
+    def _has_common_pace(self) -> bool:
+        return self._config.sync_mode == "hybrid" and self._config.wants_local_steps and not self._is_on_servers
 
     def _kept_even(self, workers: Sequence[WorkerTimes], lost_frac: float) -> Finding | None:
         """Describe a DDP script that hpcps does not balance, even if that costs nothing."""
@@ -151,6 +162,8 @@ class Evidence:
     def _straggler(self, groups: Sequence[GroupTimes], lost_frac: float, *, s_star: float) -> Finding:
         """Describe the throughput lost to waiting for the slowest member of a group."""
         widest = max(groups, key=lambda group: group.compute_s - min(each.compute_s for each in group.workers))
+        if self._has_common_pace:  # the straggler may be in another group
+            widest = replace(widest, workers=tuple(each for group in groups for each in group.workers))
         slowest = max(widest.workers, key=lambda each: each.compute_s)
         rank = slowest.rank
         mean_s = statistics.fmean(each.compute_s for each in widest.workers)

@@ -109,7 +109,8 @@ class ExchangeCauses:
         took = f"a step computes for {compute} and communicates for {exchange}"
         kind = "exchange"
         text = f"{waits} communication"
-        remedy = "raise the global batch" + ("" if self._config.overlap or self._config.ddp else ", or try --overlap 1")
+        may_overlap = not (self._config.overlap or self._config.ddp or self._config.wants_local_steps)
+        remedy = "raise the global batch" + (", or try --overlap 1" if may_overlap else "")
         if worst.exchange_s >= worst.compute_s:
             if sum(len(group.workers) for group in groups) == 1:
                 kind = "model"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["STEP_FIELDS", "Diagnosis", "Finding", "GroupTimes", "WorkerTimes"]
+__all__ = ["STEP_FIELDS", "Diagnosis", "Finding", "GroupTimes", "WorkerTimes", "at_common_pace"]
 
 STEP_FIELDS = ("step", "num_samples", "compute_s", "wait_s", "step_s", "push_bytes", "pull_bytes", "rows_wait_s")
 """The fields of a step that the diagnosis uses."""
@@ -129,3 +129,22 @@ class GroupTimes:
             if usual["num_samples"] > 0 and usual["compute_s"] > 0:
                 workers.append(WorkerTimes(rank=rank, num_steps=len(steps[rank]), **usual))
         return cls(workers=tuple(workers), compute_s=compute_s, exchange_s=exchange_s, pause_frac=pause_frac)
+
+
+def at_common_pace(groups: Sequence[GroupTimes]) -> list[GroupTimes]:
+    """Return the times of groups that must make the same number of steps.
+
+    A fast group runs ahead, and waits for the others in a few long gaps. Those are no pauses of the script.
+    """
+    slowest = max(groups, key=lambda group: group.compute_s + group.exchange_s)
+    step_s = slowest.compute_s + slowest.exchange_s
+    compute_s = max(group.compute_s for group in groups)
+    return [
+        GroupTimes(
+            workers=tuple(replace(each, step_s=step_s) for each in group.workers),
+            compute_s=compute_s,
+            exchange_s=min(group.exchange_s, step_s - compute_s),
+            pause_frac=slowest.pause_frac,
+        )
+        for group in groups
+    ]

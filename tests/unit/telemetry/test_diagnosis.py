@@ -12,7 +12,7 @@ from made_runs import made_run, recorded
 
 from hpcps.core.cluster import HostLink
 from hpcps.core.config import CapacityConfig, RunConfig
-from hpcps.core.events import CapacityEvent, Event, NetworkEvent, ScriptEvent, SharesEvent
+from hpcps.core.events import CapacityEvent, Event, GroupingEvent, NetworkEvent, ScriptEvent, SharesEvent
 from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import Evidence
 from hpcps.telemetry.reader import RunEvents, read_run
@@ -256,3 +256,16 @@ def test_lookups_are_named_where_they_are_the_limit(wait_s, busy_frac, kind, tex
     found = diagnose(run).findings[0]
     assert found.kind == kind
     assert text in str(found)
+
+
+def test_groups_with_local_steps_advance_at_the_pace_of_the_slowest():
+    """The fast group waits for the other one only in every tenth step."""
+    evidence = Evidence(RunConfig(sync_mode="hybrid", local_steps="auto", heterogeneous=False))
+    groups = (1, 2), (3, 4)
+    evidence.note(GroupingEvent(generation=1, groups=groups, before_samples_per_s=0, samples_per_s=0, reason=""))
+    fast = [(step, 30, 0.1, 0.0, 0.1 if step % 10 else 2.1, 0, 0) for step in range(40)]
+    slow = [(step, 30, 0.3, 0.0, 0.3, 0, 0) for step in range(40)]
+    diagnosis = evidence.diagnose({1: fast, 2: fast, 3: slow, 4: slow})
+    assert diagnosis.samples_per_s == pytest.approx(120 / 0.3)
+    assert [each.kind for each in diagnosis.findings] == ["shares"]
+    assert str(diagnosis).startswith("50% of the throughput is lost waiting for straggler rank 3")
