@@ -36,7 +36,7 @@ def encode(
 
     Returns: the payload size in bytes, and the number of non-finite elements.
     """
-    if codec < _NUM_BUILTIN:
+    if is_builtin(codec):
         return kernels.encode(codec, x, out, residual=residual, keep=keep)
     entry = CODECS[Codec(codec)]
     if x.dtype != np.float32:
@@ -64,7 +64,7 @@ def encode(
 
 def decode(codec: int, payload: Bytes, out: RealArray) -> None:
     """Decode a payload into ``out``; raises ValueError if it is no valid encoding of ``out.size`` elements."""
-    if codec < _NUM_BUILTIN:
+    if is_builtin(codec):
         kernels.decode(codec, payload, out)
     else:
         out[:] = _decode_numpy(codec, payload, out.size)
@@ -80,16 +80,13 @@ def decode_accumulate(
 
 def to_builtin(payloads: list[Any], codecs: Sequence[int], numel: int) -> tuple[list[Any], Sequence[int]]:
     """Decode the payloads of numpy codecs to fp32, so that the CPU or GPU kernels can sum all of them."""
-    for codec in codecs:
-        if codec >= _NUM_BUILTIN:
-            break
-    else:
+    if all(map(is_builtin, codecs)):
         return payloads, codecs
     decoded = [
-        payload if codec < _NUM_BUILTIN else _decode_numpy(codec, payload, numel).view(np.uint8)
+        payload if is_builtin(codec) else _decode_numpy(codec, payload, numel).view(np.uint8)
         for payload, codec in zip(payloads, codecs, strict=True)
     ]
-    return decoded, [codec if codec < _NUM_BUILTIN else Codec.FP32 for codec in codecs]
+    return decoded, [codec if is_builtin(codec) else Codec.FP32 for codec in codecs]
 
 
 def _decode_numpy(codec: int, payload: Bytes, numel: int) -> RealArray:
