@@ -217,10 +217,10 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
 def _patch_torch(program: Sequence[str]) -> None:
     """Join the job for an unchanged DDP script. Servers exit here, and never run the script."""
     with paused_collector():
-        from hpcps.ddp import unchanged
-        from hpcps.ddp.join import join
-        from hpcps.ddp.spawning import watch_spawning
-        from hpcps.ddp.takeover import Takeover
+        from hpcps.ddp.startup import unchanged
+        from hpcps.ddp.startup.join import join
+        from hpcps.ddp.startup.spawning import watch_spawning
+        from hpcps.ddp.startup.takeover import Takeover
         from hpcps.runtime.interpreter import flush_files
         from hpcps.runtime.process import PROCESS
 

@@ -21,26 +21,26 @@ from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from hpcps.core.events import OptimizerEvent
-from hpcps.ddp.assignment_client import AssignmentClient
-from hpcps.ddp.balancer import Balancer
-from hpcps.ddp.balancing_switch import DATA_PARALLEL, BalancingSwitch
-from hpcps.ddp.even_steps import EvenSteps, report_even
-from hpcps.ddp.gathers import gather_parts, uneven_lengths
-from hpcps.ddp.inspection import BatchNorm, first_tensor, is_scaled, leading_length
-from hpcps.ddp.kept_batches import Reuse
-from hpcps.ddp.loaders import Loaders, Match, Status, is_replay
-from hpcps.ddp.local_steps import LocalSteps
+from hpcps.ddp.balancing.assignment_client import AssignmentClient
+from hpcps.ddp.balancing.balancer import Balancer
+from hpcps.ddp.balancing.switch import DATA_PARALLEL, BalancingSwitch
+from hpcps.ddp.balancing.timing import Timing
+from hpcps.ddp.balancing.unbalanced_steps import EvenSteps, report_even
+from hpcps.ddp.checks.state_checks import StateChecks
+from hpcps.ddp.data.kept_batches import Reuse
+from hpcps.ddp.data.loaders import Loaders, Match, Status, is_replay
+from hpcps.ddp.data.shadows import balanced_copy
+from hpcps.ddp.data.streams import Streams
+from hpcps.ddp.gradients.models import Model, Models, ModelState, objection
+from hpcps.ddp.gradients.reduction import Reduction, needs_torch
+from hpcps.ddp.hybrid.local_steps import LocalSteps
+from hpcps.ddp.loss.gathers import gather_parts, uneven_lengths
+from hpcps.ddp.loss.inspection import BatchNorm, first_tensor, is_scaled, leading_length
+from hpcps.ddp.loss.weighting import LossWeighting
 from hpcps.ddp.micro.collectives import unintercepted
-from hpcps.ddp.micro_batch_slot import MicroBatchSlot
-from hpcps.ddp.models import Model, Models, ModelState, objection
+from hpcps.ddp.micro.slot import MicroBatchSlot
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.phases import Event, Phase
-from hpcps.ddp.reduction import Reduction, needs_torch
-from hpcps.ddp.shadows import balanced_copy
-from hpcps.ddp.state_checks import StateChecks
-from hpcps.ddp.streams import Streams
-from hpcps.ddp.timing import Timing
-from hpcps.ddp.weighting import LossWeighting
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import is_capturing

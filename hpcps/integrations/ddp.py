@@ -14,10 +14,10 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from hpcps.ddp.join import join
 from hpcps.ddp.micro.own_loop import run_step
 from hpcps.ddp.micro.steps import ddp_of
 from hpcps.ddp.session import Session
+from hpcps.ddp.startup.join import join
 from hpcps.errors import ConfigError
 from hpcps.launch.environment import launcher_hint
 from hpcps.runtime.process import PROCESS

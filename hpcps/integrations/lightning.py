@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.gathers import equal_parts, refusal
+from hpcps.ddp.loss.gathers import equal_parts, refusal
 from hpcps.ddp.micro.lightning_loop import DeferredRun
 from hpcps.errors import NotBuiltError
 from hpcps.integrations import ddp

@@ -9,7 +9,7 @@ import torch
 from ranks import run_ranks
 
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
-from hpcps.ddp import reduction
+from hpcps.ddp.gradients import reduction
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker import path_trials
 

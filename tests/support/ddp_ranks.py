@@ -22,7 +22,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.ddp import gathers
+from hpcps.ddp.loss import gathers
 from hpcps.ddp.session import Session
 
 NUM_FEATURES, NUM_CLASSES, BATCH = 6, 4, 8

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import torch
 
-from hpcps.ddp.loaders import Match
+from hpcps.ddp.data.loaders import Match
 from hpcps.torch.loss.graph import read_terms
-from hpcps.torch.loss.trial import LossTrial
+from hpcps.torch.loss.initial_check import LossTrial
 from hpcps.torch.trace.op_trace import untraced
 
 Tensor = torch.Tensor

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpcps.core import patching
+from hpcps.ddp.data.packing import snapshot
 from hpcps.ddp.micro.loop_source import read_loop
 from hpcps.ddp.micro.objections import Objection
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough
-from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 from hpcps.torch.intercept.sites import script_site
 

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hpcps.ddp.fingerprints import fingerprint, is_readable
+from hpcps.ddp.checks.fingerprints import fingerprint, is_readable
+from hpcps.ddp.data.packing import numbers_in
 from hpcps.ddp.micro.constants import Constant, Role
-from hpcps.ddp.packing import numbers_in
 from hpcps.torch.intercept.patches import is_fetching
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.trace.nested import tensors_in

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 import torch
 
-from hpcps.ddp.inspection import BatchNorm
+from hpcps.ddp.loss.inspection import BatchNorm
 from hpcps.ddp.micro.flow import BATCH, LOSS, MODEL, produced
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.torch.trace.op_trace import Op, View, untraced, views_in

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Any
 
 from hpcps.core import patching
-from hpcps.ddp.inspection import leading_length
+from hpcps.ddp.data.packing import snapshot
+from hpcps.ddp.loss.inspection import leading_length
 from hpcps.ddp.micro.lightning_logs import DeferredLogs
 from hpcps.ddp.micro.objections import Objection
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
-from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 from hpcps.torch.intercept.sites import definition_site
 

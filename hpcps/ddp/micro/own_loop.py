@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcps.ddp.data.packing import snapshot
 from hpcps.ddp.micro.steps import WholeSteps, with_last
-from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 
 __all__ = ["run_step"]

@@ -20,14 +20,14 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.assignment_client import LoaderSize
+from hpcps.ddp.balancing.assignment_client import LoaderSize
 from hpcps.ddp.micro.collectives import Collective, intercept, num_collectives
 from hpcps.ddp.micro.flow import BatchFlow
+from hpcps.ddp.micro.initial_check import Trial, late_objection
 from hpcps.ddp.micro.leftovers import Leftovers
 from hpcps.ddp.micro.loop_watch import LoopWatch
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.state_watch import StateWatch
-from hpcps.ddp.micro.trial import Trial, late_objection
 from hpcps.errors import DataError
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.trace.compiled_calls import keeping_stopped_traces

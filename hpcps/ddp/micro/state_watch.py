@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.fingerprints import is_readable
-from hpcps.ddp.inspection import BatchNorm
+from hpcps.ddp.checks.fingerprints import is_readable
+from hpcps.ddp.checks.python_state import read_counters
+from hpcps.ddp.checks.tensor_slots import Census
+from hpcps.ddp.loss.inspection import BatchNorm
 from hpcps.ddp.micro.attributes import Attributes
-from hpcps.ddp.python_state import read_counters
-from hpcps.ddp.tensor_slots import Census
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced
 

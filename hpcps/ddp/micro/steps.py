@@ -1,7 +1,7 @@
 """The optimizer steps of one training loop, whose micro-batches are dealt to the workers.
 
-    trial     the first steps run as under torchrun, and show whether batches may move (``trial.py``)
-    offer     the workers tell each other their batches' shapes, their cost models and their memory (``dealer.py``)
+    trial     the first steps run as under torchrun, and show whether batches may move (``initial_check.py``)
+    offer     the workers tell each other their batches' shapes, their cost models and their memory (``assignment.py``)
     run       each runs its hand, and reduces the gradient in the last micro-batch (``running.py``)
 
 If the first trial fails, the loop is left to the session, which may cut its batches instead.
@@ -18,16 +18,16 @@ import numpy as np
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.assignment_client import LoaderSize
-from hpcps.ddp.guards import NUM_SAMPLED, DriftGuard
-from hpcps.ddp.inspection import leading_length
+from hpcps.ddp.balancing.assignment_client import LoaderSize
+from hpcps.ddp.checks.guards import NUM_SAMPLED, DriftGuard
+from hpcps.ddp.data.packing import snapshot
+from hpcps.ddp.loss.inspection import leading_length
 from hpcps.ddp.micro import constants
-from hpcps.ddp.micro.dealer import Dealer, Hand, Offers, features_of
+from hpcps.ddp.micro.assignment import Dealer, Hand, Offers, features_of
+from hpcps.ddp.micro.initial_check import Trial
 from hpcps.ddp.micro.late_effects import LATE, LateEffects
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.running import MicroBatch, Step
-from hpcps.ddp.micro.trial import Trial
-from hpcps.ddp.packing import snapshot
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.policy.dealing import Floats

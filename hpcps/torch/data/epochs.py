@@ -11,7 +11,7 @@ import torch
 
 from hpcps.torch.device.rng import WorkerRng
 from hpcps.torch.gradient.hooks import LoaderBatch, StepHooks
-from hpcps.torch.loss.trial import NUM_BATCHES
+from hpcps.torch.loss.initial_check import NUM_BATCHES
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.training_loop import TrainingLoop

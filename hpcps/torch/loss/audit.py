@@ -1,4 +1,4 @@
-"""Runs the trial of a loss (``trial.py``) for a script that was written for hpcps.
+"""Runs the trial of a loss (``initial_check.py``) for a script that was written for hpcps.
 
 Such a script is compared with one process, from which a loss that couples samples differs with even batches too. The
 result is therefore a warning. The model has no hooks here, so the trial takes all code up to the loss for the model's,
@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 
 from hpcps.torch.loss.graph import LossTerm
-from hpcps.torch.loss.trial import LossTrial
+from hpcps.torch.loss.initial_check import LossTrial
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["LossAudit"]

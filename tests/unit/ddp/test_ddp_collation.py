@@ -10,7 +10,7 @@ from ddp_ranks import make_dataset, make_model, with_hpcps, with_torch
 from torch.nn.utils.rnn import pack_sequence, pad_sequence
 from torch.utils.data import default_collate
 
-from hpcps.ddp.collation import Collation, check_collation
+from hpcps.ddp.data.collation import Collation, check_collation
 
 pytestmark = pytest.mark.slow
 SAMPLES = list(torch.randn(30, generator=torch.Generator().manual_seed(0)).split([4, 9, 2, 6, 4, 5]))

@@ -11,7 +11,7 @@ from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
 from torch.nn.functional import cross_entropy
 
 from hpcps.ddp import session
-from hpcps.ddp.even_reasons import EvenReason
+from hpcps.ddp.balancing.reasons import EvenReason
 from hpcps.errors import DataError
 
 

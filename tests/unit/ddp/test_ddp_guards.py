@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from ddp_ranks import BATCH, flat, make_dataset, make_model, with_hpcps, with_torch
 
-from hpcps.ddp.guards import PassGuard
+from hpcps.ddp.checks.guards import PassGuard
 from hpcps.ddp.phases import Event, Phase
 from hpcps.errors import DataError
 

@@ -10,7 +10,7 @@ from ddp_ranks import WithLoss, flat, make_dataset, make_model, with_hpcps, with
 from ranks import seeded
 from torch import nn
 
-from hpcps.torch.loss import trial as loss_trial
+from hpcps.torch.loss import initial_check as loss_trial
 from hpcps.torch.trace import sample_flow
 
 

@@ -14,8 +14,8 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
-from hpcps.ddp.datasets import probe_lengths
-from hpcps.ddp.lengths import LengthCut
+from hpcps.ddp.data.datasets import probe_lengths
+from hpcps.ddp.data.lengths import LengthCut
 from hpcps.errors import DataError
 
 BY_LENGTH = "are cut by length"

@@ -13,9 +13,9 @@ from ranks import seeded
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler
 
-from hpcps.ddp.datasets import digest_dataset
-from hpcps.ddp.replay import RankBatches
-from hpcps.ddp.shadows import Shadows
+from hpcps.ddp.data.datasets import digest_dataset
+from hpcps.ddp.data.replay import RankBatches
+from hpcps.ddp.data.shadows import Shadows
 from hpcps.torch.intercept import patches
 
 

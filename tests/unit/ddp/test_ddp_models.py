@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from hpcps.ddp.loaders import Match
+from hpcps.ddp.data.loaders import Match
 from hpcps.torch.loss.graph import read_terms
-from hpcps.torch.loss.trial import LossTrial, Objection
+from hpcps.torch.loss.initial_check import LossTrial, Objection
 from hpcps.torch.trace.op_trace import untraced
 
 TEXT = {"vocab_size": 50, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 4}

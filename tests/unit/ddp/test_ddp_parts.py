@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, DistributedSampler
 
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.ddp.datasets import digest_dataset
-from hpcps.ddp.environment import torchrun_environment
-from hpcps.ddp.gathers import fill_output
-from hpcps.ddp.join import _is_own_address, reserve_port
-from hpcps.ddp.loaders import Loaders, cut
-from hpcps.ddp.shadows import balanced_copy
+from hpcps.ddp.data.datasets import digest_dataset
+from hpcps.ddp.data.loaders import Loaders, cut
+from hpcps.ddp.data.shadows import balanced_copy
+from hpcps.ddp.loss.gathers import fill_output
+from hpcps.ddp.startup.environment import torchrun_environment
+from hpcps.ddp.startup.join import _is_own_address, reserve_port
 from hpcps.errors import ConfigError, DataError
 
 

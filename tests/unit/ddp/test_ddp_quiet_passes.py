@@ -7,10 +7,10 @@ from clocks import simulate_time
 from ddp_ranks import BATCH, flat, make_dataset, make_model, with_hpcps, with_torch
 from torch.nn.functional import cross_entropy
 
-from hpcps.ddp import quiet_passes
-from hpcps.ddp.assignment_client import AssignmentClient
-from hpcps.ddp.balancer import Balancer
-from hpcps.ddp.quiet_passes import QuietPasses
+from hpcps.ddp.balancing import quiet_passes
+from hpcps.ddp.balancing.assignment_client import AssignmentClient
+from hpcps.ddp.balancing.balancer import Balancer
+from hpcps.ddp.balancing.quiet_passes import QuietPasses
 from hpcps.errors import DataError
 
 EQUAL = {"prior": [1, 1], "rebalance": False, "warmup_steps": 1000}

@@ -7,7 +7,7 @@ from ddp_ranks import NUM_CLASSES, flat, make_dataset, make_model, with_hpcps, w
 from micro_scripts import training
 from torch import nn
 
-from hpcps.ddp.tensor_slots import process_objects, slots_of
+from hpcps.ddp.checks.tensor_slots import process_objects, slots_of
 from hpcps.errors import DataError
 
 

@@ -10,8 +10,8 @@ import torch
 from ddp_ranks import NUM_CLASSES, NUM_FEATURES, flat, make_model, with_hpcps, with_torch
 from torch.nn.functional import cross_entropy
 
-from hpcps.ddp import streams
-from hpcps.ddp.rows import surplus_moves
+from hpcps.ddp.data import streams
+from hpcps.ddp.data.rows import surplus_moves
 
 
 def batches_of(rank, sizes=(8,) * 12):

@@ -12,10 +12,10 @@ from torch import nn
 from torch.nn.functional import cross_entropy, scaled_dot_product_attention
 
 from hpcps.ddp.micro import own_loop
+from hpcps.ddp.micro.initial_check import Trial
 from hpcps.ddp.micro.objections import Objection
 from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.steps import WholeSteps
-from hpcps.ddp.micro.trial import Trial
 
 
 def weight(state):

@@ -6,8 +6,8 @@ from ddp_ranks import make_dataset, make_model, with_hpcps, with_torch
 from micro_scripts import compare, plain, training
 from torch import nn
 
+from hpcps.ddp.checks.tensor_slots import Census
 from hpcps.ddp.micro.state_watch import StateWatch
-from hpcps.ddp.tensor_slots import Census
 
 LATE = 11
 """No probe falls on this step."""

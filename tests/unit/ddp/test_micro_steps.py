@@ -14,7 +14,7 @@ from ddp_ranks import flat, make_model, with_hpcps, with_torch
 from micro_scripts import NUM_ACCUMULATED, compare, plain, stream, training
 from torch.nn.functional import cross_entropy
 
-from hpcps.ddp.micro import dealer, steps
+from hpcps.ddp.micro import assignment, steps
 from hpcps.ddp.micro.own_loop import run_step
 from hpcps.errors import DataError
 
@@ -309,7 +309,7 @@ def test_a_memory_limit_falls_with_the_headroom(monkeypatch):
         headroom[threading.get_ident()] = 1.2 if state["step"] else 1.6  # the optimizer's state takes the rest
 
     headroom = {}
-    monkeypatch.setattr(dealer, "activation_headroom", lambda _: headroom[threading.get_ident()])
+    monkeypatch.setattr(assignment, "activation_headroom", lambda _: headroom[threading.get_ident()])
     _, counts = compare(training(source=source, after=after))
     assert counts[0] == counts[1]
 
@@ -326,10 +326,10 @@ def test_a_worker_gets_no_batch_beyond_its_memory(monkeypatch):
     def source(rank):
         return stream(rank, (2 + rank.index,))
 
-    monkeypatch.setattr(dealer, "activation_headroom", lambda _: 1.2)
+    monkeypatch.setattr(assignment, "activation_headroom", lambda _: 1.2)
     _, counts = compare(training(source=source))
     assert counts[0] == counts[1]
-    monkeypatch.setattr(dealer, "activation_headroom", lambda _: 1.6)
+    monkeypatch.setattr(assignment, "activation_headroom", lambda _: 1.6)
     _, counts = compare(training(source=source))
     assert counts[0] > counts[1]
 

@@ -1,0 +1,470 @@
+"""The agreement of a DDP script's workers at each backward pass: loss weights, and the next partition.
+
+Each worker contributes one row of numbers. Every decision follows from the rows alone, so all workers make it alike.
+
+Several groups must not wait for each other, so they rebalance only now and then. The rows of the backward passes
+between two partitions are *postponed*: sent at once, and checked at the next partition. That needs predicted weights.
+An even and steady job skips most agreements (``quiet_passes.py``).
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import weakref
+import zlib
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from torch.utils.hooks import RemovableHandle
+
+from hpcps.ddp.balancing.agreement_rows import Column, is_unpooled, lacks_rows, mixes_cuts
+from hpcps.ddp.balancing.assignment_client import AssignmentClient, LoaderSize
+from hpcps.ddp.balancing.quiet_passes import QuietPasses
+from hpcps.ddp.balancing.reasons import EvenReason
+from hpcps.ddp.checks.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
+from hpcps.ddp.data.collation import Collation, check_collation
+from hpcps.ddp.data.datasets import digest_dataset
+from hpcps.ddp.data.kept_batches import Reuse
+from hpcps.ddp.data.loaders import LoaderPass, Loaders, Match, ScriptLoader, Status
+from hpcps.ddp.data.padding import agree_on_padding
+from hpcps.ddp.loss.weighting import NUM_COLUMNS, LossReading, LossWeighting
+from hpcps.ddp.notices import Notices
+from hpcps.errors import DataError
+from hpcps.worker.client import Array, RequestHandle
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["Balancer"]
+
+_MAX_SHARED = 3
+"""Backward passes in a row before which several loaders were read. From then on they count as read together."""
+_REBALANCE_INTERVAL = 32
+"""Backward passes between two rebalancings of several groups. The first come sooner, while speeds are measured."""
+
+
+class _State(enum.IntEnum):
+    """What a worker knows about the loader of its batch."""
+
+    OTHER = 0
+    READY = 1
+    BALANCED = 2
+    ENDED = 3
+    DRAWING = 4
+
+
+_VETOES = (None, *EvenReason)
+
+
+@dataclass(slots=True)
+class _Agreement:
+    """The agreement about one backward pass."""
+
+    loss: LossReading
+    batch: Match
+    syncs: bool
+    sent: tuple[Array, RequestHandle] | None = None
+
+
+class Balancer:
+    """One worker's part of the agreement.
+
+    Attributes:
+        weighs: a loader has been balanced, so every backward pass needs weights.
+        is_uneven: an uneven partition has been scheduled.
+        feeds: the latest batch was from a balanced loader, and has advanced the `AssignmentClient`.
+        may_activate: False while the steps must stay even for another reason than the loss.
+        replicas: notices parameters that drift apart.
+        fixed_partition: proportions that replace the coordinator's proposals, for ``hpcps compare``.
+        may_move: the script's model allows whole micro-batches to run on other workers.
+        quiet: the passes without an agreement.
+    """
+
+    def __init__(
+        self,
+        worker: WorkerContext,
+        loaders: Loaders,
+        *,
+        feed: AssignmentClient,
+        notices: Notices,
+        weighting: LossWeighting,
+    ) -> None:
+        self.weighs = False
+        self.is_uneven = False
+        self.feeds = False
+        self.may_activate = True
+        self.replicas = DriftGuard()
+        self.fixed_partition: tuple[int, ...] = ()
+        self.may_move = True
+        self.quiet = QuietPasses()
+        self._cut_loaders: weakref.WeakSet[ScriptLoader] = weakref.WeakSet()
+        self._passes = PassGuard()
+        self._worker = worker
+        self._loaders = loaders
+        self._feed = feed
+        self._notices = notices
+        self._weighting = weighting
+        self._deferred: _Agreement | None = None
+        self._postponed: deque[_Agreement] = deque()
+        self._num_split = 0
+        """Backward passes with a balanced loader since the workers last regrouped."""
+        self._num_shared = 0
+        self._has_gathered = False
+        self._digest: tuple[object, int] = None, 0
+        """The dataset that was checked last, and its digest."""
+
+    def wants(self, batch: Match) -> bool:
+        """Return whether the workers must call `weigh` for a batch."""
+        return self.weighs or _is_undecided(batch)
+
+    def weigh(self, loss: LossReading, batch: Match, *, syncs: bool) -> list[RemovableHandle]:
+        """Weight the losses of the coming backward pass, and return the hooks that do it. Collective over the workers.
+
+        With predicted weights, the agreement waits for `start_deferred`.
+
+        Raises:
+            DataError: the workers do not make the same backward passes.
+        """
+        self.start_deferred()  # of an earlier loss of the same backward pass
+        self.finish_deferred()
+        if self.quiet.num_left:
+            self.pass_quietly(batch)
+            return self._weighting.apply_predicted(loss)
+        agreement = _Agreement(loss, batch, syncs)
+        if loss.is_predicted:
+            self._deferred = agreement
+            return self._weighting.apply_predicted(loss)
+        self._start(agreement)
+        if self._is_split and self._weighting.never_predicts:
+            self._notices.say_tied("the weights of its loss depend on all workers' batches, as those of tokens do")
+        rows = self._finish(agreement, rebalances=self._is_rebalance_due(batch))
+        # A mean over a count is weighted from the first batch on, so that it has one meaning in the whole run.
+        is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
+        if not (self.weighs or is_on_trial) or is_unpooled(batch, rows):
+            return []
+        shares = rows[:, Column.SHARE]
+        if batch.needs_sizes and rows[:, Column.KEPT].all():  # each worker has only guessed how the batch was cut
+            shares = rows[:, Column.SIZE] / rows[:, Column.SIZE].mean()
+            loss.batch = batch._replace(is_uneven=bool(np.ptp(shares)))
+        return self._weighting.apply(loss, rows[:, Column.LOSS :], samples=rows[:, Column.SIZE], shares=shares)
+
+    def pass_quietly(self, batch: Match) -> None:
+        """Count one of the `quiet` passes."""
+        assert self._feed.shape is not None
+        self.quiet.take()
+        self._loaders.take_active()
+        self._loaders.num_agreements += 1
+        if batch.source is not None:
+            batch.source.num_trained += batch.is_new
+            _note_replay(batch)
+        self._feed.advance(self._feed.shape)
+
+    def start_deferred(self) -> None:
+        """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
+        if self._deferred is not None:
+            self._start(self._deferred)
+
+    def finish_deferred(self) -> None:
+        """Complete it."""
+        agreement = self._deferred
+        self._deferred = None
+        if agreement is None:
+            return
+        if self._is_rebalance_due(agreement.batch):
+            self._verify(agreement, self._finish(agreement, rebalances=True))
+            return
+        self._postponed.append(agreement)
+        try:
+            self._count(agreement.batch)
+        finally:
+            self._loaders.lock.release()
+
+    def before_regroup(self) -> None:
+        """Check the postponed agreements. Collective over the workers."""
+        self._check_postponed()
+        self._num_split = 0
+
+    def agree_on_draw(self, row: Sequence[float]) -> Array:
+        """Return all workers' rows about the batch that they are drawing from a stream. Collective over the workers.
+
+        Raises:
+            DataError: another worker is not drawing one.
+        """
+        return self._receive(*self._send([_State.DRAWING, 0, *row]))[:, Column.SIZE : Column.SIZE + len(row)]
+
+    def close(self) -> None:
+        """Tell workers that continue to train that this one has ended. Collective over the workers."""
+        self._check_postponed()
+        if self._has_gathered and not self.quiet.num_left:
+            rows = self._receive(*self._send([_State.ENDED, *[0] * (Column.LOSS - 1), self._weighting.last_column]))
+            if (rows[:, Column.STATE] == _State.ENDED).all():
+                self._weighting.last_verdict(rows[:, Column.LOSS])
+
+    @property
+    def _is_split(self) -> bool:
+        return len(self._worker.client.grouping.groups) > 1
+
+    def _is_rebalance_due(self, batch: Match) -> bool:
+        if not self._is_split or _is_undecided(batch):
+            return True
+        self._num_split += 1
+        return self._num_split % _REBALANCE_INTERVAL == 0 or self._num_split.bit_count() == 1
+
+    def _check_postponed(self) -> None:
+        while self._postponed:
+            agreement = self._postponed.popleft()
+            self._verify(agreement, self._checked_rows(agreement))
+
+    def _checked_rows(self, agreement: _Agreement) -> Array:
+        assert agreement.sent is not None
+        rows = self._receive(*agreement.sent)
+        self.replicas.check_group(rows[:, Column.SAMPLED : Column.LOSS], self._worker.client)
+        check_lengths(rows[:, Column.LENGTHS])
+        if self.is_uneven and not rows[:, Column.KEPT].any():  # a worker without batches may run dummies
+            self._passes.note(rows[:, Column.IS_NEW])
+        return rows
+
+    def _count(self, batch: Match) -> None:
+        """Count a backward pass that keeps the partition."""
+        self._loaders.num_agreements += 1
+        if batch.source is not None:
+            loader = batch.source.loader
+            batch.source.num_trained += batch.is_new
+            self.feeds = loader.status is Status.BALANCED
+            if self.feeds and batch.is_new:
+                self._feed.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
+
+    def _verify(self, agreement: _Agreement, rows: Array) -> None:
+        if self.weighs and not is_unpooled(agreement.batch, rows):
+            self._weighting.verify(
+                agreement.loss, rows[:, Column.LOSS :], samples=rows[:, Column.SIZE], shares=rows[:, Column.SHARE]
+            )
+
+    def _start(self, agreement: _Agreement) -> None:
+        """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the partition."""
+        loss_columns = self._weighting.columns(agreement.loss)
+        is_checked = self.weighs and agreement.syncs
+        sampled = self.replicas.sample(is_uneven=self.is_uneven) if is_checked else []
+        sampled += [0.0] * (NUM_SAMPLED - len(sampled))
+        self._loaders.lock.acquire()
+        batch = agreement.batch
+        head = self._head(batch, syncs=agreement.syncs)
+        kept = 1 + batch.number if batch.reuse is Reuse.AFTER_END else 0
+        offer = self.quiet.offer(limit=self._quiet_limit(agreement))
+        agreement.sent = self._send([*head, batch.share, batch.digest, kept, offer, *sampled, *loss_columns])
+
+    def _quiet_limit(self, agreement: _Agreement) -> float:
+        """Return how many of the next passes are sure to be on even batches, whose gradient is torchrun's as it is."""
+        source = agreement.batch.source
+        if source is None or not agreement.loss.is_predicted or agreement.batch.is_uneven:
+            return 0
+        if self._cut_loaders or any(part.total for part in source.parts) or self._worker.config.wants_local_steps:
+            return 0
+        if self._weighting.late.follows_rows:
+            return 0
+        if source.loader.kept.cut_totals:  # after its end the script may return to those batches
+            return source.loader.num_batches - source.schedule.num_drawn - 1
+        return math.inf
+
+    def _finish(self, agreement: _Agreement, *, rebalances: bool) -> Array:
+        """Return the rows of all workers, and schedule the next partition if it ``rebalances``."""
+        try:
+            self._check_postponed()
+            rows = self._checked_rows(agreement)
+            source = agreement.batch.source
+            if not rebalances:
+                self._count(agreement.batch)
+                return rows
+            self._loaders.num_agreements += 1
+            if source is not None and not np.ptp(rows[:, Column.PASS]):
+                self._rebalance(source, rows, agreement.loss)
+            is_steady = (
+                (rows[:, Column.STATE] == _State.BALANCED).all()
+                and rows[:, Column.IS_NEW].all()
+                and rows[:, Column.QUIET].all()
+            )
+            is_even = not (np.ptp(rows[:, Column.PASS]) or (source is not None and source.loader.is_cut))
+            self.quiet.agree(rows[:, Column.QUIET], is_steady=bool(is_steady and is_even and self.feeds))
+        finally:
+            self._loaders.lock.release()
+        return rows
+
+    def _head(self, batch: Match, *, syncs: bool) -> list[float]:
+        """Return the columns before the share."""
+        source = batch.source
+        active = self._loaders.take_active()
+        state = _State.OTHER
+        if source is None:
+            return [state, syncs, batch.size, batch.is_new, -1, 0, 0, 0, 0]
+        _note_replay(batch)
+        veto = source.loader.veto
+        if source.loader.status is Status.UNDECIDED:
+            self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
+            state = _State.READY if active == {source.loader} and self.may_activate else _State.OTHER
+            veto = EvenReason.LOADERS if self._num_shared >= _MAX_SHARED else veto
+        elif source.loader.status is Status.BALANCED:
+            state = _State.BALANCED
+            veto = veto if source.loader.is_reproduced else EvenReason.SAMPLER
+        position = source.schedule.number, source.schedule.num_drawn, source.order
+        return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
+
+    def _rebalance(self, source: LoaderPass, rows: Array, loss: LossReading) -> None:
+        """Decide whether a loader is balanced, and schedule the proposed sizes."""
+        loader = source.loader
+        start = int(rows[:, Column.DRAWN].max())
+        veto = _VETOES[int(rows[:, Column.VETO].max())]
+        if len(set(rows[:, Column.ORDER]) - {0}) > 1:
+            veto = EvenReason.ORDER
+        if loader.is_stream and lacks_rows(rows) and not rows[:, Column.KEPT].any():
+            veto = EvenReason.SKIPS
+        if mixes_cuts(loader, rows):
+            veto = EvenReason.REPLAYED
+        source.is_ending |= loader.is_stream and bool(rows[:, Column.KEPT].any() and not rows[:, Column.KEPT].all())
+        source.num_trained += bool(rows[0, Column.IS_NEW])
+        verdict = self._weighting.verdict(rows[:, Column.LOSS :])
+        if veto is None and not verdict.reason and (rows[:, Column.STATE] == _State.READY).all():
+            veto = None if loader.global_batch else self._check(source)
+            if veto is None and verdict.is_safe:
+                veto = self._activate(source, loss)
+        if veto is None and verdict.reason and loader.status is Status.UNDECIDED and rows[:, Column.SIZE].max() == 1:
+            veto = EvenReason.SMALL  # with one sample, the trace cannot tell it from a statistic of the batch
+        reason = verdict.reason
+        if reason and self._notices.unmoved:  # its remedy may be the easier one
+            reason = f"{reason}. Also, {self._notices.unmoved}"
+        if veto is not None:
+            reason = f"at {loader.site}, {veto.explain(may_move=self.may_move, unmoved=self._notices.unmoved)}"
+        if reason and loader.status is not Status.EVEN:
+            loader.status = Status.EVEN
+            source.use((), start=start)
+            text = f"the loader of {_name(loader)} is not balanced: {reason}"
+            self._notices.warn_even(text)
+        self.feeds = loader.status is Status.BALANCED
+        if self.feeds:
+            shape = LoaderSize(loader.global_batch, loader.num_batches, True)
+            partition = tuple(map(int, rows[:, Column.PROPOSAL]))
+            partition = self.fixed_partition or partition
+            if shape == self._feed.shape:
+                source.use(partition, start=start)
+                self.is_uneven |= loader.is_cut
+            if rows[0, Column.IS_NEW] or shape != self._feed.shape:
+                self._feed.advance(shape)
+        (self._cut_loaders.add if loader.is_cut else self._cut_loaders.discard)(loader)
+
+    def _check(self, source: LoaderPass) -> EvenReason | None:
+        """Check that all workers see the same global batch of the same data. Collective over the workers."""
+        assert source.first is not None
+        if (row_form := getattr(source.first, "row_form", None)) is not None:
+            counts, forms = self._exchange(row_form).T
+            source.loader.global_batch = int(counts.sum())
+            is_small = counts.max() <= self._loaders.min_batch_size
+            found = {
+                EvenReason.NO_ROWS: not forms.all(),
+                EvenReason.SMALL: is_small,
+                EvenReason.SHAPES: np.ptp(forms) or np.ptp(counts),
+            }
+            return next((veto for veto, holds in found.items() if holds), None)
+        loader = source.loader
+        pooled = [index for part in source.first.parts or () for index in part]
+        if self._digest[0] is not loader.dataset:
+            with self._worker.metrics.waiting():
+                digest = digest_dataset(loader.dataset, pooled, loader.child_context) if pooled else 0
+                self._digest = loader.dataset, digest
+        order = zlib.crc32(repr(pooled).encode())
+        size = len(loader.dataset) if hasattr(loader.dataset, "__len__") else 0
+        row = [source.first.is_reproduced, order, size, self._digest[1], loader.num_batches]
+        faithful, orders, sizes, digests, num_batches = self._exchange(row).T
+        loader.global_batch = len(pooled)
+        loader.num_batches = int(num_batches.min())
+        loader.ends_unequally = bool(np.ptp(num_batches))
+        ignores_rank = len(set(map(repr, source.first.parts or ()))) == 1  # it has chosen its samples in __init__
+        vetoes = {
+            EvenReason.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
+            EvenReason.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
+            EvenReason.ORDER: np.ptp(orders),
+            EvenReason.SMALL: len(pooled) <= self._loaders.min_batch_size * self._worker.num_workers,
+        }
+        return next((veto for veto, holds in vetoes.items() if holds), None)
+
+    def _activate(self, source: LoaderPass, loss: LossReading) -> EvenReason | None:
+        """Begin to balance a loader, or return the reason against it. Collective over the workers."""
+        assert source.first is not None
+        loader = source.loader
+        padding = agree_on_padding(self._worker, loader, exchange=self._exchange)
+        loader.observed.clear()
+        loader.is_uniform = padding.is_uniform
+        loader.by_length = padding.cut
+        if not (padding.is_uniform or padding.cut) and len(set(map(len, source.first.parts or ()))) > 1:
+            return EvenReason.VARIES
+        if self._combines_samples(loader, source.first.parts or []):
+            return EvenReason.COLLATES
+        loader.status = Status.BALANCED
+        self.weighs = True
+        self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
+        self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
+        if padding.cut is not None:
+            self._notices.say("the batches are padded, and are cut by length as well as speed")
+        elif padding.reason:
+            self._notices.say(f"the batches are padded, but are not cut by length: {padding.reason}")
+        return None
+
+    def _combines_samples(self, loader: ScriptLoader, parts: list[list[Any]]) -> bool:
+        """Check the ``collate_fn``, each worker from its own samples on. Collective over the workers."""
+        found = Collation.SEPARATE
+        if (collate := loader.collate()) is not None:
+            own = self._worker.worker_index
+            indices = [index for part in parts[own:] + parts[:own] for index in part]
+            with self._worker.metrics.waiting():
+                found = check_collation(collate, loader.dataset, indices=indices, context=loader.child_context)
+        found = Collation(int(self._exchange([found]).max()))
+        if found is Collation.UNKNOWN:
+            self._weighting.note_hidden(f"the collate_fn of the loader at {loader.site}")
+        return found is Collation.COMBINED
+
+    def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
+        self._has_gathered = True
+        rows = np.zeros((self._worker.num_workers, Column.LOSS + NUM_COLUMNS))
+        rows[self._worker.worker_index, : len(row)] = row
+        return rows, self._worker.client.allreduce(rows.reshape(-1), everyone=True)
+
+    def _receive(self, rows: Array, handle: RequestHandle) -> Array:
+        with self._worker.metrics.waiting():
+            self._worker.client.control.wait("the other workers to reach backward", handles=(handle,))
+        ended = rows[:, Column.STATE] == _State.ENDED
+        index = self._worker.worker_index
+        if ended.any() and not ended[index]:
+            raise DataError(
+                f"cannot continue training on worker {index}: the script of worker {ended.argmax()} has ended; make"
+                " the same number of steps on all workers"
+            )
+        if np.ptp(np.where(rows[:, Column.STATE] == _State.DRAWING, 1, 0)) and not ended.any():
+            raise DataError(
+                f"cannot move rows of the stream on worker {index}: some workers draw a batch while others train, as"
+                " when a script skips batches; filter inside the dataset, or pass --heterogeneous off"
+            )
+        if np.ptp(rows[:, Column.SYNCS]) and not ended.any():
+            raise DataError(
+                f"cannot weight the loss on worker {index}: some workers are inside no_sync() and others are not;"
+                " accumulate the same number of batches on all workers, or pass --heterogeneous off"
+            )
+        return rows
+
+    def _exchange(self, row: Sequence[float]) -> Array:
+        with self._worker.metrics.waiting():
+            return self._worker.client.gather(row, "the other workers to reach backward")
+
+
+def _is_undecided(batch: Match) -> bool:
+    return batch.source is not None and batch.source.loader.status is Status.UNDECIDED
+
+
+def _note_replay(batch: Match) -> None:
+    if batch.source is not None and batch.reuse is Reuse.REPLAY:
+        loader = batch.source.loader
+        loader.veto = loader.veto or (EvenReason.REPLAYED if loader.kept.cut_totals else EvenReason.REPLAYS)
+
+
+def _name(loader: ScriptLoader) -> str:
+    size = f" ({len(loader.dataset):,} samples)" if hasattr(loader.dataset, "__len__") else ""
+    return f"{type(loader.dataset).__name__}{size}"

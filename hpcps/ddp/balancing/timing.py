@@ -1,0 +1,187 @@
+"""Times the batches and steps of a DDP script for the worker's `StepMetrics`.
+
+The clock stops for every wait for another rank. ``torch/intercept/wait_patches.py`` reports those that begin in Python.
+DDP waits for its all-reduce in a callback at the end of backward, so callbacks around that one stop and start the
+clock. The patches for sharded models report each layer's waits for its parameters and for the reduction of its
+gradients.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
+
+from hpcps.ddp.data.loaders import Match
+from hpcps.ddp.gradients.models import Model
+from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.torch.device.devices import DeviceClock, memory_meter, oom_counter
+from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.torch.intercept.wait_patches import unwatch_waits, watch_waits
+from hpcps.torch.trace.nested import tensors_in
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.stopwatch import Span
+
+__all__ = ["Timing"]
+
+_NESTING_STEPS = 3
+"""Steps after which a model without nested backward passes is spared the hooks that look for them."""
+
+
+class Timing:
+    """The timing of one worker's script.
+
+    Attributes:
+        num_batches: batches that have begun.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.num_batches = 0
+        self._worker = worker
+        self._metrics = worker.metrics
+        self._step_samples = 0
+        self._num_elems = 0
+        # A probe needs absolute times, and training needs their ratios.
+        self._pools_width = worker.num_workers > 1 and not worker.config.capacity.probe
+        self._even_size = 0
+        self._last_even_size = 0
+        self._computed_s = 0.0
+        self._clock: DeviceClock | None = None
+        self._stream: object = None
+        """The one that the script trains on."""
+        self._nesting_hooks: list[RemovableHandle] = []
+        self._nesting_until = 0
+        self._graph_task = -1
+
+    def add_model(self, model: Model) -> None:
+        """Watch a model's device and backward passes."""
+        if model.device.type != "cpu" and self._clock is None:
+            self._clock = DeviceClock(model.device)
+            self._metrics.watch_device(self._clock)
+            if self._worker.client.measures_memory:
+                self._metrics.watch_memory(memory_meter(str(model.device)), oom_counter(str(model.device)))
+        if not isinstance(model, DistributedDataParallel):
+            return
+        trained: list[Any] = [param for param in model.parameters() if param.requires_grad]
+        self._nesting_hooks += [param.register_post_accumulate_grad_hook(self._on_gradient) for param in trained]
+        self._nesting_until = self._metrics.num_steps + _NESTING_STEPS
+
+    def begin_batch(self, batch: Match, inputs: object, *, micro_batch: int = 0) -> None:
+        """Run before the first forward pass on a batch, and before the first one after each backward pass.
+
+        Args:
+            batch: the batch or, for a step of whole micro-batches, the step, whose first one is taken to have the mean
+                size.
+            inputs: the inputs of the model.
+            micro_batch: the size of those micro-batches; 0 for an ordinary batch.
+        """
+        size = batch.size
+        is_new = batch.is_new
+        num_elems = sum(tensor.numel() for tensor in tensors_in(inputs)) if is_new or micro_batch else 0
+        self._num_elems += num_elems
+        if not is_new:
+            self._metrics.add_inputs(num_elems)
+            self._metrics.resume()
+            return
+        self.num_batches += 1
+        self._step_samples += size
+        even_size = (self._even_size or size) if micro_batch else round(size / batch.share)
+        self._even_size = max(even_size, self._last_even_size)  # the last batch of an epoch may be short
+        self._last_even_size = even_size
+        self._metrics.micro_batch = micro_batch
+        self._metrics.record_batch()
+        self._metrics.cuts_by_length = batch.source is not None and batch.source.loader.by_length is not None
+        self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
+        self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._even_size)
+
+    def begin_forward(self, *, uses_join: bool) -> None:
+        """Run last before a training forward pass."""
+        watch_waits(self)
+        self._pools_width &= not uses_join  # another worker may have no batch
+        if self._clock is not None:
+            self._stream = self._clock.stream()
+
+    def begin_wait(self) -> bool:
+        """Stop the clock for a collective, unless it is on a side stream, beside which training continues."""
+        return (self._clock is None or self._clock.stream() == self._stream) and self._metrics.begin_wait()
+
+    @uncompiled
+    def end_wait(self) -> None:
+        """Start the clock again."""
+        self._metrics.end_wait()
+
+    def discount(self, seconds: float) -> None:
+        """Record, before `end_compute`, that hpcps itself spent this much host time in the batch."""
+        self._metrics.discount(seconds)
+
+    def end_micro_batch(self, done_samples: int) -> Span:
+        """Run at the end of a backward pass in a step of whole micro-batches, and return the work since the last."""
+        return self._metrics.end_micro_batch(done_samples)
+
+    def end_compute(self) -> None:
+        """Run at the end of backward, before any wait for the reduction."""
+        self._metrics.end_compute()
+        self._computed_s = time.monotonic()
+        if torch._C._current_graph_task_id() != -1:
+            _after_queued_callbacks(self._resume)
+
+    def wait_for_emulated(self) -> None:
+        """Wait for slower emulated devices, whose time DDP's all-reduce has not seen. Collective over the workers."""
+        if self._metrics.emulates:
+            self._worker.client.wait_for_workers("the other workers' gradients")
+
+    def end_step(self) -> int:
+        """Run after DDP's own end of backward, and return the step's local samples. The first call is collective."""
+        metrics = self._metrics
+        exchange_s = max(0.0, time.monotonic() - self._computed_s - metrics.sync_device())
+        metrics.end_step(
+            0, num_optimizers=1, waited_s=metrics.waited_s(), exchange_s=exchange_s, staleness=0, fields={}
+        )
+        if self._pools_width:
+            self._pools_width = False
+            metrics.agree_on_width(self._step_samples, self._num_elems)
+        while self._nesting_hooks and metrics.num_steps >= self._nesting_until:
+            self._nesting_hooks.pop().remove()
+        num_samples = self._step_samples
+        self._step_samples = 0
+        return num_samples
+
+    def close(self) -> None:
+        """Stop timing."""
+        unwatch_waits(self)
+
+    @uncompiled
+    def _resume(self) -> None:
+        self._metrics.resume()
+
+    @uncompiled
+    def _on_gradient(self, _: torch.Tensor) -> None:
+        graph_task = torch._C._current_graph_task_id()
+        if graph_task != self._graph_task:
+            self._graph_task = graph_task
+            _after_queued_callbacks(self._end_graph_task)
+
+    @uncompiled
+    def _end_graph_task(self) -> None:
+        """With reentrant checkpointing, DDP waits at the end of the nested pass that has made the last gradient."""
+        if torch._C._current_autograd_node() is not None:
+            self._nesting_hooks.clear()  # they stay registered
+            if self.begin_wait():
+                _after_queued_callbacks(self.end_wait)
+
+
+def _after_queued_callbacks(callback: Callable[[], None]) -> None:
+    """Run a callback at the end of the innermost backward pass."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def _assignment(index: int, size: int, num_workers: int) -> BatchAssignment:
+    """Describe a batch for the step metrics."""
+    return BatchAssignment(
+        loader=0, epoch=0, index=index, end=False, start=0, count=size, group_count=size * num_workers, batch_frac=1.0,
+        generation=0, groups=[],
+    )  # fmt: skip

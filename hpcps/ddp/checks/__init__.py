@@ -1,0 +1,1 @@
+"""Checks throughout training that balancing has not changed what the script computes."""

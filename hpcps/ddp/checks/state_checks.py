@@ -1,0 +1,135 @@
+"""Runs the checks of a script's state at the events of its `Session`: replicas, gradients and random numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from torch.nn.parallel import DistributedDataParallel
+
+from hpcps.ddp.balancing.balancer import Balancer
+from hpcps.ddp.balancing.reasons import EvenReason
+from hpcps.ddp.balancing.switch import BalancingSwitch
+from hpcps.ddp.checks.guards import DriftGuard
+from hpcps.ddp.checks.partial_gradients import PartialGradients
+from hpcps.ddp.checks.shared_state import SharedState
+from hpcps.ddp.checks.tensor_slots import Census
+from hpcps.ddp.checks.update_guard import UpdateGuard
+from hpcps.ddp.data.loaders import Match
+from hpcps.ddp.gradients.models import Model, ModelState
+from hpcps.ddp.loss.inspection import random_digest, size_dependent_layers
+from hpcps.ddp.notices import Notices
+from hpcps.torch.sharded.model import ShardedModel
+from hpcps.torch.step.first_gradient import FirstGradient
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["StateChecks"]
+
+
+class StateChecks:
+    """One worker's checks.
+
+    Attributes:
+        census: the script's long-lived objects; None if they cannot be watched.
+        partial_gradients: notices a change of the gradient before its reduction.
+    """
+
+    def __init__(self, worker: WorkerContext, notices: Notices, *, balancer: Balancer, switch: BalancingSwitch) -> None:
+        self._compares = worker.config.capacity.compare_batches > 0
+        # A merge of groups, and hpcps compare, write the script's tensors themselves.
+        is_untouched = worker.config.sync_mode == "sync" and not self._compares
+        self.census = Census() if is_untouched else None
+        self.partial_gradients = PartialGradients(is_lasting=is_untouched)
+        self._worker = worker
+        self._notices = notices
+        self._balancer = balancer
+        self._switch = switch
+        self._shared_state: SharedState | None = None
+        self._first_gradient: FirstGradient | None = None
+        self._update_guard: UpdateGuard | None = None
+        self._random_before: int | None = None
+        """The generators' digest, during a model's first forward pass."""
+
+    @property
+    def shared_state(self) -> SharedState | None:
+        """Compares the script's state between the workers, if `compare_state` has asked for that."""
+        return self._shared_state if self._switch.is_on else None
+
+    def compare_state(self, find: Callable[[], Iterable[Any]]) -> None:
+        """See `Session.compare_state`."""
+        if self._switch.is_on and self._worker.config.sync_mode == "sync":  # groups differ on purpose
+            census = self.census or Census()
+            census.find = find
+            self._shared_state = SharedState(self._worker, census.search)
+
+    def start_comparison(self, models: list[DistributedDataParallel], *, has_sharded: bool) -> None:
+        """Run before the first batch, to record the gradients under ``hpcps compare``."""
+        if self._compares and has_sharded:
+            self._notices.warn("hpcps compare measures only the speed of a sharded model, and not its gradients")
+        elif self._compares:
+            self._first_gradient = FirstGradient(self._worker, models)
+            self._first_gradient.before_fetch()
+            self._balancer.fixed_partition = self._first_gradient.partition
+
+    def start(self, model: Model, state: ModelState) -> None:
+        """Run just before a model's first training forward pass."""
+        if isinstance(model, ShardedModel):
+            self._shared_state = None
+            self._replace_guard(UpdateGuard(model))
+        elif getattr(model, "_comm_hooks", None):  # with local SGD, replicas differ on purpose
+            self._shared_state = None
+        else:
+            self._replace_guard(None)
+            self._balancer.replicas.watch(list(state.params.values()))
+        if self._switch.is_on:
+            if layers := size_dependent_layers(model.module):
+                self._notices.say_differs(layers)
+            if "dropout" not in layers:
+                self._random_before = random_digest()
+
+    def begin_forward(self, state: ModelState) -> None:
+        """Run before a training forward pass."""
+        if self.shared_state is not None:
+            self.shared_state.begin_forward(state.params.values())
+
+    def end_forward(self) -> None:
+        """Run after any forward pass."""
+        if self._random_before is not None and self._random_before != random_digest():
+            self._notices.say_differs("random draws in its forward pass")
+        self._random_before = None
+
+    def begin_backward(self, batch: Match, *, syncs: bool) -> None:
+        """Run before a backward pass through a model, which reduces the gradient if it ``syncs``."""
+        if self.shared_state is not None and syncs:
+            self.shared_state.begin_backward()
+        if self.partial_gradients.is_changed and batch.source is not None:
+            batch.source.loader.veto = EvenReason.PARTIAL
+        # hpcps compare undoes the updates that `may_cut` waits for, and compares the replicas itself.
+        self._balancer.may_activate = self._compares or self.shared_state is None or self.shared_state.may_cut
+
+    def end_step(self, batch: Match, *, is_uneven: bool, has_moved: bool) -> None:
+        """Run when the gradient has been reduced. Collective over the workers."""
+        if self.partial_gradients.end_step() and not has_moved:  # the script may end before the next agreement
+            text = f"the latest gradient may differ from torchrun's: {EvenReason.PARTIAL.value}"
+            self._notices.warn(text, is_local=True)
+        if self.shared_state is not None:
+            self.shared_state.end_step(is_uneven=is_uneven, has_moved=has_moved)
+        if self._update_guard is not None:
+            self._update_guard.note_gradients(batch)
+
+    def save_gradient(self) -> None:
+        """Run once the step has been counted, for ``hpcps compare``."""
+        if self._first_gradient is not None:
+            self._first_gradient.save()
+            self._balancer.fixed_partition = self._first_gradient.partition
+
+    def close(self) -> None:
+        """Run when the script has ended."""
+        self._replace_guard(None)
+
+    def _replace_guard(self, guard: UpdateGuard | None) -> None:
+        """Guard the updates of a sharded model from now on, or else compare replicas."""
+        if self._update_guard is not None:
+            self._update_guard.close()
+        self._update_guard = guard
+        self._balancer.replicas = guard or DriftGuard()

@@ -1,0 +1,1 @@
+"""Splits torchrun's global batches into local batches of the agreed sizes."""

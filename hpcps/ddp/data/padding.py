@@ -1,0 +1,110 @@
+"""The workers' agreement on whether a loader's batches are cut by length (``lengths.py``), from its first batches.
+
+A cut by length changes how far each sample is padded, so it is safe only if the loss ignores the padding. The workers
+look for that in the gradients of their first batches (`ObservedBatch`), and pool the evidence. The lengths must also be
+readable from the dataset quickly and without side effects. One worker's objection keeps the cut by speed alone for all.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import sys
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from hpcps.ddp.data.datasets import probe_lengths
+from hpcps.ddp.data.lengths import LengthCut
+from hpcps.ddp.data.loaders import ScriptLoader
+from hpcps.torch.trace.padding_check import ObservedBatch
+from hpcps.worker.client import Array
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["Padding", "agree_on_padding"]
+
+_MAX_READ_FRAC = 0.05
+_FREE_READ_S = 1e-3
+"""Every worker reads each global batch for its lengths. That may take this much of a step, or this long."""
+_UNREADABLE = "reading a sample draws random numbers or changes the dataset"
+_NO_LENGTH = "the samples do not show their lengths before they are collated"
+_IN_LOSS = "the loss is not shown to ignore the padding, which must be masked and follow each sample"
+_SLOW = "reading each global batch for its lengths would take too long"
+_REASONS = ("", _SLOW, _IN_LOSS, _NO_LENGTH, _UNREADABLE)
+
+
+class Padding(NamedTuple):
+    """What all workers know about the shapes of a loader's batches.
+
+    Args:
+        is_uniform: all samples have had the same number of input elements.
+        cut: None if the batches are cut by speed alone.
+        reason: why that is so although they are padded.
+    """
+
+    is_uniform: bool
+    cut: LengthCut | None = None
+    reason: str = ""
+
+
+def agree_on_padding(
+    worker: WorkerContext, loader: ScriptLoader, *, exchange: Callable[[Sequence[float]], Array]
+) -> Padding:
+    """Judge the batches that the workers have observed. Collective over the workers."""
+    batches = loader.observed
+    elems = [each.row_elems for each in batches] or [0.0]
+    widths = [each.width for each in batches] or [0]
+    most_elems = max((each.width * len(each.indices) for each in batches), default=0)
+    rows = exchange([min(elems), max(elems), min(widths), max(widths), math.gcd(*widths), most_elems])
+    lows = rows.min(axis=0)
+    highs = rows.max(axis=0)
+    is_uniform = bool(lows[0] == highs[1])
+    if not 0 < lows[2] < highs[3] or not _is_wanted(worker):
+        return Padding(is_uniform)
+    multiple = math.gcd(*map(int, rows[:, 4]))
+    with worker.metrics.waiting():
+        reason, has_evidence, read_s = _judge(loader, multiple)
+    step_s = min((later.began_s - each.began_s for each, later in itertools.pairwise(batches)), default=0.0)
+    rows = exchange([_REASONS.index(reason), has_evidence, read_s, step_s])
+    reason = _REASONS[int(rows[:, 0].max())] or ("" if rows[:, 1].any() else _IN_LOSS)
+    if not reason and rows[:, 2].max() > max(_FREE_READ_S, _MAX_READ_FRAC * rows[:, 3].min()):
+        reason = _SLOW
+    if reason:
+        return Padding(is_uniform, reason=reason)
+    limits = worker.config.partition
+    caps = [min(each or sys.maxsize, limits.max_batch_size or sys.maxsize) for each in limits.caps or [0] * len(rows)]
+    return Padding(is_uniform, LengthCut(multiple=multiple, known_elems=int(highs[5]), caps=tuple(caps)))
+
+
+def _is_wanted(worker: WorkerContext) -> bool:
+    """An emulated device takes its time per sample, and a probe or a reference run needs the sizes that it asks for."""
+    capacity = worker.config.capacity
+    is_measured = capacity.compare_even or (capacity.probe and not capacity.compare_batches)
+    return not (worker.metrics.emulates or is_measured or worker.config.partition.multiple > 1)
+
+
+def _judge(loader: ScriptLoader, multiple: int) -> tuple[str, bool, float]:
+    """Return a reason against the cut, whether some padding was seen to be ignored, and the time to read a batch."""
+    batches = loader.observed
+    if all(each.extents() is None for each in batches):
+        return "", False, 0.0
+    probe = probe_lengths(loader.dataset, [index for each in batches for index in each.indices], loader.child_context)
+    if probe is None:
+        return _UNREADABLE, False, 0.0
+    remaining = iter(probe.lengths)
+    lengths = [[next(remaining) for _ in each.indices] for each in batches]
+    if any(each.width >= max(own) + multiple for each, own in zip(batches, lengths, strict=True)):
+        return _NO_LENGTH, False, 0.0
+    found = [each for each in map(_ignores_padding, batches, lengths) if each is not None]
+    # One width may divide a constant of the model by chance.
+    is_harmful = not all(found) or all(each.divides_by_width for each in batches if each.extents() is not None)
+    return _IN_LOSS if found and is_harmful else "", bool(found), probe.sample_s * loader.global_batch
+
+
+def _ignores_padding(batch: ObservedBatch, lengths: Sequence[int]) -> bool | None:
+    """Return None if a batch does not show it. The last position may be unused in every row, padded or not."""
+    extents = batch.extents()
+    if extents is None:
+        return None
+    if any(extent > length for extent, length in zip(extents, lengths, strict=True)):
+        return False
+    return True if min(lengths) < batch.width - 1 else None

@@ -1,0 +1,1 @@
+"""Averages the gradients of a script's models over the workers."""

@@ -1,0 +1,261 @@
+"""The workers' agreement on who runs which micro-batch of a step, and the transfer of those that move.
+
+Each worker contributes one row of numbers: its cost model, its memory limits, and the size and features of each batch
+that it has drawn. Every decision follows from the rows alone, so all workers compute the same `deal` without a
+coordinator. A batch may move only if it can be packed and fits in the receiver's memory, and its transfer counts as
+part of its time. Nothing moves in a step for which the workers have drawn different numbers of batches.
+
+A worker's last batch stays, and runs last: the script's variables then hold what they hold under torchrun after a step.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from hpcps.ddp.data.packing import Packed, Packer, Unsendable
+from hpcps.ddp.data.transfer import transfer
+from hpcps.ddp.loss.inspection import leading_length
+from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
+from hpcps.torch.device.devices import accelerator, activation_headroom
+from hpcps.torch.trace.nested import tensors_in
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["Dealer", "Hand", "Offers", "features_of"]
+
+_COUNT, _CLASSES, _S_PER_BYTE, _COEFFICIENTS = range(4)
+_LIMITS = _COEFFICIENTS + NUM_FEATURES
+_HEAD = _LIMITS + NUM_FEATURES
+"""Columns of the row. The caller's numbers and those of each batch follow."""
+_BYTES, _SAMPLES, _FEATURES = range(3)
+_PER_BATCH = _FEATURES + NUM_FEATURES
+_UNLIMITED = 1e30
+_TIMED_BYTES = 1 << 18
+"""A smaller transfer shows the latency, and not the bandwidth."""
+_OPTIMISM = 0.95
+"""Decay of the time per byte in each step without such a transfer, so that one slow transfer does not end all."""
+
+
+def features_of(batch: object) -> Floats:
+    """Return the features from which the cost and the memory of a batch are estimated."""
+    shapes = [(each.numel(), each.size(1) if each.dim() > 1 else 1) for each in tensors_in(batch) if not each.is_nested]
+    return np.array([1.0, sum(numel for numel, _ in shapes), sum(numel * length for numel, length in shapes)])
+
+
+@dataclass(frozen=True, slots=True)
+class Offers:
+    """The micro-batches that the workers have drawn for a step.
+
+    Attributes:
+        own: this worker's batches.
+        packed: the packed form of each of them, or None if it cannot be sent.
+        heads: each worker's columns.
+        extras: each worker's numbers for the caller.
+        table: the numbers of all batches, by worker.
+        owners: the worker of each row of the table.
+    """
+
+    own: Sequence[Any]
+    packed: list[Packed | None]
+    heads: Floats
+    extras: Floats
+    table: Floats
+    owners: Ints
+
+    @property
+    def num_samples(self) -> int:
+        """The number of samples of all workers."""
+        return int(self.table[:, _SAMPLES].sum())
+
+    @property
+    def can_be_sent(self) -> bool:
+        """Whether any batch can."""
+        return bool(self.table[:, _BYTES].any())
+
+
+@dataclass(frozen=True, slots=True)
+class Hand:
+    """The micro-batches that one worker runs. A received one is unpacked when its turn comes."""
+
+    batches: Iterator[Any]
+    sizes: list[int]
+    has_moved: bool
+    """Whether a batch has moved on any worker."""
+    origins: list[tuple[int, int]]
+    """For each batch: the worker that has drawn it, and its place among that worker's."""
+
+
+class Dealer:
+    """One worker's part of the agreement.
+
+    Attributes:
+        unsendable: what has kept the latest such batch from being sent.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.unsendable = ""
+        self._worker = worker
+        self._packer = Packer()
+        self._fit = CostFit()
+        self._largest = np.zeros(NUM_FEATURES)
+        """The features of the largest batches that have run beside the optimizer's state."""
+        self._limits = np.zeros(NUM_FEATURES)
+        self._s_per_byte = 0.0
+        self._is_connected = False
+        self._num_slots = 0
+        self._num_steps = 0
+
+    def learn(self, features: Floats, seconds: Floats, *, device: torch.device) -> None:
+        """Record the micro-batches that this worker has run in a step. A time of 0 does not show the speed."""
+        capacity = self._worker.config.capacity
+        self._num_steps += 1
+        if capacity.rebalance or self._num_steps <= capacity.settle_steps:
+            self._fit.add_step(features[seconds > 0], seconds[seconds > 0])
+        largest = features.max(axis=0)
+        # The peak of the first step lacks the optimizer's state, and a script may allocate more at any time.
+        if self._num_steps > 1:
+            self._largest = np.maximum(self._largest, largest)
+        self._limits = np.minimum(np.maximum(self._largest, largest * activation_headroom(device)), _UNLIMITED)
+
+    def offer(self, batches: Sequence[Any], extras: Sequence[float], *, device: torch.device) -> Offers:
+        """Tell the others about this worker's batches, and some further numbers. Collective over the workers."""
+        if device.type != "cpu":  # or a transfer would wait for the slowest optimizer step, and be timed with it
+            with self._worker.metrics.waiting():
+                accelerator(device).current_stream(device).synchronize()
+        packed = [self._pack(batch) for batch in batches]
+        entries = [
+            number
+            for batch, each in zip(batches, packed, strict=True)
+            for number in (each.num_bytes if each else 0, leading_length(batch) or 1, *features_of(batch))
+        ]
+        head = [len(batches), self._packer.digest, self._s_per_byte, *self._fit.coefficients, *self._limits, *extras]
+        rows = self._gather(head, entries)
+        counts = rows[:, _COUNT].astype(np.int64)
+        if counts.max() > self._num_slots:
+            self._num_slots = int(counts.max())
+            rows = self._gather(head, entries)
+        slots = rows[:, len(head) :].reshape(len(rows), self._num_slots, _PER_BATCH)
+        table = slots[np.arange(self._num_slots) < counts[:, None]]
+        owners = np.repeat(np.arange(len(rows)), counts)
+        return Offers(batches, packed, rows[:, :_HEAD], rows[:, _HEAD : len(head)], table, owners)
+
+    def hand(self, offers: Offers, model: DistributedDataParallel, *, speeds: Sequence[float] = ()) -> Hand:
+        """Deal the batches, and send those that move. Collective over the workers.
+
+        Args:
+            offers: the result of `offer`.
+            model: its process group carries the batches.
+            speeds: relative speeds that replace the measured ones.
+        """
+        index = self._worker.worker_index
+        runners = self._runners(offers, speeds)
+        has_moved = bool((runners != offers.owners).any())
+        is_own = offers.owners == index
+        kept = [batch for batch, runner in zip(offers.own, runners[is_own], strict=True) if runner == index]
+        is_received = (runners == index) & ~is_own
+        parts = self._transfer(offers, runners, model) if has_moved else ()
+        self._s_per_byte *= _OPTIMISM
+
+        def batches() -> Iterator[Any]:
+            yield from kept[:-1]
+            yield from (self._packer.unpack(part, model.device) for part in parts)
+            yield kept[-1]
+
+        own_rows = np.flatnonzero((runners == index) & is_own)
+        rows = np.concatenate([own_rows[:-1], np.flatnonzero(is_received), own_rows[-1:]])
+        places = rows - np.searchsorted(offers.owners, offers.owners[rows])
+        origins = list(zip(offers.owners[rows].tolist(), places.tolist(), strict=True))
+        return Hand(batches(), offers.table[rows, _SAMPLES].astype(int).tolist(), has_moved, origins)
+
+    def send_back(self, hand: Hand, results: Sequence[list[Any]], model: DistributedDataParallel) -> dict[int, Any]:
+        """Return the results of the batches that this worker has drawn, by their place. Collective over the workers.
+
+        Args:
+            hand: the batches that it has run.
+            results: for each of them a list of tensors, numbers, text and lists; an empty one is left out.
+            model: its process group carries them.
+        """
+        index = self._worker.worker_index
+        by_owner: list[list[Any]] = [[] for _ in range(self._worker.num_workers)]
+        for (owner, place), result in zip(hand.origins, results, strict=True):
+            if result:
+                by_owner[owner].append([place, result])
+        found = dict(by_owner[index])
+        if not hand.has_moved:
+            return found
+        packer = Packer()
+        packer.pack([])  # it unpacks only the containers that it has packed
+        outgoing = [[packer.pack(each)] if each and owner != index else [] for owner, each in enumerate(by_owner)]
+        with self._worker.metrics.waiting():
+            row = [sum(packed.num_bytes for packed in each) for each in outgoing]
+            sizes = self._worker.client.gather(row, "the results of the other workers' micro-batches").astype(np.int64)
+            if sizes.any():
+                for part in transfer(
+                    outgoing, sizes[:, index].tolist(), group=model.process_group, device=model.device
+                ):
+                    found |= dict(packer.unpack(part, model.device))
+        return found
+
+    def _pack(self, batch: object) -> Packed | None:
+        try:
+            return self._packer.pack(batch)
+        except Unsendable as error:
+            self.unsendable = str(error)
+            return None
+
+    def _gather(self, head: Sequence[float], entries: Sequence[float]) -> Floats:
+        width = self._num_slots * _PER_BATCH
+        row = [*head, *entries[:width], *[0.0] * (width - len(entries))]
+        with self._worker.metrics.waiting():
+            return self._worker.client.gather(row, "the other workers' micro-batches")
+
+    def _runners(self, offers: Offers, speeds: Sequence[float]) -> Ints:
+        config = self._worker.config
+        heads = offers.heads
+        features = offers.table[:, _FEATURES:]
+        coefficients = heads[:, _COEFFICIENTS:_LIMITS]
+        transfer_s = offers.table[:, _BYTES] * heads[:, _S_PER_BYTE].max()
+        is_measured = bool(coefficients.any(axis=1).all())
+        if not speeds and (self._num_steps < config.capacity.settle_steps or not is_measured):
+            speeds = config.capacity.prior
+        if speeds:
+            coefficients = np.outer(1 / np.array(speeds), [0.0, 1.0, 0.0])
+            transfer_s = np.zeros(len(features))
+        # With unequal counts, the workers' losses may be divided by different numbers.
+        if np.ptp(heads[:, [_COUNT, _CLASSES]], axis=0).any() or not (speeds or is_measured):
+            return offers.owners
+        fits = (features[None] <= heads[:, None, _LIMITS:]).all(axis=2) & (offers.table[:, _BYTES] > 0)
+        fits[:, np.cumsum(np.bincount(offers.owners)) - 1] = False
+        seconds = predict(coefficients, features)
+        is_own = offers.owners == np.arange(len(heads))[:, None]
+        seconds = np.where(is_own, seconds, np.where(fits, seconds + transfer_s, np.inf))
+        caps = np.array(config.partition.caps or [0] * len(heads), np.int64)
+        caps = np.minimum(
+            *(np.where(each, each, offers.num_samples) for each in (caps, config.partition.max_batch_size))
+        )
+        return deal(seconds, offers.owners, max_counts=caps * len(features) // offers.num_samples)
+
+    def _transfer(self, offers: Offers, runners: Ints, model: DistributedDataParallel) -> Sequence[torch.Tensor]:
+        """Return the bytes of the batches that this worker receives, in the order of the table."""
+        index = self._worker.worker_index
+        workers = range(len(offers.heads))
+        num_bytes = np.where(runners != offers.owners, offers.table[:, _BYTES], 0).astype(np.int64)
+        is_own = offers.owners == index
+        own = [(runner, packed) for runner, packed in zip(runners[is_own], offers.packed, strict=True) if packed]
+        outgoing = [[packed for runner, packed in own if runner == each != index] for each in workers]
+        in_bytes = [int(num_bytes[(offers.owners == each) & (runners == index)].sum()) for each in workers]
+        began_s = time.monotonic()
+        with self._worker.metrics.waiting():
+            received = transfer(outgoing, in_bytes, group=model.process_group, device=model.device)
+        if sum(in_bytes) >= _TIMED_BYTES and self._is_connected:
+            self._s_per_byte = (time.monotonic() - began_s) / sum(in_bytes)
+        self._is_connected = True  # NCCL opens its connections in the first all-to-all
+        senders = (each for each in workers if in_bytes[each])
+        sizes = (num_bytes[(offers.owners == each) & (runners == index)].tolist() for each in senders)
+        return [part for data, own in zip(received, sizes, strict=True) for part in torch.split(data, own)]

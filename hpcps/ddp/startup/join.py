@@ -1,0 +1,92 @@
+"""Joins the job on behalf of a DDP script, before the script makes its process group."""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import os
+import socket
+import zlib
+from collections import Counter
+from typing import TYPE_CHECKING, cast
+
+import hpcps
+from hpcps.core.patching import leave_out, unused_patches
+from hpcps.ddp.startup.environment import connection_variables, torchrun_environment
+from hpcps.runtime.failures import intercept_os_exit
+from hpcps.runtime.interpreter import unbuffer_output
+from hpcps.runtime.process import ProcessState
+from hpcps.runtime.process_groups import ScriptConnections
+
+if TYPE_CHECKING:
+    from hpcps.ddp.session import Session
+
+__all__ = ["join", "reserve_port"]
+
+logger = logging.getLogger(__name__)
+
+
+def join(process: ProcessState) -> Session:
+    """Return this worker's session. The first call starts the job and sets torchrun's variables; servers exit in it."""
+    if process.ddp_session is None:
+        from hpcps.ddp.checks.tensor_slots import process_objects
+        from hpcps.ddp.session import Session
+        from hpcps.ddp.startup.lightning_hosts import allow_unequal_hosts
+        from hpcps.torch.device.devices import gpu_identities
+
+        job = hpcps.init(ddp=True)
+        client = job.loop.client
+        leave_out(unused_patches(job.loop.worker.config))
+        index = job.worker_index
+        hosts = [process.hosts[rank] for rank in client.roles.workers]
+        given = os.environ.get("MASTER_ADDR", "")
+        is_usable = index == 0 and _is_own_address(given, is_for_others=len(set(hosts)) > 1)
+        row = [reserve_port() if index == 0 else 0, is_usable, zlib.crc32(given.encode())]
+        rows = client.gather(row, "the first worker's port")
+        port = int(rows[0, 0])
+        address = given if rows[0, 1] and rows[0, 2] == row[2] else ""
+        if given and index == 0 and not is_usable:
+            logger.warning("MASTER_ADDR=%s is ignored: the other workers cannot reach %s by it", given, hosts[0])
+        gpus = None if job.device == "cpu" else (int(job.device.rpartition(":")[2]), len(gpu_identities()))
+        os.environ.update(
+            torchrun_environment(os.environ, hosts=hosts, worker=index, port=port, gpus=gpus, address=address)
+        )
+        for name in connection_variables(os.environ) if process.channel is not None else ():
+            del os.environ[name]
+        if len(set(Counter(hosts).values())) > 1:
+            allow_unequal_hosts(hosts.count(hosts[index]))
+        session = Session(job)
+        session.compare_state(process_objects)
+        process.ddp_session = session
+        unbuffer_output()
+        if process.channel is not None:
+            process.script_connections = ScriptConnections(store_port=port)
+            intercept_os_exit(process)
+    return cast("Session", process.ddp_session)
+
+
+def _is_own_address(name: str, *, is_for_others: bool) -> bool:
+    """Whether a name or an address belongs to this host; one that ``is_for_others`` must not be loopback."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(name or None, None, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as probe:
+            probe.bind(address)
+    except (OSError, UnicodeError):
+        return False
+    return not (is_for_others and ipaddress.ip_address(address[0]).is_loopback)
+
+
+def reserve_port() -> int:
+    """Return a port that the kernel gives to no other socket while this process lives.
+
+    The socket that holds it does not listen, so torch's store can bind the port too: both set ``SO_REUSEADDR``.
+    """
+    has_both = socket.has_dualstack_ipv6()
+    holder = socket.socket(socket.AF_INET6 if has_both else socket.AF_INET)
+    if has_both:
+        holder.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+    holder.bind(("", 0))
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # set earlier, bind might choose a port that is shared
+    port = int(holder.getsockname()[1])
+    holder.detach()
+    return port
