@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import struct
-import threading
 import time
 import zlib
 from collections import deque
@@ -15,15 +14,15 @@ from typing import Any
 
 import numpy as np
 import pytest
+from channel_cases import HOSTS, MODES, random_bytes
 from mpi4py import MPI
 from mpi_ranks import DEADLINE_S, Inbox, Ranks, all_done, free_world
 
-from hpcps.comm.channel import BulkMessage, Bytes, Channel, Control, PullResponse, Push
+from hpcps.comm.channel import Bytes, Channel, Control, PullResponse, Push
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig
 from hpcps.core.units import MiB
 from hpcps.errors import ChannelError, DeadlineError
-from hpcps.transport import chunking as pieces
 from hpcps.transport import device_memory, intra_node, mpi
 from hpcps.transport.device_memory import is_built_for_devices
 from hpcps.transport.intra_node import find_intra_node
@@ -31,22 +30,15 @@ from hpcps.transport.messages import ENVELOPE_BYTES
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.world import open_world
 
-MODES = pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
-HOSTS = pytest.mark.parametrize("hosts", [0, 2], ids=["", "two-hosts"])
 NUM_PUSHES = 300
 IN_FLIGHT = 6
 FRAME_SIZES = (0, 1, 63, 64, 3_900, ENVELOPE_BYTES, 70_001, 262_147)
 HEAD_SIZES = (32, 128, 192, 9_000)
 HEAD = struct.Struct("<iiqq")
-BULK_SIZES = (0, 1, 63, 70_000, 4 * MiB, 0, 4 * MiB + 1, 70 * MiB, 2, 0)
 
 
 def num_servers(ranks: Ranks) -> int:
     return 2 if ranks.size >= 4 else 1
-
-
-def random_bytes(size: int, *seed: int) -> Bytes:
-    return np.random.default_rng(seed).integers(0, 256, size, np.uint8)
 
 
 # --- world -----------------------------------------------------------------------------------------------
@@ -346,242 +338,6 @@ def test_a_response_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, 
         assert channel.counters.pushes == 0
 
     ranks.play(mode, 1, body, hosts=hosts)
-
-
-# --- sums ------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.full(ci=3)
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("all_members", [False, True])
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-@MODES
-@HOSTS
-def test_sums_reach_their_root_or_all_members(
-    ranks: Ranks, mode: str, hosts: int, dtype: str, all_members: bool
-) -> None:
-    workers = ranks.roles(1).workers
-    sizes = [1, 0, 1_000, 3, 300_000, 20_000, 7] * 3
-
-    def body(channel: Channel) -> None:
-        if ranks.rank == 0:
-            return
-        for turn in range(3):
-            buffers = []
-            for number, size in enumerate(sizes):
-                shared = channel.allocate(size * np.dtype(dtype).itemsize).view(dtype)
-                buffers.append(shared if number % 2 else np.empty(size, dtype))
-                buffers[-1][:] = ranks.rank * 100 + number + turn
-            roots = [workers[number % len(workers)] for number in range(len(sizes))]
-            handles = [
-                channel.sum(buffer, root, all_members=all_members) for buffer, root in zip(buffers, roots, strict=True)
-            ]
-            all_done(channel, handles, "the sums")
-            for number, (buffer, root) in enumerate(zip(buffers, roots, strict=True)):
-                if all_members or root == ranks.rank:
-                    assert (buffer == sum(worker * 100 + number + turn for worker in workers)).all()
-                buffer[:] = -1.0  # it is this member's again: nobody may read it any more
-
-    ranks.play(mode, 1, body, hosts=hosts)
-
-
-@pytest.mark.mpi(min_size=3)
-@MODES
-@HOSTS
-def test_copies_between_two_workers_arrive_in_order(ranks: Ranks, mode: str, hosts: int) -> None:
-    source, *_, target = ranks.roles(1).workers
-
-    def body(channel: Channel) -> None:
-        if ranks.rank not in (source, target):
-            return
-        buffers = [channel.allocate(4 * size).view(np.float32) for size in (300_000, 1, 20_000)] + [np.empty(9_000)]
-        for number, buffer in enumerate(buffers):
-            buffer[:] = ranks.rank * 100 + number
-        all_done(channel, [channel.copy(each, source=source, target=target) for each in buffers], "the copies")
-        for number, buffer in enumerate(buffers):
-            assert (buffer == source * 100 + number).all()
-            buffer[:] = -1.0
-
-    ranks.play(mode, 1, body, hosts=hosts)
-
-
-@pytest.mark.mpi(min_size=2)
-@MODES
-def test_sums_wait_for_parts_that_a_device_still_fills(ranks: Ranks, mode: str) -> None:
-    """They begin in one order on all members, whichever part is there first."""
-
-    def body(channel: Channel) -> None:
-        if ranks.rank == 0:
-            return
-        buffers = [np.full(5_000, np.nan) for _ in range(12)]
-        filled = [threading.Event() for _ in buffers]
-
-        def fill() -> None:
-            order = np.random.default_rng(ranks.rank).permutation(len(buffers))
-            for number in order.tolist():
-                time.sleep(0.002)
-                buffers[number][:] = number
-                filled[number].set()
-
-        device = threading.Thread(target=fill)
-        device.start()
-        handles = [
-            channel.sum(buffer, ranks.roles(1).workers[0], all_members=True, is_ready=there.is_set)
-            for buffer, there in zip(buffers, filled, strict=True)
-        ]
-        all_done(channel, handles, "the sums")
-        device.join()
-        for number, buffer in enumerate(buffers):
-            assert (buffer == number * len(ranks.roles(1).workers)).all()
-
-    ranks.play(mode, 1, body)
-
-
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("dtype", ["float32", "float64"])
-def test_group_and_global_reductions_run_concurrently(
-    ranks: Ranks, dtype: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 4_000)
-    workers = ranks.roles(1).workers
-    sizes = [1, 0, 1_000, 3, 30_001]
-
-    def body(channel: Channel) -> None:
-        if ranks.rank == 0:
-            return
-        for _ in range(3):
-            buffers = [np.full(size, ranks.rank + number, dtype) for number, size in enumerate(sizes * 2)]
-            handles = [channel.allreduce(buffer, everyone=number % 2 == 1) for number, buffer in enumerate(buffers)]
-            all_done(channel, handles, "reductions")
-            for number, buffer in enumerate(buffers):
-                assert buffer.dtype == dtype and (buffer == sum(worker + number for worker in workers)).all()
-
-    ranks.play("auto", 1, body)
-
-
-@pytest.mark.mpi(min_size=2)
-def test_broadcast_from_each_worker_in_pieces(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1_000)
-    workers = ranks.roles(1).workers
-
-    def body(channel: Channel) -> None:
-        for root in workers if ranks.rank else ():
-            for size in (1, 10, 10_000):
-                buffer = np.arange(size, dtype=np.float64) + root if ranks.rank == root else np.full(size, -1.0)
-                all_done(channel, [channel.broadcast(buffer, root)], "a broadcast")
-                assert (buffer == np.arange(size) + root).all()
-
-    ranks.play("auto", 1, body)
-
-
-@pytest.mark.mpi(min_size=4)
-@MODES
-def test_regrouped_workers_reduce_in_their_groups(ranks: Ranks, mode: str) -> None:
-    workers = ranks.roles(1).workers
-    first, *others = workers
-    groupings = [[[first], others], [[*others, first]], [[rank] for rank in workers], [others, [first]]]
-
-    def body(channel: Channel) -> None:
-        if ranks.rank == 0:
-            return
-        for groups in groupings:
-            channel.regroup(groups)
-            group = next(group for group in groups if ranks.rank in group)
-            mine, everyone, large = (np.full(size, float(ranks.rank)) for size in (1_000, 1_000, 50_000))
-            handles = [
-                channel.allreduce(mine),
-                channel.allreduce(everyone, everyone=True),
-                channel.sum(large, max(group), all_members=True),
-            ]
-            all_done(channel, handles, "reductions")
-            assert (mine == sum(group)).all() and (large == sum(group)).all()
-            assert (everyone == sum(workers)).all()
-
-    ranks.play(mode, 1, body)
-
-
-# --- bulk messages ---------------------------------------------------------------------------------------
-
-
-def bulk_message_of(source: int, number: int) -> tuple[bytes, Bytes]:
-    size = BULK_SIZES[number] // (1 if source == 0 else 9)
-    body = np.resize(random_bytes(1_000_003, source, number), size)
-    return struct.pack("<iIq", number, zlib.crc32(body), size) * (number % 3), body
-
-
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=2)
-@pytest.mark.mpi(min_size=3)
-@MODES
-def test_bulk_messages_of_all_sizes_arrive_intact_and_in_order_both_ways(ranks: Ranks, mode: str) -> None:
-    def body(channel: Channel) -> None:
-        if ranks.rank > 1:
-            return
-        left = threading.Semaphore(0)
-        sent = [bulk_message_of(ranks.rank, number) for number in range(len(BULK_SIZES))]
-        for head, contents in sent:
-            channel.bulk(1 - ranks.rank, head, contents, then=left.release)
-        inbox = Inbox(channel)
-        for number in range(len(BULK_SIZES)):
-            bulk = inbox.take(BulkMessage, "a bulk message")
-            head, contents = bulk_message_of(1 - ranks.rank, number)
-            assert (bulk.source, bulk.head) == (1 - ranks.rank, head)
-            assert bulk.body.size == contents.size and zlib.crc32(bulk.body) == zlib.crc32(contents)
-            bulk.release()
-        assert all(left.acquire(timeout=DEADLINE_S) for _ in sent)
-        assert channel.counters.bulk_messages == len(sent)
-        assert channel.counters.bulk_bytes == sum(len(head) + contents.size for head, contents in sent)
-
-    ranks.play(mode, 2, body)
-
-
-@pytest.mark.mpi(min_size=2)
-@MODES
-def test_the_source_of_a_bulk_message_may_change_at_once(ranks: Ranks, mode: str) -> None:
-    """Its memory is used again, but for what the receiver still reads."""
-
-    def body(channel: Channel) -> None:
-        if ranks.rank > 1:
-            return
-        inbox, held = Inbox(channel), deque[BulkMessage]()
-        for number in range(43):
-            if number < 40:
-                parts = [np.full(1000 * (number % 5), number, np.int32), np.full((7, 3), number, np.float64)]
-                channel.bulk_parts(1 - ranks.rank, b"", parts)
-                for part in parts:
-                    part.fill(-1)
-                held.append(inbox.take(BulkMessage, "a bulk message"))
-            if number >= 3:
-                bulk = held.popleft()
-                first, second = np.split(bulk.body, [4000 * ((number - 3) % 5)])
-                assert second.size == 168 and (second.view(np.float64) == number - 3).all()
-                assert (first.view(np.int32) == number - 3).all()
-                bulk.release()
-
-    ranks.play(mode, 1, body)
-
-
-# --- misuse, deadlines and end ---------------------------------------------------------------------------
-
-
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
-def test_the_body_after_a_long_header_is_aligned(ranks: Ranks, mode: str) -> None:
-    """A header that is too long for the envelope precedes the body."""
-
-    def body(channel: Channel) -> None:
-        inbox = Inbox(channel)
-        for length in range(ENVELOPE_BYTES, ENVELOPE_BYTES + 9):
-            if ranks.rank == 1:
-                channel.bulk(0, b"x" * length, np.arange(1000))
-            elif ranks.rank == 0:
-                bulk = inbox.take(BulkMessage, "a bulk message")
-                assert bulk.head == b"x" * length
-                assert bulk.body.ctypes.data % 8 == 0
-                assert (bulk.body.view(np.int64) == np.arange(1000)).all()
-                bulk.release()
-
-    ranks.play(mode, 1, body)
 
 
 @pytest.mark.mpi(min_size=3)

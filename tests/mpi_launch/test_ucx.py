@@ -25,7 +25,7 @@ UCX = {
 )
 @pytest.mark.parametrize("tier", [pytest.param([], marks=pytest.mark.full), ["--tier=ci"]], ids=["all", "ci"])
 def test_one_sided_pushes_work_over_ucx(run_mpi: RunMpi, tier: list[str]) -> None:
-    files = [str(ROOT / "tests" / "mpi" / name) for name in ("test_channel.py", "test_paths.py")]
+    files = [str(path) for path in (*sorted(ROOT.glob("tests/mpi/test_channel*.py")), ROOT / "tests/mpi/test_paths.py")]
     chosen = "(rma or put or slot) and not without_windows"
     words = mpirun_words(4, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--with-mpi", *tier, "-k", chosen, *files)
     job = run_mpi.finish(*run_mpi.start(words, {"VENV": sys.prefix, **UCX}), timeout_s=300)

@@ -34,7 +34,7 @@ built=$("$python" -c 'import hpcps._native as it; print(it.__file__)') || die "c
 [[ $built == "$out"/* ]] || die "cannot test the package in $out: $built was imported"
 # --capture=sys: a report goes to the process's own stderr and must not end with it
 if "$python" -m pytest -q -n 2 --capture=sys -c "$root/pyproject.toml" --rootdir "$root" -p no:cacheprovider "$@" \
-    "$root"/tests/native/test_{checksum,columns,load,lookups,rows,row_rules}.py "$root"/tests/native/test_codec_*.py; then
+    "$root"/tests/native/test_{checksum,columns,load,lookups,rows,row_rules,row_storage}.py "$root"/tests/native/test_codec_*.py; then
     echo "asan: passed"
 else
     echo "asan: FAILED with $?"

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import itertools
-import logging
 import os
 import shutil
-import subprocess
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -18,94 +15,24 @@ from typing import Any
 
 import pytest
 import torch
-from ranks import run_ranks, seeded
+from checkpoint_scripts import BATCH, NUM_SAMPLES, Died, Points, config_of, made, steps, train
+from ranks import run_ranks
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
 import hpcps.torch as ht
 from hpcps.checkpoint import replicas as copies
 from hpcps.checkpoint.directory import CheckpointDirectory
-from hpcps.checkpoint.reader import CheckpointReader
-from hpcps.checkpoint.writer import CheckpointWriter
-from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
-from hpcps.errors import ConfigError
+from hpcps.core.config import CompressionConfig
 from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
-
-NUM_SAMPLES, BATCH = 130, 12
 
 
 @pytest.fixture(autouse=True)
 def fast_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Most tests here are about when a checkpoint begins, which waits for the one before to be on the disk."""
     monkeypatch.setattr(os, "fsync", lambda file: None)
-
-
-class Points(Dataset[tuple[torch.Tensor, torch.Tensor, int]]):
-    """Points with noise of their own at every read, and their numbers."""
-
-    def __init__(self, noise: float) -> None:
-        self.noise = noise
-        self.points = torch.randn(NUM_SAMPLES, 8, generator=torch.Generator().manual_seed(5))
-
-    def __len__(self) -> int:
-        return NUM_SAMPLES
-
-    def __getitem__(self, index: int) -> tuple[torch.Tensor, torch.Tensor, int]:
-        return self.points[index] + self.noise * torch.randn(8), self.points[index].sum(), index
-
-
-class Died(Exception):
-    """A worker is gone."""
-
-
-def follow(model: nn.Module, inputs: tuple[torch.Tensor]) -> None:
-    """A buffer that is a new tensor after each batch: the moving mean of what the model sees."""
-    model.center = 0.9 * model.center + 0.1 * inputs[0].mean(0)  # type: ignore[operator]
-
-
-def train(job: Job, *, noise: float = 0.0, habit: str = "") -> dict[str, Any]:
-    torch.manual_seed(3)
-    inner = [nn.BatchNorm1d(40), nn.Dropout(noise)] if noise else []
-    model = nn.Sequential(nn.Linear(8, 40), *inner, nn.Tanh(), nn.Linear(40, 1))
-    numbers = torch.Generator().manual_seed(3)  # of its own: workers are threads here, and share torch's
-    for parameter in model.parameters():
-        nn.init.normal_(parameter, std=0.3, generator=numbers)
-    if noise:
-        model.register_buffer("center", torch.zeros(8))
-        model.register_forward_pre_hook(follow)
-    optimizer = ht.DistributedOptimizer(torch.optim.Adam(model.parameters(), lr=0.01), model, job)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 33)
-    loader = ht.DistributedLoader(Points(noise), BATCH, job, pin_memory=habit == "pins")
-    resumed = job.checkpoint(schedule=schedule)
-    if habit == "looks":
-        next(iter(loader))
-    seen = []
-    for epoch in job.epochs(3):
-        for x, y, index in loader:
-            optimizer.zero_grad()
-            (model(x).squeeze(1) - y).square().mean().backward()
-            optimizer.step()
-            schedule.step()
-            if habit == "dies" and len(seen) > NUM_SAMPLES // 2:
-                while len(list(copies._MEMORY.glob("*/*/*/index.json"))) < len(job.loop.roles.servers):
-                    time.sleep(0.01)
-                raise Died
-            if job.loop.batch.assignment.count:
-                seen += [(epoch, int(each)) for each in index]
-    return {
-        "state": model.state_dict(),
-        "memory": optimizer.state_dict()["state"],
-        "seen": seen,
-        "resumed": resumed,
-        "rate": optimizer.param_groups[0]["lr"],
-    }
-
-
-def config_of(folder: Path, *, every: str = "4", keep: int = 100, **changes: Any) -> RunConfig:
-    checkpoint = CheckpointConfig(dir=str(folder), every=every, keep=keep)
-    return RunConfig(checkpoint=checkpoint, comm=CommConfig(shard_bytes=1024), **changes)
 
 
 @pytest.mark.slow
@@ -239,23 +166,6 @@ def test_a_job_resumes_with_other_workers_and_servers(
     assert all(each["resumed"] for each in found)
     assert len(seen) == len(set(seen)) == 3 * NUM_SAMPLES - epoch * NUM_SAMPLES - batches * BATCH
     assert all(number >= epoch for number, _ in seen)
-
-
-def steps(job: Job, loader: ht.DistributedLoader, optimizer: ht.DistributedOptimizer, model: nn.Module) -> int:
-    seen = 0
-    for x, y, _ in loader:
-        optimizer.zero_grad()
-        (model(x).squeeze(1) - y).square().mean().backward()
-        optimizer.step()
-        seen += job.loop.batch.assignment.count
-    return seen
-
-
-def made(job: Job) -> tuple[ht.DistributedLoader, ht.DistributedOptimizer, nn.Module]:
-    with seeded(3):
-        model = nn.Linear(8, 1)
-    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
-    return ht.DistributedLoader(Points(0.0), BATCH, job), optimizer, model
 
 
 @pytest.mark.full(ci=1)
@@ -456,100 +366,6 @@ def test_a_script_without_a_distributed_loader_resumes(tmp_path: Path) -> None:
     assert run(partial(worker, num_epochs=4)).results == [[2, 3]]
 
 
-@pytest.mark.slow
-def test_no_server_resumes_if_another_one_cannot(tmp_path: Path) -> None:
-    """One of two files is damaged, and there is no checkpoint before: all begin anew."""
-
-    run_ranks(train, config=config_of(tmp_path), num_workers=2, num_servers=2)
-    for path in sorted(tmp_path.iterdir())[:-1]:
-        shutil.rmtree(path)
-    (last,) = tmp_path.iterdir()
-    data = bytearray((last / "server-1.h5").read_bytes())
-    data[len(data) // 2] ^= 1
-    (last / "server-1.h5").write_bytes(data)
-    resumed = run_ranks(train, config=config_of(tmp_path), num_workers=2, num_servers=2).results
-    assert [each["resumed"] for each in resumed] == [False, False]
-    assert len(resumed[0]["seen"]) + len(resumed[1]["seen"]) == 3 * NUM_SAMPLES
-    assert (tmp_path / f"{last.name}.damaged").exists()
-
-
-def test_a_checkpoint_that_one_host_cannot_read_is_not_marked_as_damaged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    run_ranks(train, config=config_of(tmp_path), num_workers=1, num_servers=2)
-    before = sorted(tmp_path.iterdir())
-    read = CheckpointWriter.read
-
-    def read_or_not(saving: CheckpointWriter, path: Path, saved: CheckpointReader | None = None) -> str:
-        return read(saving, path, saved) if saved is not None else "cannot read it: Stale file handle"
-
-    monkeypatch.setattr(CheckpointWriter, "read", read_or_not)
-    with pytest.raises(
-        ConfigError, match=r"cannot resume from .*33: cannot read it: Stale file handle; make it readable"
-    ):
-        run_ranks(train, config=config_of(tmp_path), num_workers=1, num_servers=2)
-    assert sorted(tmp_path.iterdir()) == before
-
-
-@pytest.mark.full(ci=2)
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts a small disk")
-@pytest.mark.parametrize("trouble", ["full", "read-only", "gone"])
-def test_a_disk_error_does_not_end_the_job(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, trouble: str
-) -> None:
-    """Training continues with a warning and no leftover files; the next checkpoint succeeds once there is space."""
-    monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
-    disk = tmp_path / "disk"
-    disk.mkdir()
-
-    def mount(*options: str) -> None:
-        subprocess.run(["mount", "-t", "tmpfs", "-o", ",".join(["size=256k", *options]), "none", disk], check=True)
-
-    problem = {"full": "No space left on device", "read-only": "Read-only file system"}.get(trouble, "")
-
-    def worker(job: Job) -> int:
-        loader, optimizer, model = made(job)
-        for epoch in job.epochs(3):
-            steps(job, loader, optimizer, model)
-            while epoch == 1 and problem not in caplog.text:
-                steps(job, loader, optimizer, model)
-            if epoch == 0:
-                if trouble == "full":
-                    with contextlib.suppress(OSError):
-                        (disk / "filler").write_bytes(bytes(1 << 18))
-                elif trouble == "read-only":
-                    subprocess.run(["mount", "-o", "remount,ro", disk], check=True)
-                else:
-                    (disk / "saved").rename(disk / "lost")
-            elif epoch == 1 and trouble == "full":
-                (disk / "filler").unlink()
-            elif epoch == 1 and trouble == "read-only":
-                subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
-        return job.num_steps
-
-    config = config_of(disk / "saved", every="15", keep=1)  # the first one is due when the disk fails
-    mount()
-    try:
-        (num_steps,) = run_ranks(worker, config=config, num_workers=1).results
-        assert [path.name for path in (disk / "saved").iterdir()] == [f"step-{num_steps:08d}"]
-    finally:
-        subprocess.run(["umount", disk], check=True)
-    assert not problem or f"{problem}; training continues, and the next one may succeed" in caplog.text
-
-
-def test_another_model_optimizer_or_seed_is_refused(tmp_path: Path) -> None:
-    run_ranks(train, config=config_of(tmp_path), num_workers=1)
-    with pytest.raises(ConfigError, match=r"shuffled with seed 0, now 7"):
-        run_ranks(train, config=config_of(tmp_path, seed=7), num_workers=1)
-
-    def worker(job: Job) -> None:
-        made(job)
-        job.checkpoint()
-
-    with pytest.raises(ConfigError, match=r"0\.bias is unexpected.*use another directory"):
-        run_ranks(worker, config=config_of(tmp_path), num_workers=1)
-
-
 def test_flags_override_the_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Also where the script names a folder by itself; and it runs without any."""
 
@@ -572,69 +388,3 @@ def test_flags_override_the_script(tmp_path: Path, capsys: pytest.CaptureFixture
         return job.checkpoint()
 
     assert run_ranks(without_folder, num_workers=1).results == [False]
-
-
-def test_a_failed_final_save_is_not_reported_for_a_later_wait(tmp_path: Path) -> None:
-    """Its result is not awaited, so a later wait must not take it for its own."""
-    folder = tmp_path / "saved"
-
-    def worker(job: Job) -> object:
-        loader, optimizer, model = made(job)
-        job.checkpoint(str(folder), every="1h")
-        for _ in job.epochs(1):
-            steps(job, loader, optimizer, model)
-            folder.rename(tmp_path / "moved")
-            folder.touch()
-        job.barrier()
-        return job.checkpoints._saved
-
-    assert run_ranks(worker, num_workers=1).results == [{}]
-
-
-def test_a_folder_that_cannot_be_made_is_refused() -> None:
-    def worker(job: Job) -> None:
-        made(job)
-        job.checkpoint("/proc/nowhere")
-
-    with pytest.raises(ConfigError, match="cannot write checkpoints to /proc/nowhere: .*; choose a directory"):
-        run_ranks(worker, num_workers=1)
-
-
-def test_an_unsaved_schedule_is_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
-
-    def worker(job: Job, **kept: Any) -> None:
-        _, optimizer, _ = made(job)
-        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-        job.checkpoint(str(tmp_path / str(len(kept))), **dict.fromkeys(kept, schedule))
-
-    run_ranks(partial(worker, schedule=None), num_workers=1)
-    assert "schedule" not in caplog.text
-    run_ranks(worker, num_workers=1)
-    assert "checkpoints lack the learning-rate schedule" in caplog.text
-
-
-@pytest.mark.full(ci=2)
-@pytest.mark.parametrize(
-    ("habit", "num_reported"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)]
-)
-def test_a_failed_final_save_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, habit: str, num_reported: int
-) -> None:
-    reported: list[str] = []
-    monkeypatch.setattr("hpcps.checkpoint.client.logger.warning", lambda text, *_: reported.append(text))
-
-    def worker(job: Job) -> None:
-        loader, optimizer, model = made(job)
-        for _ in range(1) if habit == "counts by itself" else job.epochs(1):
-            steps(job, loader, optimizer, model)
-            if habit != "plain":
-                break
-        if habit == "finishes":
-            job.finish()
-
-    run_ranks(worker, num_workers=2, config=config_of(tmp_path, every="1h"))
-    assert sum("is in no checkpoint" in text for text in reported) == num_reported
-    assert len(list(tmp_path.glob("step-*"))) == 1 - num_reported

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import math
 import shutil
 import threading
@@ -11,105 +10,26 @@ from functools import partial
 
 import pytest
 import torch
-from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
 from faults import Faults
+from local_write_scripts import DILOCO, EVEN, NUM_STEPS, SETTINGS, Script, ddp, final, native
 from ranks import run_ranks
 from torch import nn
 from torch.nn.functional import cross_entropy
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.errors import ConfigError, DataError
 from hpcps.policy import window
 from hpcps.server import state_machine
 from hpcps.server.migration import Migration
 from hpcps.torch.model.write_watch import WriteWatch
 
 pytestmark = pytest.mark.slow
-
-NUM_STEPS = 24
-DILOCO = {"outer_lr": 0.7, "outer_momentum": 0.9}
 AT_ONCE = {"local_steps": 1, "merge": {"max_delay_frac": 0}}
-SETTINGS = {
-    "sync_mode": "hybrid",
-    "sync_group_size": 2,
-    "local_steps": 4,
-    "merge": DILOCO,
-    "capacity": {"prior": [3, 3, 1, 1], "rebalance": False, "warmup_steps": 1000},
-    "comm": {"shard_bytes": 1024, "reduce": "servers"},
-}
-EVEN = {"heterogeneous": False, "capacity": {}}
 TOPK = {"compression": {"rules": ["*=topk:0.2"], "responses": "on"}, "dtype": torch.float32}
 
 
-class Script:
-    """What ``after_step(script, number)`` works on. It returns True to leave the loop."""
-
-    def __init__(self, index, dtype, make_optimizer=None):
-        self.index = index
-        self.dtype = dtype
-        self.model = make_model(nn.Identity()).to(dtype)
-        self.model.frozen = nn.Parameter(torch.zeros(4, 12, dtype=dtype), requires_grad=False)
-        self.params = [param for param in self.model.parameters() if param.requires_grad]
-        self.initial = copy.deepcopy(self.model.state_dict())
-        self.optimizer = (make_optimizer or partial(torch.optim.SGD, lr=0.1))(self.params)
-        self.history = []
-        self.skips = False
-
-    def values(self):
-        return torch.cat([param.detach().flatten() for param in self.params])
-
-    def train(self, model, batches, after_step, backward=torch.Tensor.backward):
-        for number, (x, y) in enumerate(batches, 1):
-            self.optimizer.zero_grad()
-            backward(cross_entropy(model(x.to(self.dtype)), y))
-            self.history.append(self.values())
-            if not self.skips:
-                self.optimizer.step()
-            if after_step(self, number):
-                break
-
-
-def native(after_step, *, dtype=torch.float64, folder=None, faults=None, num_workers=4, kind=Script, **changes):
-    def worker(job):
-        script = kind(job.worker_index, dtype)
-        script.job = job
-        script.optimizer = ht.DistributedOptimizer(script.optimizer, script.model, job)
-        loader = ht.DistributedLoader(make_dataset(32 * NUM_STEPS), 32, job, shuffle=False)
-        if folder:
-            job.checkpoint(str(folder), every=11, keep=100)
-        for _ in job.epochs(1):
-            script.train(script.model, loader, after_step)
-        return script
-
-    config = resolve([nested_layer("test", SETTINGS | changes)]).config
-    num_servers = 2 if faults else 1
-    return run_ranks(worker, num_workers=num_workers, num_servers=num_servers, config=config, faults=faults).results
-
-
-def ddp_script(rank, after_step, dtype=torch.float64, make_optimizer=None, kind=Script):
-    script = kind(rank.index, dtype, make_optimizer and partial(make_optimizer, rank=rank))
-    script.rank = rank
-    script.train(rank.wrap(script.model), rank.loader(make_dataset(32 * NUM_STEPS)), after_step, rank.backward)
-    rank.group.barrier().wait()
-    return script
-
-
-def ddp(after_step, *, dtype=torch.float64, make_optimizer=None, num_workers=4, kind=Script, **changes):
-    script = partial(ddp_script, after_step=after_step, dtype=dtype, make_optimizer=make_optimizer, kind=kind)
-    return with_hpcps(script, num_workers, **SETTINGS | changes).results
-
-
-def warnings_of(scripts):
-    return "\n".join(scripts[0].rank.session.notices.warnings)
-
-
-def final(scripts):
-    assert all(torch.equal(flat(each.model), flat(scripts[0].model)) for each in scripts)
-    return scripts[0].values()
-
-
 both = pytest.mark.parametrize("run", [native, ddp])
+
 
 # --- assignments ---------------------------------------------------------------------------------------
 
@@ -364,6 +284,7 @@ def test_a_write_that_keeps_the_sum_of_a_block_is_found(dtype, write):
 
 # --- groups of three -----------------------------------------------------------------------------------
 
+
 THREES = {"num_workers": 6, "sync_group_size": 3, "capacity": SETTINGS["capacity"] | {"prior": [3, 3, 3, 1, 1, 1]}}
 
 
@@ -445,78 +366,3 @@ def test_a_resume_has_the_write_that_followed_the_checkpoints_step(tmp_path, wri
     assert 0 < len(scripts[0].history) < NUM_STEPS
     seen = torch.stack([*scripts[0].history, *scripts[-1].history, final(scripts)])
     assert seen.abs().max() <= 0.125 if write is clamp else (seen == initial).all()
-
-
-# --- divided updates -----------------------------------------------------------------------------------
-
-
-class Divided(torch.optim.Optimizer):
-    """Each rank steps one parameter. The ranks exchange them in the step, or the script does after it."""
-
-    def __init__(self, params, *, rank, exchanges=True):
-        super().__init__(params, {})
-        self.rank = rank
-        self.exchanges = exchanges
-
-    def step(self):
-        own = self.param_groups[0]["params"][self.rank.index]
-        own.data -= 0.1 * own.grad
-        if self.exchanges:
-            self.exchange()
-
-    def exchange(self):
-        for index, param in enumerate(self.param_groups[0]["params"]):
-            param.data.copy_(self.rank.total(param * (index == self.rank.index)))
-
-
-@pytest.mark.full(ci=1)
-@pytest.mark.parametrize("in_step", [True, False])
-def test_a_divided_update_keeps_one_group(in_step):
-    def after_step(script, number):
-        if not in_step:
-            script.optimizer.exchange()
-
-    scripts = ddp(after_step, make_optimizer=partial(Divided, exchanges=in_step))
-    assert "one group, like sync mode: the script divides one update among all workers" in warnings_of(scripts)
-    expected = with_torch(partial(ddp_script, after_step=lambda *_: None), 4)
-    torch.testing.assert_close(final(scripts), final(expected), rtol=0, atol=1e-9)
-
-
-@pytest.mark.full
-def test_a_divided_update_that_begins_late_ends_the_job_with_the_cause():
-    def after_step(script, number):
-        if number == 12:
-            script.optimizer = Divided(script.params, rank=script.rank)
-
-    with pytest.raises(ConfigError, match="divides one update among all workers.*--sync-mode sync"):
-        ddp(after_step)
-
-
-# --- loops that end at different steps -----------------------------------------------------------------
-
-
-def stop_apart(script, number):
-    script.params[0].data.mul_(0.99)
-    script.last = script.values()[:72]
-    return number == (10 if script.index < 2 else 21)
-
-
-@pytest.mark.full(ci=1)
-@pytest.mark.parametrize("ssp", [0, 2])
-def test_groups_of_a_ddp_script_that_stop_at_different_steps_merge(ssp):
-    scripts = ddp(stop_apart, staleness={"ssp": ssp}, **EVEN)
-    assert "left the training loop at different steps, from 10 to 21" in warnings_of(scripts)
-    torch.testing.assert_close(final(scripts)[:72], (scripts[0].last + scripts[3].last) / 2)
-
-
-@pytest.mark.full
-def test_groups_that_stop_at_different_steps_and_need_each_other_end_with_the_cause():
-    with pytest.raises(DataError, match="has reached barrier at .* after step 10, but rank . trains on.*all_reduce"):
-        ddp(stop_apart)
-
-
-@pytest.mark.full
-def test_groups_of_a_native_script_that_stop_at_different_steps_merge():
-    scripts = native(stop_apart, **EVEN)
-    assert [len(each.history) for each in scripts] == [10, 10, 21, 21]
-    torch.testing.assert_close(final(scripts)[:72], (scripts[0].last + scripts[3].last) / 2)

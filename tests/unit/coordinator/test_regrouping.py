@@ -2,32 +2,23 @@
 
 from __future__ import annotations
 
-import dataclasses
 import random
 from collections.abc import Callable
 
 import pytest
 from cluster import Cluster, Worker
-from ranks import as_read
+from regrouping_cases import Events, coordinator, request
 
 from hpcps.coordinator.speeds import Speeds
-from hpcps.coordinator.state_machine import Coordinator, Response
-from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
+from hpcps.coordinator.state_machine import Coordinator
+from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig
 from hpcps.core.events import Event, GroupingEvent
 from hpcps.core.layout import Group, Grouping
 from hpcps.errors import DataError
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
-from hpcps.protocol.batch_messages import (
-    AssignmentRequest,
-    BarrierEnter,
-    BatchAssignment,
-    LoaderOpen,
-    RowMigrationRequest,
-)
-
-Events = list[tuple[str, dict[str, object]]]
+from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, LoaderOpen, RowMigrationRequest
 
 
 class Pairs(Regroup):
@@ -46,76 +37,6 @@ class Pairs(Regroup):
 def measured_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Speeds need no measuring."""
     monkeypatch.setattr(Speeds, "measured", property(lambda self: True))
-
-
-def coordinator(
-    num_workers: int,
-    *,
-    num_samples: int = 100_000,
-    batch: int = 8,
-    mode: str = "hybrid",
-    prior: tuple[float, ...] = (),
-    group_size: int = 0,
-    ssp: int = 0,
-    regroup: bool = True,
-    loaders: int = 1,
-    bounds: tuple[int, int] = (1, 0),
-    events: Events | None = None,
-    regroup_by: type[Regroup] = Regroup,
-) -> Coordinator:
-    config = RunConfig(
-        sync_mode=mode,
-        sync_group_size=group_size,
-        heterogeneous=True,
-        capacity=CapacityConfig(prior=prior, interval_steps=20),
-        grouping=GroupingConfig(hold_steps=20, regroup=regroup),
-        partition=PartitionConfig(min_batch_size=bounds[0], max_batch_size=bounds[1]),
-        staleness=StalenessConfig(ssp=ssp),
-    )
-    log: Events = [] if events is None else events
-    policies = dataclasses.replace(Policies.of(config), regroup=regroup_by(config.grouping, group_size))
-    made = Coordinator(config, range(1, num_workers + 1), policies, report=lambda event: log.append(as_read(event)))
-    for loader in range(loaders):
-        for rank in range(1, num_workers + 1):
-            made.on_loader(
-                LoaderOpen(rank=rank, loader=loader, num_samples=num_samples, global_batch=batch, trains=True)
-            )
-    return made
-
-
-def request(
-    rank: int,
-    index: int,
-    *,
-    epoch: int = 0,
-    loader: int = 0,
-    done: int = 0,
-    timed: tuple[float, ...] = (),
-    held: int = 0,
-    leaves: bool = False,
-    batches_per_step: int = 1,
-) -> AssignmentRequest:
-    return AssignmentRequest(
-        rank=rank,
-        loader=loader,
-        epoch=epoch,
-        index=index,
-        num_epochs=1,
-        timed=list(timed),
-        logged=[],
-        sums=[],
-        weights=[],
-        staleness=0,
-        done=done,
-        num_prefetched=held,
-        leaves=leaves,
-        batches_per_step=batches_per_step,
-    )
-
-
-def assigned(responses: list[Response]) -> list[tuple[int, int]]:
-    """The rank and the batch of each assignment."""
-    return sorted((rank, response.index) for rank, response in responses if isinstance(response, BatchAssignment))
 
 
 def measured(made: Coordinator, num_workers: int, seconds: Callable[[int], float] = lambda rank: 0.01) -> int:
@@ -461,94 +382,3 @@ def test_evaluation_does_not_affect_regrouping() -> None:
         assert isinstance(assignment, BatchAssignment)
         assert (assignment.generation, assignment.groups, assignment.count) == (0, [], 1)
     assert made._regrouping._known_generation == dict.fromkeys(range(1, 5), 0)
-
-
-# --- who is ahead --------------------------------------------------------------------------------------
-
-
-def test_the_lead_of_a_group_is_bounded() -> None:
-    made = coordinator(2, mode="async", ssp=2)
-    assert assigned(made.on_request(request(1, 0))) == [(1, 0)]
-    assert assigned(made.on_request(request(1, 1))) == [(1, 1)], "nobody else has begun"
-    assert assigned(made.on_request(request(2, 0))) == [(2, 0)]
-    assert assigned(made.on_request(request(1, 2, done=1))) == [(1, 2)]
-    assert assigned(made.on_request(request(1, 3, done=2))) == []
-    assert assigned(made.on_request(request(1, 4, done=3))) == []
-    assert assigned(made.on_request(request(2, 1))) == [(2, 1)]
-    assert assigned(made.on_request(request(2, 2, done=1))) == [(1, 3), (2, 2)]
-    assert assigned(made.on_request(request(2, 3, done=2))) == [(1, 4), (2, 3)]
-
-
-def test_a_member_gets_its_part_of_a_batch_that_was_drawn() -> None:
-    made = coordinator(4, prior=(2.0, 2.0, 1.0, 1.0), ssp=1)
-    for rank in (3, 4, 1, 2):
-        made.on_request(request(rank, 0))
-    assert assigned(made.on_request(request(1, 1))) == [(1, 1)]
-    assert assigned(made.on_request(request(2, 1))) == [(2, 1)]
-    assert assigned(made.on_request(request(1, 2, done=1))) == []
-    assert assigned(made.on_request(request(2, 2, done=1))) == []
-    assert assigned(made.on_request(request(3, 1, done=1))) == [(3, 1)], "its mate has not made the step"
-    assert assigned(made.on_request(request(4, 1, done=1))) == [(1, 2), (2, 2), (4, 1)]
-
-
-def test_a_group_without_samples_left_is_not_waited_for() -> None:
-    made = coordinator(2, mode="async", ssp=1, num_samples=16, batch=8)
-    for rank in (1, 2):
-        made.on_request(request(rank, 0))
-    assert assigned(made.on_request(request(1, 1))) == [(1, 1)]
-    assert assigned(made.on_request(request(1, 2, done=1))) == [(1, 2)], "the end"
-
-
-@pytest.mark.parametrize("leaves", [False, True])
-def test_a_worker_that_waits_or_has_left_is_not_waited_for(leaves: bool) -> None:
-    made = coordinator(2, mode="async", ssp=1)
-    for rank in (2, 1):
-        made.on_request(request(rank, 0))
-    made.on_request(request(1, 1))
-    assert assigned(made.on_request(request(1, 2, done=1))) == []
-    if leaves:
-        assert assigned(made.on_request(request(2, 1, leaves=True))) == [(1, 2), (2, 1)]
-    else:
-        assert assigned(made.on_barrier(BarrierEnter(rank=2, index=1))) == [(1, 2)]
-        assert assigned(made.on_request(request(1, 3, done=2))) == [(1, 3)]
-        made.on_barrier(BarrierEnter(rank=1, index=1))
-        assert assigned(made.on_request(request(1, 4, done=3))) == [(1, 4)], "a lead from a pause does not count"
-        assert assigned(made.on_request(request(1, 5, done=4))) == []
-        assert assigned(made.on_request(request(2, 1, done=1))) == [(1, 5), (2, 1)]
-
-
-def test_a_worker_that_starts_late_is_not_behind() -> None:
-    made = coordinator(3, mode="async", ssp=2)
-    for index in range(6):
-        for rank in (1, 2):
-            made.on_request(request(rank, index, done=index))
-    made.on_request(request(3, 0))
-    assert assigned(made.on_request(request(1, 6, done=6))) == [(1, 6)]
-    assert assigned(made.on_request(request(1, 7, done=7))) == [(1, 7)]
-    assert assigned(made.on_request(request(1, 8, done=8))) == []
-
-
-def test_the_bound_may_change_while_it_runs() -> None:
-    made = coordinator(2, mode="async", ssp=1)
-    for rank in (1, 2):
-        made.on_request(request(rank, 0))
-    made.on_request(request(1, 1))
-    for index in (2, 3, 4):
-        assert assigned(made.on_request(request(1, index, done=index - 1))) == []
-    assert assigned(made.set_ssp(3)) == [(1, 2), (1, 3)]
-    assert assigned(made.set_ssp(0)) == [(1, 4)]
-    assert assigned(made.on_request(request(1, 5, done=4))) == [(1, 5)]
-    assert assigned(made.set_ssp(1)) == []
-    assert assigned(made.on_request(request(1, 6, done=5))) == [(1, 6)], "one ahead, counted from where the bound began"
-    assert assigned(made.on_request(request(1, 7, done=6))) == []
-    assert assigned(made.on_request(request(2, 1, done=1))) == [(1, 7), (2, 1)]
-
-
-def test_a_worker_gets_the_batches_that_it_must_prefetch() -> None:
-    """Two DataLoader workers take four batches each before there is a first: nobody could begin without."""
-    made = coordinator(2, mode="async", ssp=1)
-    for index in range(5):
-        for rank in (1, 2):
-            assert assigned(made.on_request(request(rank, index, held=4))) == [(rank, index)]
-    assert assigned(made.on_request(request(1, 5, held=4))) == [(1, 5)]
-    assert assigned(made.on_request(request(1, 6, held=4, done=1))) == []

@@ -2,68 +2,25 @@
 
 from __future__ import annotations
 
-import copy
-import dataclasses
-import re
-import shutil
 import statistics
 from collections.abc import Callable
-from contextlib import nullcontext
-from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from clocks import simulate_time
+from embedding_scripts import BATCH, CLOSE, DIM, IDS, NUM_ROWS, TARGETS, WEIGHTS, Make, Net, optimizer_of
 from faults import Faults
-from ranks import Outcome, run_ranks, seeded
+from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
 from hpcps.comm.channel import Channel
-from hpcps.core.config import (
-    CheckpointConfig,
-    CompressionConfig,
-    EmulateConfig,
-    PartitionConfig,
-    RoutingConfig,
-    RunConfig,
-    TablesConfig,
-)
-from hpcps.embedding import snapshot
+from hpcps.core.config import CompressionConfig, PartitionConfig, RunConfig
 from hpcps.embedding.modules import ServerTable
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job
 from hpcps.worker.control_client import ControlClient
-
-NUM_ROWS, DIM, BATCH = 40, 5, 12
-IDS = torch.randint(NUM_ROWS, (50, 7), generator=torch.Generator().manual_seed(1))
-WEIGHTS = torch.rand(IDS.shape, generator=torch.Generator().manual_seed(2))
-TARGETS = torch.sin(IDS.sum(1).float())
-with seeded(0):
-    DENSE = nn.Sequential(nn.Linear(DIM, 8), nn.Tanh(), nn.Linear(8, 1))
-CLOSE = {"rtol": 1e-6, "atol": 1e-6}
-"""Of values of about 1. In another order of its batch, or in float64, torch differs from itself by up to 0.7 of it."""
-
-Make = Callable[..., nn.Module]
-
-
-class Net(nn.Module):
-    """A table, and something dense above it."""
-
-    def __init__(self, table: nn.Module, *, weighs: bool = False) -> None:
-        super().__init__()
-        self.table, self.weighs = table, weighs
-        self.dense = copy.deepcopy(DENSE)
-
-    def forward(self, ids: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-        found = self.table(ids, per_sample_weights=weights) if self.weighs else self.table(ids)
-        return self.dense(found.sum(1) if found.dim() == 3 else found).squeeze(1)
-
-
-def optimizer_of(kind: str, model: nn.Module) -> torch.optim.Optimizer:
-    return getattr(torch.optim, kind)(model.parameters(), lr=0.1)
 
 
 def plain(table: nn.Module, kind: str, batches: list[torch.Tensor], *, weighs: bool) -> list[torch.Tensor]:
@@ -228,43 +185,6 @@ def test_rows_are_encoded_as_a_rule_says(codec: str, error: float) -> None:
     assert torch.equal(coarse[0], whole[0])
     for mine, other in zip(coarse[1:], whole[1:], strict=True):
         assert 0 < (mine - other).abs().max() < error
-
-
-@pytest.mark.slow
-@pytest.mark.full(ci=1)
-@pytest.mark.parametrize(("mode", "memory_bytes"), [("sync", 0), ("sync", 16 << 20), ("async", 0)])
-def test_rows_migrate_from_a_server_that_becomes_slow(
-    monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int
-) -> None:
-    """From its 20th step on it takes 30 ms a KB. In one group the model learns the same as without."""
-    monkeypatch.setattr("hpcps.embedding.client._MIGRATION_FRAC", 1e-5)  # five rounds
-
-    def worker(job: Job) -> list[torch.Tensor]:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
-        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job)
-        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job)
-        for _ in job.epochs(20):
-            for (batch,) in loader:
-                optimizer.zero_grad()
-                (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
-                optimizer.step()
-        return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.dense.parameters())]
-
-    def run(*script: str) -> Outcome:
-        config = RunConfig(
-            sync_mode=mode,
-            emulate=EmulateConfig(script=script),
-            routing=RoutingConfig(interval_steps=10),
-            tables=TablesConfig(memory_bytes=memory_bytes),
-        )
-        return run_ranks(worker, num_workers=2, num_servers=2, config=config)
-
-    outcome = run("20:s1=3e4")
-    reasons = [fields["reason"] for fields in outcome.of_event("rows")]
-    assert len(reasons) >= 1
-    assert all(re.search("the new split is [5-9][0-9]%, [0-4]?[0-9]%$", reason) for reason in reasons[:1])
-    if mode == "sync":
-        torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
 
 
 @pytest.mark.slow
@@ -439,125 +359,6 @@ def test_a_table_begins_with_given_rows(frozen: bool) -> None:
     run_ranks(worker, num_workers=2, num_servers=2)
 
 
-def resume_from(job: Job, *, num_epochs: int = 2, dies_at: int = -1) -> list[torch.Tensor]:
-    """Train for some steps; the rows and all else."""
-    model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
-    optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters(), lr_decay=0.01), model, job)
-    loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(len(IDS))), BATCH, job)
-    for _ in job.epochs(num_epochs):
-        for (batch,) in loader:
-            if job.num_steps == dies_at:
-                raise InterruptedError
-            optimizer.zero_grad()
-            (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
-            optimizer.step()
-    return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.parameters())]
-
-
-@pytest.mark.slow
-def test_a_job_resumes_with_its_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With too little memory, on another number of servers, to the bit. Steps continue between two rows of a copy."""
-    monkeypatch.setattr(snapshot, "_CHUNK_BYTES", 80)
-    config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path), every="4", keep=100))
-    whole = run_ranks(resume_from, num_workers=2, num_servers=2, config=config).results[0]
-    for path in sorted(tmp_path.iterdir())[1:]:
-        shutil.rmtree(path)
-    config = dataclasses.replace(config, tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
-    for num_servers in (3, 1):
-        later = run_ranks(resume_from, num_workers=2, num_servers=num_servers, config=config).results[0]
-        torch.testing.assert_close(later, whole, rtol=0, atol=0)
-
-
-@pytest.mark.slow
-def test_a_job_that_died_resumes_with_the_tables_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    memory = tmp_path / "memory"
-    memory.mkdir()
-    monkeypatch.setattr("hpcps.checkpoint.replicas._MEMORY", memory)
-    for name in ("_REPLICA_INTERVAL_S", "_REPLICA_BACKOFF"):
-        monkeypatch.setattr(f"hpcps.checkpoint.schedule.{name}", 0.0)
-    train = partial(resume_from, num_epochs=20)
-    whole = run_ranks(train, num_workers=2, num_servers=2).results[0]
-    config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path / "saved"), every="1000", replicas=1))
-    with pytest.raises(InterruptedError):
-        run_ranks(partial(train, dies_at=90), num_workers=2, num_servers=2, config=config)
-    assert not list((tmp_path / "saved").glob("step-*[0-9]"))
-    later = run_ranks(train, num_workers=2, num_servers=2, config=config)
-    assert 0 < len([name for name, _ in later.worker_events[0] if name == "step"]) < 100
-    torch.testing.assert_close(later.results[0], whole, rtol=0, atol=0)
-
-
-def test_a_checkpoint_of_other_tables_is_refused(tmp_path: Path) -> None:
-    def worker(num_rows: int) -> Callable[[Job], None]:
-        def train(job: Job) -> None:
-            model = nn.Sequential(ht.ServerEmbedding(num_rows, 3), nn.Linear(3, 1))  # tables are found by their order
-            optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
-            loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(9)), 3, job)
-            for _ in job.epochs(1):
-                for (batch,) in loader:
-                    model(batch).sum().backward()
-                    optimizer.step()
-                    optimizer.zero_grad()
-
-        return train
-
-    checkpoint = {"dir": str(tmp_path), "every": "1"}
-    ht.run(worker(9), checkpoint=checkpoint)
-    with pytest.raises(ConfigError, match=r"its embedding tables were \[\['0', 9, 3\]\], are \[\['0', 10, 3\]\]"):
-        ht.run(worker(10), checkpoint=checkpoint)
-
-
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_table_may_have_an_optimizer_of_its_own(order: int) -> None:
-    """As people train tables by SparseAdam, and all else by Adam."""
-
-    def steps(model: Net, optimizers: list[Any], batches: list[torch.Tensor]) -> None:
-        for batch in batches:
-            for optimizer in optimizers:
-                optimizer.zero_grad()
-            (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
-            for optimizer in optimizers:
-                optimizer.step()
-
-    def made(model: Net) -> list[torch.optim.Optimizer]:
-        return [
-            torch.optim.SparseAdam([model.table.weight], lr=0.05),
-            torch.optim.Adam(model.dense.parameters(), lr=0.01),
-        ]
-
-    def worker(job: Job) -> list[torch.Tensor]:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
-        optimizers = [ht.DistributedOptimizer(each, model, job) for each in made(model)[::order]]
-        first = model.table.rows(torch.arange(NUM_ROWS))
-        own = [torch.arange(begin + job.worker_index, begin + 12, job.num_workers) for begin in range(0, 48, 12)]
-        steps(model, optimizers, own)
-        return [first, model.table.rows(torch.arange(NUM_ROWS)), *(p.detach() for p in model.dense.parameters())]
-
-    first, *got = run_ranks(worker, num_workers=2, num_servers=2).results[0]
-    model = Net(nn.Embedding.from_pretrained(first, freeze=False, sparse=True))
-    steps(model, made(model), list(torch.arange(48).split(12)))
-    torch.testing.assert_close(got, [param.detach() for param in model.parameters()], **CLOSE)
-
-
-def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path) -> None:
-    """As people keep an average of the weights, or save the whole model."""
-
-    def worker(job: Job) -> None:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
-        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
-        twin = copy.deepcopy(model)
-        model(IDS[:4], WEIGHTS[:4]).sum().backward()
-        optimizer.step()
-        assert torch.equal(twin.table.rows(IDS[0]), model.table.rows(IDS[0]))
-        torch.save(model, tmp_path / "model")
-        again = torch.load(tmp_path / "model", weights_only=False)
-        assert torch.equal(again.dense[0].weight, model.dense[0].weight)
-        assert torch.equal(again.state_dict()["table.weight"], model.table.rows(torch.arange(NUM_ROWS)))
-        with pytest.raises(ConfigError, match="belongs to no job"):
-            again(IDS[:4], WEIGHTS[:4]).sum().backward()
-
-    ht.run(worker)
-
-
 def test_waiting_for_rows_is_not_compute_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the fast workers would seem as slow as those that they wait for, and get as little."""
     wait, clock = ControlClient.wait, simulate_time(monkeypatch)
@@ -588,220 +389,7 @@ def test_waiting_for_rows_is_not_compute_time(monkeypatch: pytest.MonkeyPatch) -
     assert all(fields["rows_wait_s"] >= 100.0 for fields in fast)
 
 
-@pytest.mark.full(ci=2)
-@pytest.mark.parametrize("habit", ["scales", "accumulates", "sets to zero"])
-def test_common_script_patterns(habit: str) -> None:
-    """A loss that overflows at first; two backward calls a step; gradients that are set to zero, not to None."""
-
-    def worker(job: Job, table: nn.Module) -> list[torch.Tensor]:
-        model = Net(table)
-        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
-        for begin in range(0, 48, 12):
-            batch = torch.arange(begin + job.worker_index, begin + 12, job.num_workers)
-            optimizer.zero_grad(set_to_none=habit != "sets to zero")
-            for part in batch.chunk(2 if habit == "accumulates" else 1):
-                with job.autocast():
-                    loss = (model(IDS[part], WEIGHTS[part]).float() - TARGETS[part]).square().mean()
-                job.backward(loss)
-            optimizer.step()
-        rows = table.rows(torch.arange(NUM_ROWS)) if isinstance(table, ServerTable) else table.weight.detach()
-        return [rows, *(param.detach() for param in model.dense.parameters())]
-
-    first = torch.randn(NUM_ROWS, DIM)
-    config = RunConfig(precision=("fp16" if habit == "scales" else "fp32",))
-
-    def run(make: Make) -> list[torch.Tensor]:
-        outcome = run_ranks(lambda job: worker(job, make(first.clone(), freeze=False)), num_workers=2, config=config)
-        return outcome.results[0]
-
-    torch.testing.assert_close(run(ht.ServerEmbedding.from_pretrained), run(nn.Embedding.from_pretrained), **CLOSE)
-
-
-def test_the_rows_of_a_finished_job_are_unavailable() -> None:
-    with ht.init() as job:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, 3, sparse=True))
-        ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
-        assert not model.table.rows(torch.tensor([3])).any(), "a row for padding begins with zeros"
-    with pytest.raises(ConfigError, match="^cannot look up rows of embedding tables: the job is over"):
-        model(IDS[:4], WEIGHTS[:4])
-
-
-def test_prefetched_ids_may_be_a_superset_and_of_any_type() -> None:
-    """One table for two fields; ids that the script corrects; a table that some batches do without."""
-
-    def worker(job: Job) -> None:
-        table, other = ht.ServerEmbedding(NUM_ROWS, DIM), ht.ServerEmbedding(9, 2)
-        model = nn.ModuleList([table, other])
-        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
-        loader = ht.DistributedLoader(
-            torch.utils.data.TensorDataset(torch.arange(len(IDS))),
-            BATCH,
-            job,
-            rows=lambda batch: {table: IDS[batch[0]].int() - 1, other: IDS[batch[0]] % 9},
-        )
-        for _ in job.epochs(2):
-            for number, (batch,) in enumerate(loader):
-                optimizer.zero_grad()
-                ids = (IDS[batch] - 1).clamp(min=0)
-                loss = table(ids[:, :3]).sum() + table(ids[:, 3:]).square().sum()
-                (loss + other(IDS[batch] % 9).sum() if number % 2 else loss).backward()
-                optimizer.step()
-        assert len(job.loop.stepper.hooks[0]._rows._pending) <= 2
-
-    run_ranks(worker, num_workers=2, num_servers=2)
-
-
-def test_one_of_several_optimizers_clears_its_own_row_gradients() -> None:
-    """As where the critic of a GAN must not learn from the generator's loss."""
-
-    def steps(tables: list[nn.Module], optimizers: list[Any], batches: list[torch.Tensor]) -> None:
-        for batch in batches:
-            for optimizer in optimizers:
-                optimizer.zero_grad()
-            (tables[0](IDS[batch]) * tables[1](IDS[batch])).square().mean().backward()
-            optimizers[1].zero_grad()
-            tables[1](IDS[batch]).square().mean().backward()
-            for optimizer in optimizers:
-                optimizer.step()
-
-    first = torch.randn(2, NUM_ROWS, DIM)
-
-    def worker(job: Job) -> list[torch.Tensor]:
-        tables = [ht.ServerEmbedding.from_pretrained(rows, freeze=False) for rows in first]
-        optimizers = [ht.DistributedOptimizer(optimizer_of("SGD", table), table, job) for table in tables]
-        steps([*tables], optimizers, [torch.arange(12), torch.arange(12, 24)])
-        return [table.rows(torch.arange(NUM_ROWS)) for table in tables]
-
-    got = run_ranks(worker, num_workers=1).results[0]
-    tables = [nn.Embedding.from_pretrained(rows.clone(), freeze=False, sparse=True) for rows in first]
-    steps([*tables], [optimizer_of("SGD", table) for table in tables], [torch.arange(12), torch.arange(12, 24)])
-    torch.testing.assert_close(got, [table.weight.detach() for table in tables], **CLOSE)
-
-
-@pytest.mark.parametrize("clips", ["itself", "by a setting"])
-def test_a_gradient_with_rows_is_not_clipped(clips: str) -> None:
-    """As in torch, which cannot tell the norm of a sparse one."""
-
-    def worker(job: Job) -> None:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
-        options = {} if clips == "itself" else {"max_grad_norm": 1.0}
-        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job, **options)
-        model(IDS[:4], WEIGHTS[:4]).sum().backward()
-        with pytest.raises(ConfigError, match="^cannot clip the gradient: rows of table 'table' are part of it"):
-            optimizer.clip_grad_norm_(1.0) if clips == "itself" else optimizer.step()
-
-    ht.run(worker)
-
-
-@pytest.mark.parametrize("has_optimizer", [True, False])
-def test_a_table_that_was_frozen_at_first(has_optimizer: bool) -> None:
-    """Where no optimizer has its weight it stays as it is, as in torch."""
-
-    def worker(job: Job) -> None:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
-        model.table.weight.requires_grad = False
-        params = [*model.dense.parameters(), *([model.table.weight] if has_optimizer else [])]
-        optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(params), model, job)
-        before = model.table.rows(IDS[0])
-        model.table.weight.requires_grad = True
-        if has_optimizer:
-            with pytest.raises(ConfigError, match="^cannot train table 'table': it was frozen when"):
-                model(IDS[:4], WEIGHTS[:4])
-            return
-        model(IDS[:4], WEIGHTS[:4]).sum().backward()
-        optimizer.step()
-        assert torch.equal(model.table.rows(IDS[0]), before)
-
-    ht.run(worker)
-
-
-@pytest.mark.full(ci=2)
-@pytest.mark.parametrize("habit", ["skips a batch", "leaves an epoch", "looks up others"])
-def test_a_batch_may_have_no_use_for_the_rows_that_were_announced(habit: str) -> None:
-    def worker(job: Job) -> int:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
-        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
-        data = torch.utils.data.TensorDataset(torch.arange(len(IDS)))
-        shift = 1 if habit == "looks up others" else 0
-        loader = ht.DistributedLoader(data, 6, job, rows=lambda batch: {model.table: IDS[batch[0] - shift]})
-        for _ in job.epochs(3):
-            for number, (batch,) in enumerate(loader):
-                if habit == "skips a batch" and number == 1:
-                    continue
-                if habit == "leaves an epoch" and number == 3:
-                    break
-                model(IDS[batch], WEIGHTS[batch]).sum().backward()
-                optimizer.step()
-                optimizer.zero_grad()
-        return job.num_steps
-
-    assert run_ranks(worker, num_workers=1, num_servers=2).results[0] > 0
-
-
-def check_moves(worker: Callable[[Job], list[torch.Tensor]]) -> None:
-    """Rows leave a server that becomes slow, and the worker returns what it does without."""
-
-    def run(*script: str) -> Outcome:
-        config = RunConfig(
-            emulate=EmulateConfig(script=script), routing=RoutingConfig(interval_steps=7), optimizer_on="servers"
-        )
-        return run_ranks(worker, num_workers=2, num_servers=2, config=config)
-
-    outcome = run("5:s1=3e4")
-    assert outcome.of_event("rows")
-    torch.testing.assert_close(outcome.results[0], run().results[0], rtol=0, atol=0)
-
-
-@pytest.mark.slow
-def test_rows_move_while_gradients_are_accumulated() -> None:
-    """Over the ends of epochs, so that no batch is a good moment for all."""
-
-    def worker(job: Job) -> list[torch.Tensor]:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
-        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job)
-        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(48)), 12, job)
-        number = 0
-        for _ in job.epochs(40):
-            for (batch,) in loader:
-                number += 1
-                with optimizer.no_sync() if number % 3 else nullcontext():
-                    (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
-                if number % 3 == 0:
-                    optimizer.step()
-                    optimizer.zero_grad()
-        return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.dense.parameters())]
-
-    check_moves(worker)
-
-
 def test_options_that_servers_do_not_support_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"^cannot create a table with max_norm=1.0: it is unsupported; remove it"):
         ht.ServerEmbeddingBag(9, 2, max_norm=1.0)
     ht.ServerEmbedding(9, 2, max_norm=None, scale_grad_by_freq=False)
-
-
-def test_a_rule_may_name_a_table_of_another_optimizer() -> None:
-    def worker(job: Job) -> None:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
-        ht.DistributedOptimizer(torch.optim.Adam(model.dense.parameters()), model, job)
-        ht.DistributedOptimizer(torch.optim.SparseAdam([model.table.weight]), model, job)
-
-    run_ranks(worker, num_workers=1, config=RunConfig(compression=CompressionConfig(rules=("table.*=fp16",))))
-
-
-@pytest.mark.slow
-def test_rows_move_between_the_steps_of_two_optimizers() -> None:
-    def worker(job: Job) -> list[torch.Tensor]:
-        model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5))
-        kinds = torch.optim.SGD(model.dense.parameters(), lr=0.1), torch.optim.SparseAdam([model.table.weight], lr=0.01)
-        optimizers = [ht.DistributedOptimizer(each, model, job) for each in kinds]
-        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.arange(48)), 12, job)
-        for _ in job.epochs(20):
-            for (batch,) in loader:
-                (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
-                for optimizer in optimizers:
-                    optimizer.step()
-                    optimizer.zero_grad()
-        return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.dense.parameters())]
-
-    check_moves(worker)
