@@ -61,7 +61,7 @@ REPORTS ?= build/reports$(if $(filter rest,$(TIER)),/rest)
 # the checks that need no root and no compiler beyond that of the build
 CHECKS := lint type test-pure test-device test-scripts test-mpi test-launch test-integrations examples
 SUITES := pure device scripts mpi launch integrations generated programs package net slurm
-BENCHES := $(shell sed -nE 's/^bench-([a-z]+):.*\x23> .*/\1/p' Makefile)
+DISPATCH = tests/bench/dispatch.py --only='$(ONLY)' --programs='$(PROGRAMS_DIR)'
 COMMA := ,
 PARTS := $(subst $(COMMA), ,$(ONLY))
 COLUMNS_AWK := awk -F'|' '{ printf "%-15s %s\n", $$1, $$2 }'
@@ -69,8 +69,8 @@ export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv demo docs test test-rest coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench $(BENCHES:%=bench-%) \
-    prepare bench-verdicts gpu-compile gpu-check pictures lint format type build native examples clean .mock-device .mpi/openmpi .mpi/mpich
+.PHONY: help venv demo docs test test-rest coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench \
+    prepare gpu-compile gpu-check pictures lint format type build native examples clean .mock-device .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
 	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | $(COLUMNS_AWK)
@@ -89,45 +89,14 @@ docs: venv ## regenerate docs/reference and the README's picture
 
 bench: ## benchmarks: ONLY=race or ONLY=race,net chooses parts, ONLY=help lists them
 ifeq ($(ONLY),help)
-	@sed -nE 's/^bench-([a-z]+):.*#> /\1|/p' Makefile | $(COLUMNS_AWK)
+	@$(PYTHON) $(DISPATCH)
 else
-	$(if $(filter-out $(BENCHES),$(PARTS)),$(error cannot run ONLY=$(ONLY): need some of $(BENCHES)))
-	@$(MAKE) --no-print-directory $(addprefix bench-,$(or $(PARTS),host))
+	@targets=$$($(PYTHON) $(DISPATCH) --targets) && $(MAKE) --no-print-directory $$targets
+	@$(PY) $(DISPATCH) -- $(ARGS)
 endif
 
-bench-host: build #> one-host figures against plain torch and DDP (the default)
-	$(PY) tests/bench/bench.py
-
-bench-flights: build #> each mode against DDP on 327,346 flights and four emulated workers; 6 minutes
-	$(PY) tests/bench/flights.py $(ARGS)
-
-bench-race: build #> as root: throughput on uneven clusters against plain and tuned DDP; about two hours (ARGS=--help)
-	$(PY) tests/bench/race.py $(ARGS)
-
-bench-article: build #> as root: groups of three, the servers' optimizer and the exchange's cost against DDP; 25 minutes (ARGS=--help)
-	$(PY) tests/bench/article.py $(ARGS)
-
-bench-converge: build #> as root: time to a validation loss against DDP and its hooks (ARGS=--help)
-	$(PY) tests/bench/converge.py $(ARGS)
-
-bench-real: build $(call libraries,libraries) #> DDP, FSDP2 and TRL scripts on really unequal cores, all steps timed; an hour (HPCPS_DATA, ARGS=--help)
-	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(PY) tests/bench/real.py $(ARGS)
-
-bench-finetune: build #> distilgpt2 by an unchanged Trainer script, against torchrun; 6 minutes (HPCPS_DATA)
-	$(PY) tests/bench/finetune.py $(ARGS)
-
-bench-stale: build $(PROGRAMS_DIR)/torchft/.installed #> as root: time to a validation loss in hybrid mode, against DDP and DiLoCo; 6 hours (HPCPS_DATA, ARGS=--help)
-	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchft/site-packages $(PY) tests/bench/stale.py $(ARGS)
-
-bench-target: build #> as root: speed to a validation loss with the article's command and across two racks; an hour (HPCPS_DATA, ARGS=--help)
-	$(PY) tests/bench/stale_rows.py $(ARGS)
-
-bench-recommender: build $(PROGRAMS_DIR)/torchrec/.installed #> a DLRM of 26 tables against TorchRec, over links as root; without ARGS also files and AUC; an hour (HPCPS_DATA, ARGS=--help)
-	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchrec/site-packages $(PY) tests/bench/recommender.py $(ARGS)
-ifeq ($(ARGS),)
-	$(ONE_THREAD) $(PY) tests/bench/files.py
-	$(ONE_THREAD) $(PY) tests/bench/clicks.py
-endif
+bench-%:
+	@$(MAKE) --no-print-directory bench ONLY=$*
 
 $(PROGRAMS_DIR)/torchrec/.installed: tests/bench/recommender_torchrec.txt
 $(PROGRAMS_DIR)/torchft/.installed: tests/bench/stale_torchft.txt
@@ -135,70 +104,6 @@ $(PROGRAMS_DIR)/torchrec/.installed $(PROGRAMS_DIR)/torchft/.installed: $(INSTAL
 	rm -rf $(@D)
 	$(PY) -m pip --disable-pip-version-check install -q --no-deps --no-compile --target $(@D)/site-packages -r $(filter %.txt,$^)
 	@touch $@
-
-bench-steps: build #> the steps that local steps need to a validation loss, by groups and period; 30 minutes (HPCPS_DATA)
-	PYTHONPATH=tests/support $(ONE_THREAD) $(PY) tests/bench/steps.py $(ARGS)
-
-bench-net: build #> as root: communication alone against DDP on the same links
-	$(PY) tests/bench/net.py
-
-bench-plan: build #> as root: the forecasts of hpcps plan against the race and five drawn clusters; 80 minutes
-	$(PY) tests/bench/plan.py $(ARGS)
-
-bench-scale: build #> the coordinator with up to 10,000 simulated workers, and messages per rank; 4 minutes
-	PYTHONPATH=tests/support $(ONE_THREAD) $(PY) tests/bench/scale.py $(ARGS)
-
-bench-soak: build #> memory and descriptors during a million pushes in async mode; 10 minutes
-	$(PY) tests/bench/soak.py $(ARGS)
-
-bench-codecs: build #> codec kernels against the same operations in torch
-	$(ONE_THREAD) $(PY) tests/bench/codecs.py
-
-bench-rows: build #> embedding row kernels against the same operations in torch
-	$(PY) tests/bench/rows.py
-
-bench-chooser: build #> the codec auto against each fixed codec, on links of 50 Mb/s to 40 Gb/s; 10 minutes
-	$(PY) tests/bench/chooser.py
-
-bench-quality: build #> effect of codecs and mixed precision on model quality
-	$(PY) tests/bench/quality.py
-	$(PY) tests/bench/precision.py
-	$(PY) tests/bench/safeguards.py
-
-bench-mechanisms: build #> each mechanism on and off, three of them as root; 20 minutes (ARGS=--help)
-	PYTHONPATH=tests/support:docs $(ONE_THREAD) $(PY) tests/bench/mechanisms.py $(ARGS)
-
-bench-adaptive: build #> adaptation to changing speeds and servers; 20 minutes (HPCPS_DATA)
-	$(PY) tests/bench/adaptive.py
-
-bench-large: build #> a model of 2.2 GB in one tensor; needs 18 GB of memory
-	$(PY) -m hpcps launch -n 3 --server-num 1 tests/bench/large.py
-
-bench-embeddings: build #> server-side tables: against torch, over links (as root), cache, memory limit, 1e8 rows
-	$(PY) tests/bench/embeddings.py
-
-bench-checkpoint: build #> step time and file size with checkpoints
-	$(PY) tests/bench/checkpoint.py
-
-bench-cpu: build #> as root: CPU seconds per GB of the gradient exchange, beside gloo
-	$(PY) tests/bench/exchange_cpu.py $(ARGS)
-
-bench-loss: build .mpi/openmpi #> as root: time from the loss of a host to the next step, beside torchrun; 20 minutes
-	PYTHONPATH=$(abspath tests/support) tests/net/inside.sh openmpi 4 $(PY) tests/bench/host_loss.py $(ARGS)
-
-bench-events: build #> overhead of events, and the report of 200 ranks
-	PYTHONPATH=tests/support $(PY) tests/bench/events.py
-
-bench-diagnosis: build #> as root: the bottleneck diagnosis on jobs with one planted bottleneck each
-	$(PY) tests/bench/diagnosis.py
-
-bench-ends: build #> 200 jobs end cleanly, half of them under load; ARGS=--jobs=N for fewer
-	PYTHONPATH=$(abspath tests/support):$(abspath tests/slurm) $(PY) tests/bench/ends.py $(ARGS)
-
-bench-idle: build #> CPU use of waiting ranks
-	$(PY) tests/bench/idle.py
-
-bench-verdicts: bench-diagnosis
 
 pictures: build # report and top at 2, 8 and 200 ranks as PNG files in out/pictures, to be looked at; needs Chromium
 	$(PY) tests/support/pictures.py
