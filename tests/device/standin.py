@@ -25,7 +25,8 @@ _libraries: list[torch.library.Library] = []
 
 def build() -> Path:
     """Compile the library, unless it is there for this source and this torch."""
-    words = SOURCE.read_bytes() + SOURCE.with_name("process_group.h").read_bytes() + torch.__version__.encode()
+    sources = [SOURCE, *sorted(SOURCE.parent.glob("*.h"))]
+    words = b"".join(path.read_bytes() for path in sources) + torch.__version__.encode()
     library = BUILT / f"standin-{hashlib.sha256(words).hexdigest()[:16]}.so"
     BUILT.mkdir(parents=True, exist_ok=True)
     with open(BUILT / "lock", "w") as lock:
