@@ -42,7 +42,7 @@ _BASELINE_FLAGS = (
     "--comm-mode=auto",
 )  # fmt: skip
 _POOLED_FLAGS = (*_BASELINE_FLAGS, "--set=comm.reduce=torch", "--heterogeneous=on", "--set=capacity.compare_even=on")
-_NOTICE = "each run stops the script early; it writes its own files as usual, and must not resume from them"
+_NOTICE = "each run stops the script early; the script writes its files as usual, and must not resume from them"
 
 
 class _RunFailed(Exception):
@@ -58,10 +58,10 @@ def make_parser() -> argparse.ArgumentParser:
         everyday=("--worker-num", "--server-num", "--sync-mode", "--compression", "--loss", "--batches", "--out"),
         prog="hpcps compare",
         usage="hpcps compare [flags] script.py [arguments]",
-        description="Train the first batches of a script with equal batches on plain DDP, then with hpcps and the given"
-        " flags. Print both throughputs, what limits the gain, and whether gradients and replicas agree. With --loss,"
-        " print the launch command if they do. A script that was written for hpcps is compared with equal batches and"
-        " MPI's allreduce.",
+        description="Run the first batches of a script twice: with plain DDP, then with hpcps and the given flags."
+        " Print both throughputs, what limits the gain, and whether the gradients and the workers' models agree. With"
+        " --loss, also check that setting, and print the launch command if it is right. For a native script, the"
+        " baseline is equal batch sizes with MPI's allreduce.",
         epilog=f"{_NOTICE.capitalize()}. A script that does not import hpcps runs with --ddp.",
         allow_abbrev=False,
     )
@@ -146,8 +146,8 @@ def _compare(
     print(check_gradients(expected, found, pooled=pooled, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
     print(check_replicas(expected, found))
     if command:
-        stays_even = any(event.warning.startswith("even") for event in ours.scripts)
-        reason = "the batches were kept equal; see the warning" if stays_even else doubt(pooled or expected, found)
+        is_unbalanced = any(event.warning.startswith("even") for event in ours.scripts)
+        reason = "hpcps kept equal batch sizes; see the warning" if is_unbalanced else doubt(pooled or expected, found)
         print(f"--loss is NOT confirmed: {reason}" if reason else f"--loss is confirmed; run:\n  {command}")
     print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}")
 

@@ -92,7 +92,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     else:
         print(report(ranks, findings))
         for place in dict.fromkeys(each.optimizer_on for each in paths):
-            print(f"\nwith the optimizer on the {place}")
+            print(f"\nif the optimizer runs on the {place}, a job would choose:")
             print("\n".join(f"  {each}" for each in paths if each.optimizer_on == place))
     return 1 if findings else 0
 

@@ -349,13 +349,23 @@ class PathEvent(Event, frozen=True, kw_only=True):
     reason: str
     optimizer_on: str = ""
 
-    def __str__(self) -> str:
+    @property
+    def method(self) -> str:
+        """The chosen path, in words."""
         other = "within a host" if self.reason == ONE_HOST else "two hops"
         ways = {"rma": "one-sided pushes", "p2p": "messages between hosts", "mpi": "MPI collectives", "servers": other}
         ways["torch"] = "NCCL or gloo"
-        way = f" ({ways[self.chosen]})" if self.chosen in ways else ""
+        return ways.get(self.chosen, self.chosen)
+
+    @property
+    def evidence(self) -> str:
+        """The reason, with the measured rates."""
         rates = ", ".join(f"{name} {format_bit_rate(rate)}" for name, rate in self.bytes_per_s.items())
-        return f"{self.what}: {self.chosen}{way}: {self.reason}{f'; measured {rates}' if rates else ''}"
+        return f"{self.reason}; measured {rates}" if rates else self.reason
+
+    def __str__(self) -> str:
+        method = "" if self.method == self.chosen else f" ({self.method})"
+        return f"{self.what}: {self.chosen}{method}: {self.evidence}"
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):

@@ -23,7 +23,7 @@ def balances(run: RunEvents, diagnosis: Diagnosis) -> bool:
 def step_times(diagnosis: Diagnosis) -> str:
     """Describe how far the workers' times differ. A group's members wait for each other, so compute times tell more."""
     computes_s = [worker.compute_s for worker in diagnosis.workers]
-    text = f"{_span([worker.step_s for worker in diagnosis.workers])}, of which {_span(computes_s)} compute"
+    text = f"{_span([worker.step_s for worker in diagnosis.workers])}, of which {_span(computes_s)} is compute"
     if len(computes_s) == 1:
         return text
     return f"{text}; the longest compute time is {max(computes_s) / min(computes_s):.2f} times the shortest"
@@ -52,7 +52,7 @@ def queue_lengths(run: RunEvents, diagnosis: Diagnosis) -> str:
         busy = f", {diagnosis.busy_frac[server]:.0%} busy" if server in diagnosis.busy_frac else ""
         parts.append(f"server {server} at most {peaks[server]}{usual}{busy}")
     if len(peaks) > _MAX_SERVERS:
-        parts.append(f"{len(peaks) - _MAX_SERVERS} more with no longer queues")
+        parts.append(f"{len(peaks) - _MAX_SERVERS} more with shorter or equal queues")
     return "; ".join(parts)
 
 
@@ -62,14 +62,14 @@ def estimated_gain(run: RunEvents, diagnosis: Diagnosis) -> str:
     if len(workers) == 1:
         return "none, with one worker"
     if not balances(run, diagnosis):
-        return f"none, the batches are equal; balancing could gain up to {diagnosis.s_star:.2f} times (estimated)"
+        return f"none, batch sizes are equal; balancing could gain up to {diagnosis.s_star:.2f} times (estimated)"
     size = statistics.fmean(worker.num_samples for worker in workers)
     step_s = max(_compute_s(run, worker, size) for worker in workers) + min(worker.idle_s for worker in workers)
     equal_per_s = size * len(workers) / step_s
     return (
         f"{diagnosis.samples_per_s / equal_per_s:.2f} times, estimated from the workers' speeds"
-        f" ({diagnosis.samples_per_s:,.0f} over {equal_per_s:,.0f} samples/s); to measure it, also pass a run with"
-        " --heterogeneous off"
+        f" ({diagnosis.samples_per_s:,.0f} versus {equal_per_s:,.0f} samples/s); to measure the gain, pass a second"
+        " run made with --heterogeneous off"
     )
 
 

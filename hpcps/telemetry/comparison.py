@@ -21,8 +21,8 @@ def compare_throughput(baseline: RunEvents, ours: RunEvents, *, name: str) -> st
     Raises:
         DataError: a run has too few steps.
     """
-    (before, equal) = _measure(baseline)
-    (after, sizes) = _measure(ours)
+    before, equal = _measure(baseline)
+    after, sizes = _measure(ours)
     diagnosis = diagnose(ours)
     width = len(name)
     lines = [
@@ -30,13 +30,13 @@ def compare_throughput(baseline: RunEvents, ours: RunEvents, *, name: str) -> st
         f"{name}  {before:>10,.1f}  {equal}",
         f"{'hpcps':<{width}}  {after:>10,.1f}  {sizes}",
         "",
-        f"gain: {after / before:.2f} times the throughput ({after / before - 1:+.0%}); the workers' speeds allow"
-        f" balancing to gain {diagnose(baseline).s_star:.2f} times",
+        f"gain: {after / before:.2f} times the throughput ({after / before - 1:+.0%}); the ideal speedup from"
+        f" balancing these workers is {diagnose(baseline).s_star:.2f}",
         f"limit: {diagnosis}",
     ]
-    warnings = [event.text for event in ours.scripts if event.warning]
-    lines += [f"warning: {text}" for text in warnings]
-    if ours.runs[0].config.heterogeneous and not (ours.shares or any("balanced" in text for text in warnings)):
+    lines += [f"warning: {event.text}" for event in ours.scripts if event.warning]
+    keeps_equal_sizes = any(event.warning.startswith("even") for event in ours.scripts)
+    if ours.runs[0].config.heterogeneous and not (ours.shares or keeps_equal_sizes):
         lines.append("note: the run ended in its warm-up, before the speeds were known; raise --batches")
     return "\n".join(lines)
 
@@ -47,8 +47,8 @@ def _measure(run: RunEvents) -> tuple[float, str]:
     num_steps = min(map(len, by_rank.values()), default=0)
     if num_steps < _MIN_STEPS:
         raise DataError(
-            f"cannot compare: the script made {num_steps} steps, need at least {_MIN_STEPS}; turn off its resume"
-            " (the second run finds the first one's checkpoints), let it train for longer, or raise --batches"
+            f"cannot compare: the script made {num_steps} steps, need at least {_MIN_STEPS}; keep the script from"
+            " resuming the first run's checkpoints, let it train for longer, or raise --batches"
         )
     late = [steps[-max(2, int(len(steps) * _MEASURED_FRAC)) :] for steps in by_rank.values()]
     late = [steps[steps["num_samples"] > 0] if steps["num_samples"].any() else steps for steps in late]

@@ -25,16 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.config import CapacityConfig, RunConfig
-from hpcps.core.events import (
-    CapacityEvent,
-    ChangeEvent,
-    Event,
-    GroupingEvent,
-    OptimizerEvent,
-    RunEvent,
-    ScriptEvent,
-    SharesEvent,
-)
+from hpcps.core.events import CapacityEvent, ChangeEvent, Event, GroupingEvent, RunEvent, ScriptEvent, SharesEvent
 from hpcps.core.units import format_seconds
 from hpcps.telemetry.exchange_causes import ExchangeCauses
 from hpcps.telemetry.findings import STEP_FIELDS, Diagnosis, Finding, GroupTimes, WorkerTimes, at_common_pace
@@ -57,12 +48,12 @@ class Evidence:
         self._began_s = 0.0
         self._capacity: CapacityEvent | None = None
         self._members: tuple[tuple[int, ...], ...] = ()
-        self._slower: dict[int, tuple[float, float]] = {}
-        """By rank: its slowdown factor since the start, and the time of the last change."""
+        self._slowdowns: dict[int, float] = {}
+        """By rank: its slowdown factor since the start."""
+        self._changed_s: dict[int, float] = {}
         self._exchange = ExchangeCauses(config)
-        self._is_on_servers = False
-        self._why_even = ""
-        """Why a DDP script's batches stay even, with the remedy."""
+        self._why_equal = ""
+        """Why a DDP script keeps equal batch sizes, with the remedy."""
         self._has_later_sizes = False
         """Sizes were chosen after that warning, so it may concern an earlier loader."""
 
@@ -75,16 +66,15 @@ class Evidence:
             case CapacityEvent():
                 self._capacity = event
             case ScriptEvent() if event.warning.startswith("even"):
-                self._why_even = event.text
+                self._why_equal = event.text
                 self._has_later_sizes = False
             case SharesEvent():
                 self._has_later_sizes = True
             case GroupingEvent():
                 self._members = event.groups
-            case OptimizerEvent():
-                self._is_on_servers = event.on == "servers"
             case ChangeEvent():
-                self._slower[event.worker] = self._slower.get(event.worker, (1.0, 0.0))[0] * event.ratio, event.t_s
+                self._slowdowns[event.worker] = self._slowdowns.get(event.worker, 1.0) * event.ratio
+                self._changed_s[event.worker] = event.t_s
 
     def note_load(self, server: int, *, busy_s: float, seconds: float) -> None:
         """Record that a server was busy for ``busy_s`` of an interval."""
@@ -108,14 +98,15 @@ class Evidence:
         uneven = sum(each.speed * (group.compute_s - each.compute_s) / each.step_s for group, each in members)
         between = sum(each.speed * group.exchange_s / each.step_s for group, each in members)
         waiting = (
-            self._kept_even(workers, uneven / possible)
+            self._kept_equal(workers, uneven / possible)
             or _memory(self._capacity, uneven / possible)
             or self._straggler(groups, uneven / possible, s_star=s_star)
         )
         findings = [waiting, self._exchange.describe(groups, between / possible), *self._throttled(workers)]
         findings = [each for each in findings if each.lost_frac >= REPORTED_FRAC or each.kind == "even"]
         findings.sort(key=lambda each: -each.lost_frac)
-        is_held_back = waiting.kind in ("even", "shares", "memory") or (waiting.kind == "slowest" and _is_even(workers))
+        is_unadapted = waiting.kind == "slowest" and _has_equal_sizes(workers)
+        is_held_back = is_unadapted or waiting.kind in ("even", "shares", "memory")
         if all(each.lost_frac < BALANCED_FRAC for each in findings) and not (is_held_back and waiting in findings):
             part = f"balanced: {min(1.0, rate / possible):.0%} of"
             brief = f"{part} ideal throughput"
@@ -145,18 +136,19 @@ class Evidence:
 
     @property
     def _has_common_pace(self) -> bool:
-        return self._config.sync_mode == "hybrid" and self._config.wants_local_steps and not self._is_on_servers
+        has_local_steps = self._config.wants_local_steps and self._exchange.optimizer_on != "servers"
+        return has_local_steps and self._config.sync_mode == "hybrid"
 
-    def _kept_even(self, workers: Sequence[WorkerTimes], lost_frac: float) -> Finding | None:
+    def _kept_equal(self, workers: Sequence[WorkerTimes], lost_frac: float) -> Finding | None:
         """Describe a DDP script that hpcps does not balance, even if that costs nothing."""
-        if not self._why_even or (self._has_later_sizes and not _is_even(workers)):
+        if not self._why_equal or (self._has_later_sizes and not _has_equal_sizes(workers)):
             return None
         return Finding(
             kind="even",
             lost_frac=lost_frac,
-            brief=f"batches stay even, {lost_frac:.0%} lost to stragglers",
+            brief=f"equal batch sizes, {lost_frac:.0%} lost to stragglers",
             text=f"{lost_frac:.0%} of the throughput is lost waiting for stragglers",
-            remedy=self._why_even,
+            remedy=self._why_equal,
         )
 
     def _straggler(self, groups: Sequence[GroupTimes], lost_frac: float, *, s_star: float) -> Finding:
@@ -183,19 +175,19 @@ class Evidence:
             text = f"{text}, because all workers have the same batch size"
             remedy = f"--heterogeneous adapts the batch sizes, for up to {s_star:.2f} times the throughput"
         elif not self._config.capacity.rebalance:
-            remedy = f"capacity.rebalance=off keeps the sizes of the warm-up; switch it on, or {remedy}"
+            remedy = f"capacity.rebalance=off freezes the batch sizes after the warm-up; switch it on, or {remedy}"
         brief = f"{lost_frac:.0%} lost to straggler rank {rank}"
         return Finding(kind=kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
 
     def _throttled(self, workers: Sequence[WorkerTimes]) -> Iterator[Finding]:
         """Find workers that have slowed down. A slowdown common to all is attributed to the script instead."""
-        changes = [(worker, *self._slower.get(worker.rank, (1.0, 0.0))) for worker in workers]
-        common = max(1.0, min(ratio for _, ratio, _ in changes))
-        changes = [(worker, ratio / common, since_s) for worker, ratio, since_s in changes]
-        before = sum(worker.speed * max(1.0, ratio) for worker, ratio, _ in changes)
-        for worker, ratio, since_s in (each for each in changes if each[1] > 1):
+        common = max(1.0, min(self._slowdowns.get(worker.rank, 1.0) for worker in workers))
+        ratios = {worker.rank: self._slowdowns.get(worker.rank, 1.0) / common for worker in workers}
+        before = sum(worker.speed * max(1.0, ratios[worker.rank]) for worker in workers)
+        for worker in (each for each in workers if ratios[each.rank] > 1):
+            ratio = ratios[worker.rank]
             lost_frac = worker.speed * (ratio - 1.0) / before
-            since = format_seconds(since_s - self._began_s)
+            since = format_seconds(self._changed_s[worker.rank] - self._began_s)
             yield Finding(
                 kind="throttled",
                 lost_frac=lost_frac,
@@ -205,7 +197,7 @@ class Evidence:
             )
 
 
-def _is_even(workers: Sequence[WorkerTimes]) -> bool:
+def _has_equal_sizes(workers: Sequence[WorkerTimes]) -> bool:
     sizes = [worker.num_samples for worker in workers]
     return max(sizes) - min(sizes) < 1
 

@@ -55,7 +55,7 @@ class ExchangeCauses:
         """By rank: bandwidth to and from the servers, as measured during training."""
         self._network = NetworkEvent(links=(), hosts=())
         self._ports: dict[str, dict[str, float]] = {}
-        self._on_workers = False
+        self.optimizer_on = ""  # "workers" or "servers", once an event has told
         self._plan: ExchangeEvent | None = None
         """The plan of the two-hop exchange, which is used while the optimizer runs on the workers."""
 
@@ -67,7 +67,7 @@ class ExchangeCauses:
             case NetworkEvent():
                 self._network = event
             case OptimizerEvent():
-                self._on_workers = event.on == "workers"
+                self.optimizer_on = event.on
             case ExchangeEvent():
                 self._plan = event
             case LoadEvent():
@@ -92,7 +92,7 @@ class ExchangeCauses:
             brief = f"the optimizer takes {lost_frac:.0%}"
             text = f"{brief} of a step; a single process has no communication"
             return Finding(kind="optimizer", lost_frac=lost_frac, brief=brief, text=text)
-        if self._on_workers and len(groups) == 1:
+        if self.optimizer_on == "workers" and len(groups) == 1:
             cause = cause or self._two_hops(worst)
         else:
             cause = cause or self._server(worst, len(groups)) or self._link(worst, len(groups))
@@ -116,7 +116,7 @@ class ExchangeCauses:
                 kind = "model"
                 text = "steps are too short"
                 remedy = "use a larger global batch"
-            elif self._busy or self._on_workers:  # otherwise the cause may be a server that has not reported yet
+            elif self._busy or self.optimizer_on == "workers":  # else a server that has yet to report may be the cause
                 kind = "model"
                 text = "the model is too small to gain from more workers"
                 remedy = "use fewer workers or a larger global batch"
@@ -130,7 +130,7 @@ class ExchangeCauses:
         """Continue a remedy for a slow link, unless the job has ruled out local steps or already chooses them."""
         if not self._config.wants_local_steps:
             return f", or {_LOCAL_STEPS}"
-        return ", or raise --local-steps" if num_groups > 1 and self._on_workers else ""
+        return ", or raise --local-steps" if num_groups > 1 and self.optimizer_on == "workers" else ""
 
     def _lookups(self, group: GroupTimes) -> _Cause | None:
         """Name the lookups in embedding tables if they take at least half of the exchange."""
@@ -139,12 +139,12 @@ class ExchangeCauses:
             return None
         busy = max(self.busy_frac().values(), default=0.0)
         evidence = f": {format_seconds(wait_s)} per step"
-        remedy = "name the ids of each batch with the loader's rows=, or raise the global batch"
+        remedy = "prefetch rows with DistributedLoader(rows=...), or raise the global batch"
         if busy >= BUSY_FRAC:
             evidence += f", and a server is busy {busy:.0%} of the time"
             remedy = "add a server with --server-num"
         elif len(set(self._network.hosts)) > 1:
-            remedy = "prefetch rows with the loader's rows=, compress them (--compression), or add a server host"
+            remedy = "prefetch with DistributedLoader(rows=...), use --compression, or add a server host"
         return _Cause(kind="lookups", what="embedding lookups", evidence=evidence, remedy=remedy)
 
     def _server(self, group: GroupTimes, num_groups: int) -> _Cause | None:

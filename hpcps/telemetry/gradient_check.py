@@ -81,7 +81,7 @@ def check_gradients(
     uneven = [step for step in differences if _is_uneven(reference, ours, step)]
     worst = max(differences.values())
     steps = f"{len(differences)} step{'s' * (len(differences) > 1)}"
-    found = f"relative difference up to {worst:.1e} in {steps}, {len(uneven)} with uneven batches"
+    found = f"relative difference up to {worst:.1e} in {steps}, {len(uneven)} with unequal batch sizes"
     limit = _limit(ours)
     if worst > limit and is_lossy:
         return f"gradient: not verified ({found}); that includes the error of --compression, so compare without it"
@@ -91,7 +91,7 @@ def check_gradients(
             "the loss has the wrong weight (see --loss), or the script depends on the local batch size or draws random"
             " numbers for each batch"
             if first in uneven
-            else "its batches were even, so look for random numbers that differ between runs"
+            else "that step had equal batch sizes, so look for random numbers that differ between runs"
         )
         return f"gradient: DIFFERS ({found}), first in step {first + 1}: {cause}"
     verdict = "agrees" if worst <= _ROUNDING_FRAC else "agrees within the rounding of 16-bit or TF32 arithmetic"
@@ -104,7 +104,7 @@ def check_gradients(
         )
     if not uneven:
         lines.append(
-            "note: the compared steps were never uneven, so balancing is NOT checked; see the warnings, or raise"
+            "note: all compared steps had equal batch sizes, so balancing is NOT checked; see the warnings, or raise"
             " --batches"
         )
     return "\n".join(lines)
@@ -113,12 +113,12 @@ def check_gradients(
 def check_replicas(baseline: Sequence[Recording], ours: Sequence[Recording]) -> str:
     """Say whether all workers have had the same parameters."""
     if not ours or not all(each.replicas.size for each in ours):
-        return "replicas: not compared; that needs sync mode without --overlap, and the samples of all workers"
+        return "replicas: not compared; that needs sync mode without --overlap, and an --out that all hosts share"
     drift = _drift(ours)
     if not drift:
         return f"replicas: equal on all {len(ours)} workers"
     if _drift(baseline):
-        return f"replicas: DIFFER ({drift}), and they do with equal batches too"
+        return f"replicas: DIFFER ({drift}), and they differ with equal batches too"
     return f"replicas: DIFFER ({drift}); the update depends on the local batch size, so pass --heterogeneous off"
 
 
@@ -126,7 +126,7 @@ def doubt(reference: Sequence[Recording], ours: Sequence[Recording]) -> str:
     """Return why a run with uneven batches is not shown to equal the reference; "" if it is."""
     differences = _differences(reference, ours)
     if not any(_is_uneven(reference, ours, step) for step in differences):
-        return "no gradient of an uneven batch was compared"
+        return "no step with unequal batch sizes was compared"
     if max(differences.values()) > _limit(ours):
         return "the gradients differ"
     if not all(each.replicas.size for each in ours):
@@ -158,7 +158,7 @@ def _differences(reference: Sequence[Recording], ours: Sequence[Recording]) -> d
 
 def _obstacle(reference: Sequence[Recording], ours: Sequence[Recording]) -> str:
     if not (reference and ours):
-        return "a worker left no samples; all hosts must share --out"
+        return "a worker's recording is missing; all hosts must share --out"
     if not (reference[0].gradients.size and ours[0].gradients.size):
         return "it is sharded"
     if not _has_same_values(reference[0], ours[0], 0):
@@ -173,7 +173,7 @@ def _has_same_values(first: Recording, second: Recording, step: int) -> bool:
 
 
 def _is_uneven(reference: Sequence[Recording], ours: Sequence[Recording], step: int) -> bool:
-    """Whether a step was cut otherwise than in the reference, whose sizes differ too if there is a remainder."""
+    """Whether a step was split differently from the reference, whose sizes differ too if there is a remainder."""
     sizes = [sorted(each.sizes[step] for each in run if step < len(each.sizes)) for run in (reference, ours)]
     return sizes[0] != sizes[1] and len(set(sizes[1])) > 1
 
@@ -187,7 +187,7 @@ def _drift(run: Sequence[Recording]) -> str:
             trained = max(_norm(each - run[0].values[0]) for each in pair)
             drift_frac = _norm(pair[0] - pair[1]) / (trained or 1.0)
             if not drift_frac <= _DRIFT_FRAC:
-                return f"workers 0 and {index}, by {drift_frac:.1e} of the distance trained"
+                return f"workers 0 and {index}, by {drift_frac:.1e} of the parameters' change in training"
     return ""
 
 

@@ -19,7 +19,13 @@ MAX_DECISIONS = 25
 """The HTML report lists this many of the latest decisions of each type."""
 MAX_ROWS = 16
 """Maximum number of workers in the text report."""
-_PATH_USES = {"workers": "with the optimizer on the workers", "servers": "with pushes to the servers"}
+_PATH_USES = {
+    ("reduction", "workers"): "how workers sum their gradients",
+    ("transport", "workers"): "how gradients reach the servers that help to sum them",
+    ("reduction", "servers"): "how a sync group sums its gradients before a push",
+    ("transport", "servers"): "how pushes reach the servers",
+}
+"""By `PathEvent.what` and `PathEvent.optimizer_on`."""
 
 _STYLE = """
 body{font:16px/1.5 system-ui,sans-serif;color:#16202a;background:#fff;max-width:1080px;margin:2.5rem auto;
@@ -68,8 +74,8 @@ def _checks(judged: DiagnosedRun, runs: Sequence[DiagnosedRun]) -> list[str]:
             equal_per_s = other.diagnosis.samples_per_s
             gain = (
                 f"{own.samples_per_s / equal_per_s:.2f} times, measured against {other.name} in"
-                f" {other.run.runs[0].config.sync_mode} mode"
-                f" ({own.samples_per_s:,.0f} over {equal_per_s:,.0f} samples/s)"
+                f" {other.run.runs[0].config.sync_mode} mode ({own.samples_per_s:,.0f} versus {equal_per_s:,.0f}"
+                " samples/s)"
             )
     return [
         f"workers' step times: {step_times(own)}",
@@ -89,7 +95,7 @@ def _numbers(judged: DiagnosedRun) -> dict[str, str]:
     numbers = {
         "samples/s": f"{diagnosis.samples_per_s:,.0f}",
         "efficiency": f"{diagnosis.reached_frac:.0%}",
-        "S*": f"{diagnosis.s_star:.2f}",
+        "ideal speedup (S*)": f"{diagnosis.s_star:.2f}",
         "workers": str(len(diagnosis.workers)),
         "time with start-up": format_seconds(run.steps.t_s.max() - judged.began_s),
         "samples/s with warm-up and pauses": f"{per_s('num_samples'):,.0f}",
@@ -111,7 +117,7 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
         lines += map(str, judged.run.optimizers[-1:])
         lines += map(str, judged.run.groupings[-1:])
-        lines += (f"{_PATH_USES.get(each.optimizer_on, 'path')}, {each}" for each in paths.values())
+        lines += (f"{_PATH_USES.get(use, path.what)}: {path.method} ({path.evidence})" for use, path in paths.items())
         lines += _checks(judged, runs)
         lines.append(f"{'rank':>6} {'samples':>8} {'compute':>10} {'wait':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]

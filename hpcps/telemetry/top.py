@@ -107,7 +107,7 @@ def read_view(reader: RunReader) -> View:
 
 def _lines(run: RunEvents, diagnosis: Diagnosis) -> list[str]:
     lines = [f"also: {finding.text}" for finding in diagnosis.findings[1:3]]
-    speed = f"{diagnosis.reached_frac:.0%} of ideal throughput, S* {diagnosis.s_star:.2f}"
+    speed = f"{diagnosis.reached_frac:.0%} of ideal throughput, ideal speedup (S*) {diagnosis.s_star:.2f}"
     if run.progress:
         last = functools.reduce(lambda earlier, each: each.after(earlier), run.progress[-_NUM_LOGGED:])
         lines.append(last.line().status)

@@ -44,7 +44,7 @@ def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
     )
     assert re.search(r"^torch DDP +[\d.,]+  8:8\nhpcps +[\d.,]+  12:4$", output, re.MULTILINE), output
     assert "gain: " in output and "limit: " in output and "gradient: agrees" in output
-    assert "never uneven" not in output and "replicas: equal" in output, output
+    assert "balancing is NOT checked" not in output and "replicas: equal" in output, output
     assert "the script has ended" not in output
     assert main(["report", str(run_mpi.folder / "hpcps-compare" / "hpcps")]) == 0
     text = capsys.readouterr().out
@@ -81,13 +81,13 @@ for x, y in loader:
 def test_a_token_mean_is_checked_against_the_pooled_gradient(run_mpi, inputs, verdict):
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs=inputs)))
     assert "running equal batches, weighted by their counts" in output, output
-    assert f"gradient: {verdict}" in output and "4 with uneven batches" in output, output
+    assert f"gradient: {verdict}" in output and "4 with unequal batch sizes" in output, output
 
 
 @pytest.mark.slow
 def test_compare_says_that_a_statistic_of_the_batch_keeps_the_batches_even(run_mpi):
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs="x - x.mean(0)")))
-    assert "uses a statistic of the local batch" in output and "never uneven" in output, output
+    assert "uses a statistic of the local batch" in output and "balancing is NOT checked" in output, output
     assert "gradient: agrees" in output, output
 
 
@@ -123,7 +123,7 @@ def test_compare_prints_none_for_a_center_that_is_divided_by_the_local_size(run_
 def test_compare_takes_scripts_for_hpcps(run_mpi, name, baseline):
     output = compare(run_mpi, "--batches=12", str(ROOT / "examples" / f"{name}.py"))
     assert f"\n{baseline}  " in output and "gradient: agrees" in output, output
-    assert "never uneven" not in output and "replicas: equal" in output, output
+    assert "balancing is NOT checked" not in output and "replicas: equal" in output, output
 
 
 STEP = """
@@ -146,7 +146,7 @@ for x, y in loader:
 @pytest.mark.parametrize(("casts", "verdict"), [(False, "agrees ("), (True, "agrees within the rounding of 16-bit")])
 def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict):
     output = compare(run_mpi, run_mpi.script(HEAD + STEP.format(line="copy.deepcopy(layers)", casts=casts)))
-    assert f"gradient: {verdict}" in output and "4 with uneven batches" in output, output
+    assert f"gradient: {verdict}" in output and "4 with unequal batch sizes" in output, output
     assert "replicas: equal on all 2 workers" in output
 
 
@@ -169,4 +169,4 @@ def test_compare_ends_like_an_ordinary_run_if_the_learning_rate_follows_the_batc
 @pytest.mark.slow
 def test_compare_says_if_no_step_was_uneven(run_mpi):
     script = run_mpi.script(HEAD + "loader = [data[:8]] * 99" + LOOP.format(line="", loss=MSE))
-    assert "the compared steps were never uneven" in compare(run_mpi, "--batches=12", script)
+    assert "all compared steps had equal batch sizes" in compare(run_mpi, "--batches=12", script)

@@ -245,7 +245,7 @@ def test_local_steps_are_named_where_a_link_is_the_limit_and_they_are_not_in_use
 @pytest.mark.parametrize(
     ("wait_s", "busy_frac", "kind", "text"),
     [
-        (0.25, 0.34, "lookups", "waiting for embedding lookups: 250.0 ms per step; name the ids of each batch"),
+        (0.25, 0.34, "lookups", "waiting for embedding lookups: 250.0 ms per step; prefetch rows with"),
         (0.25, 0.8, "lookups", "250.0 ms per step, and a server is busy 80% of the time; add a server"),
         (0.05, 0.34, "server", "waiting for server 0"),
     ],

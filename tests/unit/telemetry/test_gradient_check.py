@@ -23,18 +23,18 @@ def run(gradients=(1, 1, 1), *, shift=2, values=(1, 1, 1), ends=(2, 2), is_low_p
 @pytest.mark.parametrize(
     ("ours", "text"),
     [
-        (run(), "agrees (relative difference up to 0.0e+00 in 3 steps, 1 with uneven batches)"),
+        (run(), "agrees (relative difference up to 0.0e+00 in 3 steps, 1 with unequal batch sizes)"),
         (run((1, 1, 1.01)), "first in step 3: the loss has the wrong weight"),
-        (run((1, 2, 1)), "first in step 2: its batches were even"),
+        (run((1, 2, 1)), "first in step 2: that step had equal batch sizes"),
         (run((1, 1, np.nan)), "DIFFERS"),
         (run((1, 1, 1.01), is_low_precision=True), "agrees within the rounding"),
         (run((1, 1, 1.1), is_low_precision=True), "DIFFERS"),
-        (run((1, np.inf, 0.5), is_low_precision=True), "never uneven"),
-        (run(shift=0), "never uneven"),
-        (run((1, 1, 2), values=(1, 1, 2)), "never uneven"),
+        (run((1, np.inf, 0.5), is_low_precision=True), "balancing is NOT checked"),
+        (run(shift=0), "balancing is NOT checked"),
+        (run((1, 1, 2), values=(1, 1, 2)), "balancing is NOT checked"),
         (run(values=(2, 2, 2)), "not compared; the runs start from different parameters"),
         (run(()), "not compared; it is sharded"),
-        ([], "not compared; a worker left no samples"),
+        ([], "not compared; a worker's recording is missing"),
     ],
 )
 def test_gradients(ours, text):
@@ -62,9 +62,9 @@ def test_replicas(tmp_path):
         (run(), ""),
         (run((1, 1, 1.01), is_low_precision=True), ""),
         (run((1, 1, 1.01)), "the gradients differ"),
-        (run(shift=0), "no gradient of an uneven batch was compared"),
-        (run(()), "no gradient of an uneven batch was compared"),
-        ([], "no gradient of an uneven batch was compared"),
+        (run(shift=0), "no step with unequal batch sizes was compared"),
+        (run(()), "no step with unequal batch sizes was compared"),
+        ([], "no step with unequal batch sizes was compared"),
         (run(ends=(2, 2.1)), "the replicas differ"),
     ],
 )
