@@ -3,6 +3,9 @@
 In virtual time the whole trace of each job; then a piece of job 4 as a real run of ten workers and a server, whose gain
 is set beside that of the same piece in virtual time. ``replay.py`` says how the trace is read.
 
+The trace has no unit of time, and each row is replayed as ten steps. With fewer, speeds change faster and balancing
+gains less.
+
     python tests/bench/alibaba.py [--out FOLDER] [--jobs 1,2,3,4] [--no-run]
 """
 

@@ -17,7 +17,6 @@ links' nominal rates. A figure can pass it where DDP stays further from that tha
 from __future__ import annotations
 
 import argparse
-import json
 import signal
 import statistics
 import sys
@@ -30,8 +29,8 @@ from net import Setup, open_lab, run_setups
 from race import run_once, some_of
 from race_courses import COURSES, NUM_LAYERS
 from runs import ROOT, Figure
+from storing import Store, add_store_option
 
-STORE = Path(__file__).with_name("results") / "article.json"
 NUM_NET_STEPS = 65
 PARTS = {
     "article": ("ddp", "groups", "groups-auto", "servers"),
@@ -59,7 +58,6 @@ def ideal_step_s(name: str, summed: float, *, is_balanced: bool = True, pulled: 
 class Row(NamedTuple):
     """A figure: the time of ``first`` over that of ``second``."""
 
-    label: str
     part: str
     first: str
     second: str
@@ -71,7 +69,6 @@ class Row(NamedTuple):
 DDP_S = ideal_step_s("article", sum_models(6), is_balanced=False)
 ROWS = {
     "groups": Row(
-        "`article` in groups of three: throughput / DDP's",
         "article",
         "ddp",
         "groups",
@@ -79,7 +76,6 @@ ROWS = {
         DDP_S / ideal_step_s("article", sum_models(3, 1)),
     ),
     "auto": Row(
-        "the same with `--compression auto`",
         "article",
         "ddp",
         "groups-auto",
@@ -87,7 +83,6 @@ ROWS = {
         DDP_S / ideal_step_s("article", sum_models(3, 1) / 4),
     ),
     "servers": Row(
-        "`article` with `--optimizer-on servers`",
         "article",
         "ddp",
         "servers",
@@ -95,7 +90,6 @@ ROWS = {
         DDP_S / ideal_step_s("article", sum_models(6, 2), pulled=1),
     ),
     "fast_net": Row(
-        "`fast-net`: throughput / tuned DDP's",
         "fast-net",
         "ddp-tuned",
         "lossless",
@@ -103,7 +97,6 @@ ROWS = {
         ideal_step_s("fast-net", sum_models(4)) / ideal_step_s("fast-net", sum_models(4, 1)),
     ),
     "eight": Row(
-        "eight workers that only communicate: step / DDP's",
         "eight",
         "whole",
         "ddp",
@@ -112,7 +105,6 @@ ROWS = {
         at_most=True,
     ),
     "cpu": Row(
-        "lossless exchange: CPU seconds per GB / gloo's",
         "cpu",
         "lossless",
         "gloo",
@@ -134,26 +126,27 @@ def measure(part: str, contestant: str, out: Path) -> float:
         return run_setups([setup], out.with_suffix(".log"), min_steps=NUM_NET_STEPS)[0].step_s
 
 
-def describe(row: Row, turns: list[dict[str, float]]) -> dict[str, object]:
-    """A figure as it is stored. The steps without any exchange are subtracted where they have run."""
-    pairs = [[round(turn[name] - turn.get("alone", 0.0), 4) for name in (row.first, row.second)] for turn in turns]
-    return {"label": row.label, "limit": round(row.limit, 3), "seconds": pairs}
+def ratio(row: Row, turn: Mapping[str, float]) -> float:
+    """The steps without any exchange are subtracted where they have run."""
+    alone_s = turn.get("alone", 0.0)
+    return (turn[row.first] - alone_s) / (turn[row.second] - alone_s)
 
 
-def store(figures: Mapping[str, object]) -> None:
-    """Replace some figures of the performance page."""
-    stored = json.loads(STORE.read_text()) if STORE.exists() else {}
-    STORE.write_text(json.dumps({**stored, **figures}, indent=1) + "\n")
+def stored_values(turn: Mapping[str, float]) -> dict[str, dict[str, float]]:
+    if "alone" in turn:
+        return {name: {"cpu_s": cpu_s, "exchange_s": cpu_s - turn["alone"]} for name, cpu_s in turn.items()}
+    return {name: {"step_s": step_s} for name, step_s in turn.items()}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Measure groups, the servers' optimizer and the exchange beside DDP.")
     parser.add_argument("--parts", type=some_of(PARTS), default="all", help=f"all, or of {','.join(PARTS)}")
     parser.add_argument("--runs", type=int, default=3, help="of each contestant")
-    parser.add_argument("--store", action="store_true", help=f"write the runs to {STORE.name}")
+    add_store_option(parser)
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-article", help="folder of logs and events")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
+    store = Store("article", is_on=args.store)
     found = {}
     for part in args.parts:
         turns: list[dict[str, float]] = []
@@ -162,13 +155,12 @@ def main() -> None:
             for name in PARTS[part][:: -1 if number % 2 else 1]:
                 turns[-1][name] = measure(part, name, args.out.resolve() / f"{part}-{name}-{number}")
                 print(f"{part:9} {name:12} {1e3 * turns[-1][name]:5.0f} ms", flush=True)
-            found |= {name: describe(row, turns) for name, row in ROWS.items() if row.part == part}
-            if args.store:
-                store(found)
+            found |= {name: [ratio(row, turn) for turn in turns] for name, row in ROWS.items() if row.part == part}
+            store.add(part, [(number, stored_values(turns[-1]))])
     for name in found:
         print(f"limit article_{name} {ROWS[name].limit:.2f}")
     for name, each in found.items():
-        value = statistics.median(first / second for first, second in each["seconds"])
+        value = statistics.median(each)
         print(Figure(name=f"article_{name}", value=value, bar=ROWS[name].bar, at_most=ROWS[name].at_most).line())
 
 

@@ -11,6 +11,9 @@
 Rounds are interleaved and medians are taken over them. Prints one table and one line a figure. A figure that falls
 short is printed as SHORT and does not make this program fail; a run that fails does.
 
+Hybrid mode can exceed S* because its baseline waits for all workers at each step. Bandwidth counts two workers and both
+directions.
+
     python tests/bench/bench.py [--only PART] [--rounds N] [--out FOLDER]
 """
 

@@ -1,5 +1,8 @@
 """What a checkpoint costs: steps with one in a hundred beside steps without, and its files beside plain h5py's.
 
+Where the first use of a memory page is slow, single steps are long in any run, so compare the longest steps of both
+sides.
+
 python tests/bench/checkpoint.py [--rounds N]
 """
 

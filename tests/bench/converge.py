@@ -12,7 +12,7 @@ The table has the time until the validation loss is within 1 % of the final one 
 counts from the first step, so it includes the steps in which hpcps measures speeds. The text is not part of the project
 (HPCPS_DATA); without it that task is skipped.
 
-    python tests/bench/converge.py [--tasks flights] [--seeds N] [--steps N] [--tuned] [--out FOLDER]
+    python tests/bench/converge.py [--tasks flights] [--seeds N] [--steps N] [--tuned] [--runs N] [--store]
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ from converge_tasks import SPEEDS, TASKS, TEXT
 from net import HERE, open_lab, run_hpcps, run_ranks, shape_links
 from race import HPCPS_FLAGS, LIMIT_S, some_of
 from runs import ROOT, Figure, run_program
+from storing import Round, Store, add_store_option
 
 DDP = ("ddp", "ddp-fp16", "ddp-powersgd")
+CONTESTANTS = (*DDP, "lossless", "int8")
 LOSS_BAR = 1.01
 ROUNDING_BAR_PPM = 100.0
 """Measured: DDP and hpcps below 1, the fp16 hook on the flights 85,000."""
@@ -69,12 +71,25 @@ def seconds_to(curve: Sequence[tuple[float, float]], target: float) -> float | N
     return None
 
 
+def stored_values(out: Path) -> Round:
+    """Of the first seed. A run that never reaches the loss counts with its whole time."""
+    curves = {name: torch.load(out / f"{name}-0.pt", weights_only=True)["curve"] for name in ("alone", *CONTESTANTS)}
+    target = LOSS_BAR * curves.pop("alone")[-1][1]
+    found = {}
+    for name, curve in curves.items():
+        run_s, loss = curve[-1]
+        reached_s = seconds_to(curve, target)
+        seconds = run_s if reached_s is None else reached_s
+        found[name] = {"seconds": seconds, "is_reached": reached_s is not None, "run_s": run_s, "loss": loss}
+    return found
+
+
 def judge(name: str, out: Path, num_seeds: int) -> tuple[list[str], list[Figure]]:
     """The rows of the table, and the figures."""
     runs = {path.stem: torch.load(path, weights_only=True) for path in out.glob("*.pt")}
     losses = {run: each["curve"][-1][1] for run, each in runs.items()}
     rows = [f"{name:<13}{'one process':<14}{losses['alone-0']:>11.5f}"]
-    for contestant in (*DDP, "lossless", "int8"):
+    for contestant in CONTESTANTS:
         curve = runs[f"{contestant}-0"]["curve"]
         reached_s = seconds_to(curve, LOSS_BAR * losses["alone-0"])
         reached = "never" if reached_s is None else f"{reached_s:.1f}"
@@ -95,15 +110,21 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=0, help="of a run; 0: the task's own")
     parser.add_argument("--tuned", action="store_true", help="give DDP local batch sizes in proportion to the speeds")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-converge", help="folder of logs and results")
+    parser.add_argument("--runs", type=int, default=1, help="repetitions of each task")
+    add_store_option(parser)
     args = parser.parse_args()
+    if args.store and (args.steps or args.tuned):
+        parser.error("cannot store runs with --steps or --tuned: the performance page describes the defaults")
+    store = Store("converge", is_on=args.store)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
     table = [f"{'task':<13}{'contestant':<14}{'final loss':>11}{'s to the loss':>15}{'s of the run':>14}"]
     figures: list[Figure] = []
-    for name in args.tasks:
+    for name, number in itertools.product(args.tasks, range(args.runs)):
         if name == "shakespeare" and not TEXT.exists():
             print(f"bench: {name} is skipped: there is no {TEXT}; set HPCPS_DATA", file=sys.stderr)
             continue
         run_task(name, args.out.resolve() / name, args)
+        store.add(name, [(number, stored_values(args.out.resolve() / name))])
         rows, found = judge(name, args.out.resolve() / name, args.seeds)
         table += rows
         figures += found

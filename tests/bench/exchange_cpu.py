@@ -4,6 +4,8 @@ Each side trains the same model on batches of one sample. The busy time of the w
 and the kernel's network work are included; nothing else may run. The same steps without any exchange are subtracted.
 The unit is CPU seconds per GB of one worker's gradient.
 
+These links cost CPU time per byte, so int8 can gain here although its kernels take time too.
+
     python tests/bench/exchange_cpu.py [--rounds N]
 """
 

@@ -1,5 +1,7 @@
 """Reading Parquet through the loader: against pyarrow alone, with ten times the files, and on several workers.
 
+pyarrow alone only decodes the files, and drops the result.
+
 python tests/bench/files.py [rate] [growth] [parts]
 """
 

@@ -4,7 +4,7 @@ Both sides run tests/net/surviving_script.py on three hosts with ``--nnodes 2:3`
 with its defaults, and tuned: a heartbeat each second of which six may be missed, as for hpcps, and a last call of one
 second. A side that makes no step within the limit counts with the limit.
 
-    tests/net/inside.sh openmpi 4 python tests/bench/host_loss.py [--rounds N]
+    tests/net/inside.sh openmpi 4 python tests/bench/host_loss.py [--rounds N] [--ways kill cut] [--store]
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from pathlib import Path
 from lab_hosts import bring_back, lose, wait_until
 from launching import ROOT, RunMpi
 from runs import Figure
+from storing import Store, add_store_option
 
 LAB = os.environ.get("HPCPS_NET_NAME", "hpcps")
 HOSTS = [f"{LAB}-{number}" for number in (2, 3, 4)]
 SCRIPT = str(ROOT / "tests" / "net" / "surviving_script.py")
 TUNED = "--rdzv-conf=keep_alive_interval=1,keep_alive_max_attempt=6,last_call_timeout=1"
 SIDES = ("hpcps", "torchrun", "tuned")
+WAYS = ("kill", "cut")
 LIMIT_S = 75.0
 
 
@@ -70,10 +72,15 @@ def measure(side: str, way: str) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description="The time from the loss of a host to the next step.")
     parser.add_argument("--rounds", type=int, default=3, help="losses of each kind; the median counts")
-    rounds = parser.parse_args().rounds
+    parser.add_argument("--ways", nargs="+", choices=WAYS, default=WAYS, help="kill the host, or cut its link")
+    add_store_option(parser)
+    args = parser.parse_args()
+    store = Store("loss", is_on=args.store)
     figures = []
-    for way in ("kill", "cut"):
-        runs = [{side: measure(side, way) for side in SIDES} for _ in range(rounds)]
+    for way in args.ways:
+        runs = [{side: measure(side, way) for side in SIDES} for _ in range(args.rounds)]
+        values = [{side: {"seconds": run[side], "is_reached": run[side] != LIMIT_S} for side in SIDES} for run in runs]
+        store.add(way, enumerate(values))
         times_s = {side: statistics.median(run[side] for run in runs) for side in SIDES}
         print(
             way,

@@ -6,6 +6,11 @@ the final model. A mechanism must gain 1.1 in speed in the median, or lower the 
 Devices are emulated by delays. Where they set the pace, the ranks are threads of this process, with the product's code
 on the in-process transport. Where links or cores do, they are MPI processes.
 
+Stalls (5 % of a worker's steps), round trips and the slow server are delays too. Routing samples the load every 10
+steps instead of 50. Server threads share the cores with the worker and shorten only the server's half of the step, so
+they cannot reach their limit. Without lookahead or the pull wait, the model is unstable at half the learning rate that
+is best for one process.
+
     PYTHONPATH=tests/support:docs python tests/bench/mechanisms.py [--rows speed,decay] [--seeds 1,2,3] [--store]
 """
 
@@ -13,7 +18,6 @@ from __future__ import annotations
 
 import argparse
 import copy
-import json
 import os
 import shutil
 import signal
@@ -34,13 +38,12 @@ from net import HERE, LIMIT_S, in_lab, open_lab, run_hpcps, run_ranks, shape_lin
 from performance_page import markdown_table
 from ranks import Outcome
 from ranks import run_ranks as run_threads
-from result_tables import mechanism_gains, mechanisms_table
 from runs import ROOT, Figure, launch_words, read_results, run_program
+from storing import Round, Store, add_store_option
 
 from hpcps.core.settings import Layer, resolve
 from hpcps.transport.tags import Stream, Tag
 
-STORE = HERE / "results" / "mechanisms.json"
 SPEED_BAR = 1.1
 LOSS_BAR = 1.001
 """Above 1, so that equal losses do not pass."""
@@ -94,9 +97,9 @@ def run_processes(case: Case, side: Side, arguments: list[str], log: Path) -> st
         return run_hpcps(flags, command, log, num_workers=num_workers, num_servers=work.num_servers)
 
 
-def run_pair(name: str, seed: int, out: Path) -> dict[str, Any]:
+def run_pair(name: str, seed: int, out: Path) -> Round:
     case = CASES[name]
-    pair: dict[str, Any] = {"limit": round(float(case.limit(case.work, seed)), 3)} if case.limit else {}
+    pair = {}
     for state in ("on", "off") if seed % 2 else ("off", "on"):
         side = getattr(case, state)
         if case.work.link_mbit or case.work.is_launched:
@@ -105,23 +108,28 @@ def run_pair(name: str, seed: int, out: Path) -> dict[str, Any]:
         else:
             found = run_in_process(case, side, seed).results[0]
         pair[state] = {key: round(value, 4) for key, value in found.items()}
+    if case.limit:
+        pair["on"]["limit"] = round(float(case.limit(case.work, seed)), 3)
     print(f"{name}, seed {seed}: {pair}", file=sys.stderr, flush=True)
     return pair
 
 
-def figure_of(name: str, row: dict[str, Any]) -> Figure:
+def gains(pairs: Sequence[Round], key: str) -> list[float]:
+    """For each seed, ``seconds`` or ``loss`` without the mechanism over that with it."""
+    return [pair["off"][key] / pair["on"][key] for pair in pairs if key in pair["on"]]
+
+
+def figure_of(name: str, pairs: Sequence[Round]) -> Figure:
     if CASES[name].limit is None:
-        return Figure(name=f"mechanisms_{name}_loss", value=min(mechanism_gains(row, "loss")), bar=LOSS_BAR)
-    return Figure(name=f"mechanisms_{name}", value=statistics.median(mechanism_gains(row, "seconds")), bar=SPEED_BAR)
+        return Figure(name=f"mechanisms_{name}_loss", value=min(gains(pairs, "loss")), bar=LOSS_BAR)
+    return Figure(name=f"mechanisms_{name}", value=statistics.median(gains(pairs, "seconds")), bar=SPEED_BAR)
 
 
-def store(name: str, row: dict[str, Any], path: Path = STORE) -> None:
-    """Replace the row's runs with these seeds, and its others too if the case has changed."""
-    stored = json.loads(path.read_text()) if path.exists() else {}
-    before = stored.get(name, {})
-    kept = before["seeds"] if before | {"seeds": row["seeds"]} == row else {}
-    stored[name] = row | {"seeds": kept | row["seeds"]}
-    path.write_text(json.dumps({each: stored[each] for each in CASES if each in stored}, indent=1) + "\n")
+def cells_of(pairs: Sequence[Round]) -> list[str]:
+    """Each seed's speed, limit and loss."""
+    limits = [pair["on"]["limit"] for pair in pairs if "limit" in pair["on"]]
+    columns = (gains(pairs, "seconds"), limits, [1 / gain for gain in gains(pairs, "loss")])
+    return [" ".join(f"{value:.3f}" for value in column) for column in columns]
 
 
 def main() -> None:
@@ -129,7 +137,7 @@ def main() -> None:
     usual = [name for name in CASES if name not in VARIANTS]
     parser.add_argument("--rows", default=",".join(usual), help=f"default: %(default)s; also {','.join(VARIANTS)}")
     parser.add_argument("--seeds", default="1,2,3", help="default: %(default)s")
-    parser.add_argument("--store", action="store_true", help=f"write the runs to {STORE.name}")
+    add_store_option(parser)
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-mechanisms", help="folder of the logs")
     args = parser.parse_args()
     if unknown := set(args.rows.split(",")) - CASES.keys():
@@ -137,18 +145,18 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the lab is taken down
     warm_up = Case(labels=("", "", ""), work=Workload(step_s=0.0, num_steps=3))
     run_in_process(warm_up, Side(), 0)  # the first job's imports belong to neither side
+    store = Store("mechanisms", is_on=args.store)
     rows = {}
     for name in args.rows.split(","):
         case = CASES[name]
         if case.work.link_mbit and os.geteuid():
             print(f"left out: {name}: the network lab needs root")
             continue
-        seeds = {seed: run_pair(name, int(seed), args.out.resolve()) for seed in args.seeds.split(",")}
-        rows[name] = {"labels": list(case.labels), "num_steps": case.work.num_steps, "seeds": seeds}
-        if args.store:
-            store(name, rows[name])
-    table = mechanisms_table(rows)
-    print(markdown_table(table.columns, [list(map(str, row)) for row in table.rows]))
+        pairs = {seed: run_pair(name, seed, args.out.resolve()) for seed in map(int, args.seeds.split(","))}
+        store.add(name, pairs.items(), setup={"labels": case.labels, "num_steps": case.work.num_steps}, by_seed=True)
+        rows[name] = list(pairs.values())
+    heads = ("Mechanism", "Case", "Off", "Speed, on / off", "Limit", "Loss, on / off")
+    print(markdown_table(heads, [[*CASES[name].labels, *cells_of(row)] for name, row in rows.items()]))
     print("\n".join(figure_of(name, row).line() for name, row in rows.items()))
 
 

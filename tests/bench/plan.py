@@ -10,6 +10,10 @@ that define the course, and as the fixed time of a step the real work that torch
     plan_regret         speed to a loss that the recommended mode loses to the best one, on the worst cluster; each
                         mode's measured step counts with the steps that the forecast expects it to need
 
+The model is fitted to the race's courses, so only the drawn clusters test it independently. The timed window of some
+async runs precedes their steady state, which makes the largest errors. Typed values cannot describe the real work on
+shared cores. Forecasts of local steps are not checked.
+
     python tests/bench/plan.py [--courses mixed,drawn-1] [--reuse] [--out FOLDER]
 """
 

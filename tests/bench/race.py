@@ -28,7 +28,9 @@ and ddp-fp16 is tuned DDP with torch's fp16 hook.
 A global batch ends when its last worker ends, in every mode.
 Contestants take turns, and each number is the median of the runs. By default a course runs those that its figures need.
 A figure that falls short is printed as SHORT and does not make this program fail; a run that fails does.
---store adds the runs of each finished course to results/race.json, from which ``make docs`` draws the performance page.
+
+Only on full-memory does the real work of a pass count towards its emulated time, for DDP too. With int8 the network is
+no longer the limit: 240 ms of a step are emulated, and most of the rest is real work on the shared cores.
 
     python tests/bench/race.py [--courses mixed,large] [--contestants ddp-tuned,lossless|all] [--runs N] [--store]
 """
@@ -42,18 +44,14 @@ import signal
 import statistics
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from datetime import date
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 
 from net import HERE, open_lab, run_hpcps, run_ranks, shape_links, split_racks
 from race_courses import ALL_COURSES, COURSES, TAIL_STEPS, Course
 from runs import ROOT, Figure, run_program
-
-sys.path.append(str(ROOT / "docs"))
-
-from race_results import Series, add_series
+from storing import Store, add_store_option
 
 LIMIT_S = 600.0
 HPCPS_FLAGS = {
@@ -293,19 +291,6 @@ def median_of(runs: Sequence[Result]) -> Result:
     return Result(**{name: statistics.median(getattr(run, name) for run in runs) for name in Result.__slots__})
 
 
-def series_of(course: str, found: Mapping[tuple[str, str], Sequence[Result]]) -> Series | None:
-    """The runs on a course as they are stored; None if there were none."""
-    ran = {contestant: runs for (name, contestant), runs in found.items() if name == course}
-    if not ran:
-        return None
-    return Series(
-        date=date.today().isoformat(),
-        num_runs=min(map(len, ran.values())),
-        step_ms={name: [round(run.step_s * 1e3, 1) for run in runs] for name, runs in ran.items()},
-        peak_mb={name: [round(run.peak_bytes / 1e6, 1) for run in runs] for name, runs in ran.items()},
-    )
-
-
 def render(found: Mapping[tuple[str, str], Sequence[Result]]) -> str:
     lines = [f"{'course':<12}{'contestant':<14}{'ms a batch':>11}{'peak MB':>9}{'loss':>10}  ms of each run"]
     for (course, contestant), runs in found.items():
@@ -333,9 +318,10 @@ def main() -> None:
     parser.add_argument("--contestants", type=some_of(CONTESTANTS), help=f"all, or of {','.join(CONTESTANTS)}")
     parser.add_argument("--runs", type=int, default=3, help="of each contestant on each course")
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-race", help="folder of logs and events")
-    parser.add_argument("--store", action="store_true", help="add the runs to results/race.json")
+    add_store_option(parser)
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # the lab is taken down then too
+    store = Store("race", is_on=args.store)
     found: dict[tuple[str, str], list[Result]] = {}
     for course in args.courses:
         for index in range(args.runs):
@@ -343,8 +329,7 @@ def main() -> None:
                 result = run_once(course, contestant, args.out.resolve() / f"{course}-{contestant}-{index}")
                 found.setdefault((course, contestant), []).append(result)
                 print(f"bench: {course}, {contestant}: {result.step_s * 1e3:.0f} ms", file=sys.stderr, flush=True)
-        if args.store and (series := series_of(course, found)):
-            add_series(course, series)
+                store.add(course, [(index, {contestant: asdict(result)})])
     print(render(found), end="\n\n")
     for figure in figures_of({key: median_of(runs) for key, runs in found.items()}):
         print(figure.line())

@@ -12,7 +12,10 @@ tests/programs, which make bench-real installs.
     real_CASE_vs_BASELINE   the baseline's time over hpcps', all steps
     real_CASE_parameters    the largest difference from torchrun's trained parameters in any round, in units of 1e-5
 
-    python tests/bench/real.py [--cases convnet short] [--pairs 5]
+The order alternates because the speed of shared cores drifts. hpcps's time includes the steps with equal batch sizes in
+which it checks the script and measures the workers; in runs this short they matter, most of all on fsdp.
+
+    python tests/bench/real.py [--cases convnet short] [--pairs 5] [--store]
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from runs import DATA, DDP_LAUNCHERS, ROOT, Figure, run_program
+from storing import Store, add_store_option
 
 CONTESTANTS = {
     "hpcps": ("hpcps", ""),
@@ -96,14 +100,20 @@ def run(name: str, contestant: str, *, pair: int, rival: Path | None) -> dict[st
     return result
 
 
-def measure(name: str, num_pairs: int, rival: Path | None) -> list[Figure]:
+def stored_values(steps_s: Sequence[float]) -> dict[str, float]:
+    return {f"{window}_s": mean_step_s(steps_s, window) for window in WINDOWS}
+
+
+def measure(name: str, num_pairs: int, rival: Path | None, store: Store) -> list[Figure]:
     case = CASES[name]
     speedups = {other: bar for other, bar in case.speedups.items() if rival is not None or other != "rival"}
     order = [*dict.fromkeys([case.baseline, *speedups]), "hpcps"]
-    rounds = [
-        {each: run(name, each, pair=pair, rival=rival) for each in order[:: -1 if pair % 2 else 1]}
-        for pair in range(num_pairs)
-    ]
+    rounds = []
+    for pair in range(num_pairs):
+        found = {each: run(name, each, pair=pair, rival=rival) for each in order[:: -1 if pair % 2 else 1]}
+        rounds.append(found)
+        values = {each: stored_values(result["steps_s"]) for each, result in found.items()}
+        store.add(name, [(pair, values)], setup={"script": case.script, "variables": case.variables})
 
     def ratio(one: str, other: str, window: str) -> float:
         steps_s = [(each[one]["steps_s"], each[other]["steps_s"]) for each in rounds]
@@ -130,6 +140,7 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--pairs", type=int, default=5, help="pairs of runs per case")
     parser.add_argument("--rival", type=Path, help="a Python file that patches Trainer, to race in the lora cases")
+    add_store_option(parser)
     args = parser.parse_args()
     rival = args.rival and args.rival.resolve()
     if rival is not None and not rival.is_file():
@@ -141,7 +152,8 @@ def main() -> None:
     for path in (DATA / CASES[name].data for name in args.cases):
         if not path.exists():
             sys.exit(f"bench: cannot train: there is no {path}; set HPCPS_DATA")
-    figures = [figure for name in args.cases for figure in measure(name, args.pairs, rival)]
+    store = Store("real", is_on=args.store)
+    figures = [figure for name in args.cases for figure in measure(name, args.pairs, rival, store)]
     print("\n".join(figure.line() for figure in figures))
 
 

@@ -8,7 +8,11 @@
 
 A whole run is 75 steps from the first batch, without the start of the processes. "Step" is the mean of the last 50.
 hpcps has one server besides its workers, on the same cores. Contestants take turns, and a figure is the median of the
-ratios within a turn. --store writes the finished parts to results/recommender.json, from which ``make docs`` draws.
+ratios within a turn.
+
+Memory is that of all processes at the end. On mixed, an equal batch takes the slowest worker's dense layers 420 ms, and
+the work on tables is added. DDP has all tables on every rank, with sparse gradients; a hook runs its all-reduces one at
+a time, because concurrent ones crash gloo.
 
     python tests/bench/recommender.py [--parts width-16,mixed] [--contestants hpcps,torchrec] [--runs N] [--store]
 """
@@ -28,10 +32,10 @@ from pathlib import Path
 from net import HERE, open_lab, run_hpcps, run_ranks, shape_links
 from race_courses import COURSES
 from runs import DDP_LAUNCHERS, ROOT, Figure, run_program
+from storing import Store, add_store_option
 
 LIMIT_S = 600.0
 WARMUP_STEPS = 25
-STORE = HERE / "results" / "recommender.json"
 MALLOC_SETTINGS = (f"MALLOC_MMAP_THRESHOLD_={32 << 20}", f"MALLOC_TRIM_THRESHOLD_={256 << 20}")
 """What hpcps sets for a worker with tables; the contestant torchrec-malloc gets the same."""
 SIZES = {"width-16": (20_000_000, 16), "width-64": (5_000_000, 64)}
@@ -40,8 +44,8 @@ PARTS = {
     "width-64": ("hpcps-stored", "torchrec", "hpcps", "torchrec-malloc"),
     "mixed": ("torchrec", "hpcps", "ddp"),
 }
-MAX_RUNS = {"ddp": 1, "torchrec-malloc": 2}
-"""Of the contestants that only stand beside the main comparison."""
+MAX_RUNS = {"ddp": 3, "torchrec-malloc": 3}
+"""Of the contestants that only stand beside the main comparison: the fewest that the performance page shows."""
 HOST_FIGURES = {
     "step": ("step_s", "hpcps", "torchrec", 1.0),
     "run": ("run_s", "hpcps", "torchrec", 1.0),
@@ -141,12 +145,13 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=5, help="of each contestant")
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--flags", default="", help="further flags of hpcps, for experiments")
-    choice.add_argument("--store", action="store_true", help=f"write the runs to {STORE.name}")
+    add_store_option(choice)
     parser.add_argument("--out", type=Path, default=ROOT / "out" / "bench-recommender", help="folder of the logs")
     args = parser.parse_args()
     if unknown := set(args.parts.split(",")) - PARTS.keys():
         parser.error(f"unknown parts {sorted(unknown)}; choose from {', '.join(PARTS)}")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the lab is taken down
+    store = Store("recommender", is_on=args.store)
     figures = []
     for part in args.parts.split(","):
         if part not in SIZES and os.geteuid():
@@ -154,9 +159,7 @@ def main() -> None:
             continue
         runs = run_part(part, args.contestants.split(",") if args.contestants else list(PARTS[part]), args)
         figures += figures_of(part, runs)
-        if args.store:
-            stored = json.loads(STORE.read_text()) if STORE.exists() else {}
-            STORE.write_text(json.dumps(stored | {part: runs}, indent=1) + "\n")
+        store.add(part, [(turn, {name: run}) for name in runs for turn, run in enumerate(runs[name])])
     print("\n".join(figure.line() for figure in figures))
 
 

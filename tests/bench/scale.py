@@ -15,7 +15,11 @@ Each run is a process.
 Control messages are counted in the last steps of the run. Gradient messages are counted in the real exchange plan,
 shard route and rings, for a model of 128 MiB, links of 25 Gb/s and two servers.
 
-    python tests/bench/scale.py [--workers 100,1000,1024,10000] [--modes sync,hybrid,async]
+These also grow with the job and are not simulated: each step's summary allreduce, the exchange plan and start-up
+records that every rank receives, the sums within one of several groups, the batch requests with ``cost=``, and the
+search for racks.
+
+    python tests/bench/scale.py [--workers 100,1000,1024,10000] [--modes sync,hybrid,async] [--runs N] [--store]
 """
 
 from __future__ import annotations
@@ -27,11 +31,12 @@ import resource
 import tempfile
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from runs import Figure
 from simulated_job import LINK_BYTES_PER_S, MODEL_BYTES, NUM_SERVERS, SimulatedJob
+from storing import Store, add_store_option
 
 from hpcps.core.config import RunConfig
 from hpcps.core.host_memory import frozen_heap
@@ -138,15 +143,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="The coordinator's cost for many workers.")
     parser.add_argument("--workers", default="100,1000,1024,10000")
     parser.add_argument("--modes", default="sync,hybrid,async")
+    parser.add_argument("--runs", type=int, default=1, help="repetitions of each mode and size")
+    add_store_option(parser)
     args = parser.parse_args()
+    store = Store("scale", is_on=args.store)
     print(f"{'':46}{'control messages':>20}{'gradient messages':>20}")
     print(f"mode     workers  groups  ms/step  longest  MB{'worker':>10}{'server':>10}{'worker':>10}{'server':>10}")
     figures = []
-    for mode in args.modes.split(","):
+    for number, mode in itertools.product(range(args.runs), args.modes.split(",")):
         results = {}
         for size in map(int, args.workers.split(",")):
             with multiprocessing.get_context("fork").Pool(1) as pool:
                 found = results[size] = pool.apply(run, (mode, size))
+            store.add(str(size), [(number, {mode: asdict(found)})])
             cost = f"{1e3 * found.step_s:9.1f}{1e3 * found.pause_s:9.0f}{found.grown_bytes / 1e6:4.0f}"
             counts = (
                 f"{found.worker_control:10.2f}{found.server_control:10.0f}{found.worker_data:10}{found.server_data:10}"

@@ -27,7 +27,11 @@ If a seed of A never gets there, the figure is 0. Such a seed of B counts with i
 and the figure is a lower bound. By default a course runs the contestants that its figures need, and fp16 and both peers
 where there are two racks. Results are kept by task, course, contestant and seed; the table has all that are stored.
 
+Each side's initial broadcast and hybrid mode's link measurement are not timed. --store takes all runs of the chosen
+tasks, courses and seeds that --out holds with their target, also with --judge.
+
     python tests/bench/stale.py [--tasks mnist] [--courses jitter] [--contestants hybrid] [--seeds 0,1] [--judge]
+        [--store]
 """
 
 from __future__ import annotations
@@ -40,8 +44,8 @@ import signal
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import torch
@@ -51,6 +55,7 @@ from net import HERE, in_lab, open_lab, run_hpcps, run_ranks, shape_links, split
 from race import some_of
 from runs import ROOT, Figure
 from stale_training import COURSES, MOST_STEPS, SYNC_STEPS, TASKS, score
+from storing import Store, add_store_option
 
 ARTICLE_FLAGS = "--worker_num 6 --heterogeneous --sync_mode hybrid --sync_group_size 3"
 HPCPS_FLAGS = {
@@ -101,6 +106,7 @@ class Outcome:
         step_s: mean of the whole run.
         closing_s: from the last step to the final model.
         final_frac: the validation loss of the final model over the target.
+        origin: the invocation that made the run; None if --steps changed the run or its target.
     """
 
     is_reached: bool
@@ -109,6 +115,7 @@ class Outcome:
     step_s: float
     closing_s: float
     final_frac: float
+    origin: Mapping[str, str] | None
 
 
 # --- runs --------------------------------------------------------------------------------------------
@@ -144,8 +151,10 @@ def launch(name: str, contestant: str, arguments: list[str], log: Path) -> None:
             run_ranks([(in_lab(node), 1) for node in nodes], command, log, limit_s=LIMIT_S)
 
 
-def measure(task: str, course: str, contestant: str, *, seeds: Sequence[int], num_steps: int, out: Path) -> None:
-    """Train some seeds in one launch, and store their results."""
+def measure(
+    task: str, course: str, contestant: str, *, seeds: Sequence[int], num_steps: int, out: Path, store: Store
+) -> None:
+    """Train some seeds in one launch, and keep their results in ``out``."""
     words = [str(seed) for seed in seeds]
     print(f"bench: {task}, {course}, {contestant}, seeds {','.join(words)}", file=sys.stderr, flush=True)
     folder = out / task / course
@@ -156,6 +165,8 @@ def measure(task: str, course: str, contestant: str, *, seeds: Sequence[int], nu
         for seed in seeds:
             paths = [Path(records, f"{seed}-{worker}.pt") for worker in range(len(COURSES[course].speeds))]
             result = score(task, seed, paths, by_samples=contestant in HPCPS_FLAGS)
+            if num_steps == steps_of(course, contestant):
+                result["origin"] = store.origin
             (folder / f"{contestant}-{seed}.json").write_text(json.dumps(result))
 
 
@@ -170,7 +181,8 @@ def read_outcome(folder: Path, contestant: str, seed: int, *, sync: str = "lossl
     if sync_path is None or not path.exists():
         return None
     result = json.loads(path.read_text())
-    sync_curve = json.loads(sync_path.read_text())["curve"]
+    sync_result = json.loads(sync_path.read_text())
+    sync_curve = sync_result["curve"]
     target = ROUNDING * min(loss for _, _, loss in sync_curve)
     sync_steps = seconds_to([(steps, loss) for steps, _, loss in sync_curve], target)
     num_steps = seconds_to([(steps, loss) for steps, _, loss in result["curve"]], target)
@@ -182,7 +194,20 @@ def read_outcome(folder: Path, contestant: str, seed: int, *, sync: str = "lossl
         step_s=(result["total_s"] - result["closing_s"]) / result["num_steps"],
         closing_s=result["closing_s"],
         final_frac=result["final_loss"] / target,
+        origin=result.get("origin") if "origin" in sync_result else None,
     )
+
+
+def store_outcomes(store: Store, case: str, folder: Path, runs: Iterable[tuple[str, int]], *, sync: str) -> None:
+    """Store those runs, by contestant and seed, that are in the folder and have a target."""
+    for name, seed in runs:
+        if (outcome := read_outcome(folder, name, seed, sync=sync)) is None:
+            continue
+        values = asdict(outcome)
+        if origin := values.pop("origin"):
+            store.add(case, [(seed, {name: values})], by_seed=True, origin=origin)
+        else:
+            print(f"bench: cannot store {case}, {name}, seed {seed}: run it and {sync} again, without --steps")
 
 
 def mean_of(outcomes: Sequence[Outcome], field: str) -> float:
@@ -253,7 +278,10 @@ def parse_run_arguments(parser: argparse.ArgumentParser, *, out: Path) -> argpar
     parser.add_argument("--judge", action="store_true", help="run nothing, and print the stored results")
     parser.add_argument("--lab", default="stale", help="letters and digits; labs of different names run side by side")
     parser.add_argument("--out", type=Path, default=out, help="folder of logs and results")
+    add_store_option(parser)
     args = parser.parse_args()
+    if args.store and args.steps:
+        parser.error("cannot store runs with --steps: the performance page describes the default")
     if not args.lab.isalnum():  # netns.sh would take the nodes of lab-2 for those of lab
         parser.error(f"cannot name a lab {args.lab!r}: need letters and digits only")
     os.environ["HPCPS_NET_NAME"] = args.lab
@@ -270,6 +298,7 @@ def main() -> None:
     parser.add_argument("--contestants", type=some_of(CONTESTANTS), help=f"all, or of {','.join(CONTESTANTS)}")
     args = parse_run_arguments(parser, out=ROOT / "out" / "bench-stale")
     out = args.out
+    store = Store("stale", is_on=args.store)
     for task, course in () if args.judge else itertools.product(args.tasks, args.courses):
         check_data(task)
         for name in args.contestants or needed_on(course):
@@ -277,7 +306,18 @@ def main() -> None:
                 continue
             # A DDP script trains one model per process.
             for seeds in [[seed] for seed in args.seeds] if name == "script" else [args.seeds]:
-                measure(task, course, name, seeds=seeds, num_steps=args.steps or steps_of(course, name), out=out)
+                measure(
+                    task,
+                    course,
+                    name,
+                    seeds=seeds,
+                    num_steps=args.steps or steps_of(course, name),
+                    out=out,
+                    store=store,
+                )
+    for task, course in itertools.product(args.tasks, args.courses) if args.store else ():
+        runs = itertools.product(CONTESTANTS, args.seeds)
+        store_outcomes(store, f"{course}_{task}", out / task / course, runs, sync="lossless")
     print(judge(out, tasks=args.tasks, courses=args.courses, seeds=args.seeds))
 
 

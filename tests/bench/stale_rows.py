@@ -24,22 +24,16 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from article import store
 from race import some_of
 from runs import ROOT, Figure
-from stale import LINK_FRAC, check_data, measure, parse_run_arguments, read_outcome, steps_of
+from stale import LINK_FRAC, check_data, measure, parse_run_arguments, read_outcome, steps_of, store_outcomes
 from stale_training import BATCH, COURSES, SAMPLE_S, TASKS, make_problem
+from storing import Store
 
 from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
 
 BAR = 1.3
 GROUP_SIZE = 3
-TASK_NAMES = {"shakespeare": "Shakespeare", "mnist": "MNIST"}
-LABELS = {
-    "article": "`article` in groups of three / DDP",
-    "article-auto": "`article` in groups of three with `--compression auto` / DDP",
-    "hybrid": "`two-racks`, hybrid / sync mode",
-}
 
 
 class Row(NamedTuple):
@@ -66,7 +60,7 @@ def least_step_s(row: Row) -> float:
     return max(compute_s, compute_s / 3 + sum_s, merge_s)
 
 
-def judge(name: str, out: Path, seeds: Sequence[int], *, stores: bool = False) -> tuple[str, Figure | None]:
+def judge(name: str, out: Path, seeds: Sequence[int]) -> tuple[str, Figure | None]:
     """A row's measurements and its figure, from the stored results."""
     row = ROWS[name]
     folder = out / row.task / row.course
@@ -86,9 +80,6 @@ def judge(name: str, out: Path, seeds: Sequence[int], *, stores: bool = False) -
             f" {1e3 * theirs.step_s:.0f} ms; {ours.closing_s:.2f} s to close"
         )
     lines.append(f"  limit {statistics.median(limits):.2f}, with steps of {1e3 * least_s:.0f} ms")
-    if stores:
-        label = f"speed to the loss on {TASK_NAMES[row.task]}: {LABELS[row.ours]}"
-        store({name: {"label": label, "limit": round(statistics.median(limits), 3), "seconds": pairs}})
     speeds = [theirs_s / ours_s for theirs_s, ours_s in pairs]
     return "\n".join(lines), Figure(name=f"loss_{name}", value=statistics.median(speeds), bar=BAR)
 
@@ -97,15 +88,26 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Hybrid mode's speed to sync mode's validation loss.")
     parser.add_argument("--rows", type=some_of(ROWS), default="all", help=f"all, or of {','.join(ROWS)}")
     parser.add_argument("--missing", action="store_true", help="run only what is not stored")
-    parser.add_argument("--store", action="store_true", help="write the figures to results/article.json")
     args = parse_run_arguments(parser, out=ROOT / "out" / "bench-target")
+    store = Store("target", is_on=args.store)
     rows = [ROWS[name] for name in args.rows]
     runs = dict.fromkeys((row.task, row.course, each) for row in rows for each in (row.theirs, row.ours))
     for seed, (task, course, name) in () if args.judge else itertools.product(args.seeds, runs):
         check_data(task)
         if not (args.missing and (args.out / task / course / f"{name}-{seed}.json").exists()):
-            measure(task, course, name, seeds=[seed], num_steps=args.steps or steps_of(course, name), out=args.out)
-    texts, figures = zip(*(judge(name, args.out, args.seeds, stores=args.store) for name in args.rows), strict=True)
+            measure(
+                task,
+                course,
+                name,
+                seeds=[seed],
+                num_steps=args.steps or steps_of(course, name),
+                out=args.out,
+                store=store,
+            )
+    for name, row in zip(args.rows, rows, strict=True) if args.store else ():
+        both = itertools.product((row.theirs, row.ours), args.seeds)
+        store_outcomes(store, name, args.out / row.task / row.course, both, sync=row.theirs)
+    texts, figures = zip(*(judge(name, args.out, args.seeds) for name in args.rows), strict=True)
     print(*texts, *(each.line() for each in figures if each), sep="\n")
 
 

@@ -2,23 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
-
 import pytest
-from mechanisms import STORE, figure_of, store
+from mechanisms import cells_of, figure_of
 from mechanisms_cases import CASES, VARIANTS
-from result_tables import mechanisms_table
+from stored_runs import RESULTS, read_cases
 
 from hpcps.core.settings import Layer, resolve
-
-
-def row_of(off_by_seed: dict[str, float], *, num_steps: int = 60) -> dict:
-    seeds = {
-        seed: {"limit": 2.0, "on": {"seconds": 1.0, "loss": 1.0}, "off": {"seconds": off, "loss": off}}
-        for seed, off in off_by_seed.items()
-    }
-    return {"labels": ["a", "b", "c"], "num_steps": num_steps, "seeds": seeds}
 
 
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if case.on.settings or case.off.settings])
@@ -31,7 +20,8 @@ def test_the_settings_of_the_two_sides_differ(name: str) -> None:
 
 
 def test_the_stored_rows_are_those_of_the_cases() -> None:
-    stored = {name: (tuple(row["labels"]), row["num_steps"]) for name, row in json.loads(STORE.read_text()).items()}
+    cases = read_cases(RESULTS / "mechanisms.json")
+    stored = {name: (tuple(case.setup["labels"]), case.setup["num_steps"]) for name, case in cases.items()}
     names = CASES.keys() - VARIANTS | stored.keys()
     assert stored == {name: (CASES[name].labels, CASES[name].work.num_steps) for name in names}
 
@@ -42,18 +32,8 @@ def test_a_limit(name: str, limit: float) -> None:
 
 
 def test_speed_is_judged_by_the_median_and_loss_by_the_worst_seed() -> None:
-    row = row_of({"1": 1.0, "2": 2.0, "3": 1.25})
+    on = {"seconds": 1.0, "loss": 1.0, "limit": 2.0}
+    row = [{"on": on, "off": {"seconds": off, "loss": off}} for off in (1.0, 2.0, 1.25)]
     assert figure_of("speed", row).line() == "figure mechanisms_speed 1.2500 1.1 ok"
     assert figure_of("decay", row).state == "SHORT"
-    (cells,) = mechanisms_table({"speed": row}).rows
-    assert list(map(str, cells[4:])) == ["1.25 (1.00 to 2.00)", "2.00", "0.800 (0.500 to 1.000)"]
-
-
-def test_other_seeds_stay_until_the_case_changes(tmp_path: Path) -> None:
-    path = tmp_path / "stored.json"
-    store("speed", row_of({"1": 1.0, "2": 2.0}), path)
-    store("speed", row_of({"2": 3.0}), path)
-    assert json.loads(path.read_text()) == {"speed": row_of({"1": 1.0, "2": 3.0})}
-    longer = row_of({"2": 3.0}, num_steps=90)
-    store("speed", longer, path)
-    assert json.loads(path.read_text()) == {"speed": longer}
+    assert cells_of(row) == ["1.000 2.000 1.250", "2.000 2.000 2.000", "1.000 0.500 0.800"]

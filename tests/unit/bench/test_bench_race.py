@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -12,7 +10,6 @@ from converge import seconds_to
 from race import Result, batch_seconds, figures_of, needed_on
 from race_courses import COURSES, SETTLING_STEPS
 from race_rank import lined_up
-from race_results import add_series, read_race, write_race
 
 
 def test_a_slow_warm_up_and_the_tail_do_not_count() -> None:
@@ -60,29 +57,6 @@ def test_the_fp16_hook_runs_wherever_int8_does() -> None:
     steps_s = {"int8": 0.33, "ddp-fp16": 0.3}
     results = {("mixed", name): Result(step_s=step_s, peak_bytes=1, loss=0) for name, step_s in steps_s.items()}
     assert [figure.line() for figure in figures_of(results)] == ["figure race_int8_to_hook_mixed 1.1000 1 SHORT"]
-
-
-def test_an_invocation_stores_one_series_for_each_course(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = tmp_path / "race.json"
-    write_race({}, path)
-    steps_s = (count / 10 for count in range(1, 100))
-    monkeypatch.setattr(race, "run_once", lambda *_: Result(step_s=next(steps_s), peak_bytes=3e8, loss=0))
-    monkeypatch.setattr(race, "add_series", partial(add_series, path=path))
-    monkeypatch.setattr(race.signal, "signal", lambda *_: None)
-    for flags in (
-        "--courses mixed,article --contestants ddp,int8 --runs 2 --store",
-        "--courses mixed --contestants ddp,ddp --runs 1 --store",
-        "--courses mixed --contestants torchrun --store",
-        "--courses mixed --contestants ddp",
-    ):
-        monkeypatch.setattr(sys, "argv", ["race.py", *flags.split()])
-        race.main()
-    stored = read_race(path)
-    assert {course: [(each.num_runs, each.step_ms) for each in series] for course, series in stored.items()} == {
-        "mixed": [(2, {"ddp": [100, 300], "int8": [200, 400]}), (1, {"ddp": [900]})],
-        "article": [(2, {"ddp": [500, 700], "int8": [600, 800]})],
-    }
-    assert stored["article"][0].peak_mb == {"ddp": [300, 300], "int8": [300, 300]}
 
 
 @pytest.mark.parametrize(("target", "seconds"), [(5.0, 0.0), (3.0, 1.0), (1.5, 4.0), (0.5, None)])
