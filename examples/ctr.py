@@ -1,8 +1,8 @@
 """Will this advertisement be clicked? A DeepFM on clicks in Criteo's format, with its embedding tables on the servers.
 
-A row has a click (0 or 1), 13 counts and 26 categories; any but the click may be empty. Every tenth row is for the
-test. Without files, clicks are drawn from a model with pairwise interactions, which a logistic regression (--linear)
-cannot learn. It needs pip install 'hpcps[files]'.
+A row has a click (0 or 1), 13 counts and 26 categories; any but the click may be empty. Every tenth row is a test
+row. Without files, clicks are drawn from a model with pairwise interactions, which a logistic regression (--linear)
+cannot learn. The example needs pip install 'hpcps[files]'.
 
     hpcps launch -n 4 --server-num 2 examples/ctr.py
     hpcps launch -n 4 --server-num 2 examples/ctr.py --data train.txt --batch 4096
@@ -36,7 +36,7 @@ def open_clicks(paths: Path | list[Path]) -> ht.FileDataset:
 
 
 def to_ids(batch: dict[str, torch.Tensor]) -> tuple[torch.Tensor, torch.Tensor]:
-    """An id for each field's value, and the clicks. A count stands for its sign and its number of binary digits."""
+    """Return an id for each field's value, and the clicks. Counts are bucketed by sign and power of two."""
     counts = batch["counts"].trunc()
     buckets = (1 + 2 * counts.frexp().exponent + (counts < 0)).masked_fill(counts.isnan(), 0)
     values = torch.cat([buckets, batch["words"]], dim=1)
@@ -80,7 +80,7 @@ def main() -> None:
     parser.add_argument("--data", type=Path, nargs="+", help="files or folders: TSV or CSV, plain or .gz, or Parquet")
     parser.add_argument("--samples", type=int, default=200_000, help="synthetic lines to generate without a file")
     parser.add_argument("--batch", type=int, default=512, help="global batch size")
-    parser.add_argument("--linear", action="store_true", help="a logistic regression, to compare with")
+    parser.add_argument("--linear", action="store_true", help="train a logistic regression as a baseline")
     args = parser.parse_args()
     with hpcps.init() as job, tempfile.TemporaryDirectory() as folder:
         train_set, test_set = open_clicks(args.data or draw_clicks(Path(folder), args.samples)).split(10)

@@ -28,11 +28,11 @@ import hpcps.torch as ht
 
 DEEP = ("carrier", "origin", "dest", "tailnum", "hour", "flight", "date")
 WIDE = (("date", "origin", "hour"), ("date", "origin"), ("date", "carrier"), ("date", "dest"))
-DIM = 8  # of each embedding; 4 and 16 gave the same test AUC within 0.002
+DIM = 8  # width of each embedding; 4 and 16 gave the same test AUC within 0.002
 
 
 class WideAndDeep(nn.Module):
-    """One weight for each cross, plus a small network over the embedded columns."""
+    """One weight for each feature cross, plus a small network over the embedded columns."""
 
     def __init__(self, num_deep_rows: int, num_wide_rows: int) -> None:
         super().__init__()

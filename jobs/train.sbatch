@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Workers and servers on nodes of one partition. Before its time limit and on preemption the job saves a checkpoint,
-# requeues itself, and resumes. A DDP script saves and loads its own checkpoints.
+# Workers and servers on nodes of one partition. A native script is checkpointed, requeued and resumed at the time
+# limit and on preemption. A DDP script must save and load its own checkpoints.
 #   sbatch [--nodes=4 ...] jobs/train.sbatch [flags of hpcps launch] train.py [arguments]
 #SBATCH --job-name=hpcps
 #SBATCH --nodes=2

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A heterogeneous job: servers on a CPU node (the first component), workers on two kinds of GPU nodes. Like
-# train.sbatch, it checkpoints, requeues and resumes. Without --gpu-bind=none Slurm hides the other tasks' GPUs,
+# A heterogeneous job: servers on a CPU node (the first component), workers on two kinds of GPU nodes. The job
+# is requeued as train.sbatch describes. Without --gpu-bind=none Slurm hides the other tasks' GPUs,
 # and NCCL cannot reach them.
 #   sbatch jobs/train_het.sbatch [flags of hpcps launch] train.py [arguments]
 #SBATCH --job-name=hpcps

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Six workers on GPUs of two kinds and two servers on CPU nodes, in hybrid mode with groups of three. Slurm chooses the
-# hosts, so there are no endpoints. Like train.sbatch, it checkpoints, requeues and resumes.
+# hosts, so there are no endpoints. The job is requeued as train.sbatch describes.
 #   sbatch jobs/train_hybrid.sbatch [flags of hpcps launch] train.py [arguments]
 #   hpcps report hpcps-run-JOBID
 #SBATCH --job-name=hpcps

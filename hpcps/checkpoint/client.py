@@ -151,7 +151,7 @@ class CheckpointClient(LoopHooks):
         path = self.config.start_from
         if path and not self._has_resumed and self.state is not None and self.state is not self._warm_state:
             if self.state.num_steps:
-                raise ConfigError(f"cannot start from {path}: the job trains already; call job.checkpoint() earlier")
+                raise ConfigError(f"cannot start from {path}: training has begun; call job.checkpoint() earlier")
             self._loop.before_collective("starts from another job")
             self.state.start_from(path)
             self._warm_state = self.state

@@ -171,18 +171,24 @@ class NewDataCheck:
         is_new = verdict is Verdict.NEW and index in self._loaders and self._saved["worker"] == self._worker
         if is_new or (verdict >= Verdict.RANDOM and self._inputs and self._inputs.changed_file(only_large=True)):
             raise DataError(
-                f"cannot resume in the middle of an epoch of loader {index}: it has other samples than when the job was"
-                f" saved, of which the first would be skipped; {self._remedy()}. To resume anyway, pass"
+                f"cannot resume in the middle of an epoch of loader {index}: it has other samples than when the job"
+                f" was saved, so its first samples would be skipped; {self._remedy()}. To resume anyway, pass"
                 " check_samples=False to the loader"
             )
         if differs or verdict is Verdict.SAME:  # `DataRecord` reports the former
             return
         if verdict >= Verdict.RANDOM:
-            self._warn(f"loader {index} has other samples than before, perhaps by chance; the resume skips its start")
+            self._warn(
+                f"loader {index} has other samples than before, perhaps by chance; the job resumes at the saved"
+                " position"
+            )
         elif verdict is Verdict.SAMPLED:
             self._say(f"the data of loader {index} agrees with the checkpoint's, but only in a spot check")
         else:
-            self._say(f"the data of loader {index} is not compared with the checkpoint's; the resume skips its start")
+            self._say(
+                f"the data of loader {index} is not compared with the checkpoint's; the job resumes at the saved"
+                " position"
+            )
 
     def _on_next_epoch(self, index: int, verdict: Verdict) -> None:
         if verdict >= Verdict.RANDOM and not self._differs(index):

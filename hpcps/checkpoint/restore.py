@@ -42,9 +42,9 @@ def open_for_job(path: Path, job: JobDescription) -> CheckpointReader:
     if wrong:
         more = f" and {len(wrong) - _MAX_LISTED} more" if len(wrong) > _MAX_LISTED else ""
         raise ConfigError(
-            f"cannot resume from {path}: it belongs to another job: {', '.join(wrong[:_MAX_LISTED])}{more};"
-            " build the model and optimizer as when it was saved, or use another directory; there --start-from"
-            f" {path.parent} loads what fits"
+            f"cannot resume from {path}: it belongs to another job: {', '.join(wrong[:_MAX_LISTED])}{more}; build the"
+            f" model and optimizer as when it was saved, or use another directory and add --start-from {path.parent}"
+            " to load the tensors that match"
         )
     reader = open_checkpoint(path)
     reader.arrays(0)  # holds the workers' script state

@@ -111,7 +111,7 @@ def _differ(old: Array, new: Array) -> Array:
 
 
 def _windows(patches: Sequence[Patch], dim: int) -> Iterator[list[Patch]]:
-    """Cut all patches at the same ids. The parts of one range have at most two chunks of rows together."""
+    """Split all patches at the same ids. The parts of one range have at most two chunks of rows together."""
     arrays = [ids for patch in patches for ids in patch.id_arrays if ids.size]
     if not arrays:
         return

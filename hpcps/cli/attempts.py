@@ -159,7 +159,7 @@ class _Hosts:
             return False
         self._alive = self._monitor.alive()
         if not self._monitor.hostnames:
-            _say("cannot check the hosts: no process could be started on them beside the job; assuming that all work")
+            _say("cannot check the hosts: no extra process could be started on them; assuming that all hosts work")
             self._alive = list(self._request.hosts)
         lost = [host for host in (self._moved or self._first).ranks_by_host if host not in self._alive]
         if lost:

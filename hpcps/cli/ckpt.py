@@ -64,7 +64,7 @@ def _add_increments(export: argparse.ArgumentParser, apply: argparse.ArgumentPar
         nargs="+",
         action="extend",
         type=user_path,
-        help=f"write an increment: of embedding tables, only the rows changed or evicted since {chain}",
+        help=f"write an increment, with only the table rows changed or evicted since these files: {chain}",
     )
     apply.set_defaults(run=_apply)
     apply.add_argument("files", metavar="FILE", nargs="+", type=user_path, help=chain)
@@ -122,7 +122,7 @@ def _export(options: argparse.Namespace) -> int:
     out = options.out
     _check_out(out, _SUFFIXES[:1] if options.since else _SUFFIXES, overwrites=options.force)
     if any(out.resolve() == each.resolve() for each in options.since or ()):
-        raise StorageError(f"cannot export to {out}: the increment is useless without that file; give another name")
+        raise StorageError(f"cannot export to {out}: the increment needs that file as its base; give another name")
     from hpcps.checkpoint.directory import newest_checkpoint
     from hpcps.checkpoint.export import insert_tables, read_states, seeded_tables, write_states
     from hpcps.checkpoint.increments import write_increment

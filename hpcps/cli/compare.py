@@ -91,7 +91,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     with run.report_once(is_rank=hint is not None and hint.size != 1):
         if hint is not None and hint.size != 1:
             raise LaunchError(
-                f"cannot compare under {hint.launcher}: it starts two jobs itself; leave the launcher out"
+                f"cannot compare under {hint.launcher}: hpcps compare starts its own jobs; leave the launcher out"
             )
         request = read_request(make_parser(), arguments, environ)
     options = make_parser().parse_args(request.flags)

@@ -38,8 +38,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="hpcps demo",
         description="Train a small network on handwritten digits with torch DDP and in each mode of hpcps, print one"
-        " table and write a report. Without a launcher, it emulates four uneven workers on this host. Under mpirun or"
-        " srun it uses the job's hosts at their real speeds, with one rank as the server.",
+        " table and write a report. Without a launcher, the demo emulates four workers of different speeds on this"
+        " host. Under mpirun or srun, the demo uses the job's hosts at their real speeds, with one rank as the server.",
         allow_abbrev=False,
     )
     parser.add_argument(
@@ -167,7 +167,14 @@ def _table(results: Mapping[str, Result], speeds: Sequence[float]) -> str:
         note = "Real worker speeds. The model is tiny, so latency counts more here than in a real job."
     timing = "Throughput is measured after the warm-up; the total time includes it."
     return "\n".join(
-        ["", *lines, "", note, timing, "Stale gradients need more steps to a loss, so begin with sync mode."]
+        [
+            "",
+            *lines,
+            "",
+            note,
+            timing,
+            "Begin with sync mode: the other modes may need more steps to reach the same loss.",
+        ]
     )
 
 

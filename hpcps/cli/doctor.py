@@ -46,7 +46,7 @@ def make_parser() -> argparse.ArgumentParser:
         prog="hpcps doctor",
         usage="hpcps doctor [flags]\n       mpirun ... hpcps doctor [flags]\n       srun ... hpcps doctor [flags]",
         description="Check that all hosts are set up to train together, and print a fix for each problem.",
-        epilog="It checks the directories that the flags name. Exit code 0: no problems.",
+        epilog="Directories given by flags are checked too. The exit code is 0 if there is no problem.",
         allow_abbrev=False,
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object: is_well, findings, ranks, paths")
@@ -240,7 +240,7 @@ def _collect_together(
 
 
 def _try_paths(world: World, config: RunConfig, ranks: list[RankHealth]) -> tuple[list[RankHealth], list[PathEvent]]:
-    """Run a job's start-up trials if the software works on all ranks; an error is a finding. Collective: all ranks."""
+    """Run a job's start-up measurements if the software works on all ranks; an error is a finding. Collective."""
     if any(rank.errors or rank.versions != ranks[0].versions for rank in ranks):
         return ranks, []
     from hpcps.cli.path_trials import try_paths

@@ -46,8 +46,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser = TieredParser(
         prog="hpcps launch",
         usage="hpcps launch [flags] script.py [arguments]\n       hpcps launch [flags] -m module [arguments]",
-        description="Start a training script on several ranks: with srun in a Slurm allocation, else with mpirun."
-        " Without a count of workers or ranks, it starts one worker per GPU. The script may be a console script.",
+        description="Start a training script on several ranks: with srun in a Slurm allocation, else with mpirun. By"
+        " default, each GPU gets one worker. The script may also be a command that pip has installed.",
         epilog="Flags accept _ in place of -. Arguments after the script are passed to the script.",
         allow_abbrev=False,
     )
@@ -57,7 +57,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--restarts",
         metavar="N",
-        help="restart a failed job up to N times, without hosts that were lost; it resumes from its checkpoints",
+        help="restart a failed job up to N times, without lost hosts; a DDP script must load its own checkpoint",
     )
     parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
     parser.add_argument("--requeue", action="store_true", help="requeue the Slurm job after it checkpoints and stops")

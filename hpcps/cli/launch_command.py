@@ -222,10 +222,12 @@ def _endpoints(config: RunConfig, num_ranks: int) -> tuple[str, ...]:
     num_servers = min(config.server_num, num_ranks)
     num_workers = num_ranks - num_servers
     for role, given, count in (("server", servers, num_servers), ("worker", workers, num_workers)):
-        if not 1 <= len(given) <= count:
+        if not given:
+            raise ConfigError(f"cannot place the {role}s: workers and servers both need hosts; add --{role}-endpoints")
+        if len(given) > count:
             raise ConfigError(
-                f"cannot place {count} {role}s: got {len(given)} {role}_endpoints, need 1 to {count} where the other"
-                f" role has endpoints; correct --{role}-endpoints or --{role}-num"
+                f"cannot place the {role}s: got {len(given)} endpoints, need at most one per {role} ({count});"
+                f" shorten --{role}-endpoints or raise --{role}-num"
             )
     return (
         *itertools.islice(itertools.cycle(servers), num_servers),

@@ -1,4 +1,4 @@
-"""Runs, for ``hpcps doctor``, the start-up trials with which a job chooses its transport and reduction."""
+"""Runs, for ``hpcps doctor``, the start-up measurements with which a job chooses its transport and reduction."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
         client.leave()
     num_working = len(roles.workers) if world.rank in roles.servers else 0
     while num_working:  # as in a job, the workers report each choice to the first server
-        channel.wait(lambda: channel.num_events > 0, "the trials of the workers")
+        channel.wait(lambda: channel.num_events > 0, "the workers to measure the transports")
         messages = [decode_control(each.data) for each in channel.take() if isinstance(each, Control)]
         events += [
             each.event for each in messages if isinstance(each, DecisionReport) and isinstance(each.event, PathEvent)

@@ -17,8 +17,8 @@ def make_parser() -> argparse.ArgumentParser:
 
     parser = argparse.ArgumentParser(
         prog="hpcps plan",
-        description="Forecast the throughput of DDP and of each mode, from a probe, a run or typed values. Typed"
-        " values replace measured ones.",
+        description="Forecast the throughput of DDP and of each mode, from a probe, an earlier run or the flags below."
+        " Flags override measured values.",
         epilog="Example: hpcps plan --speeds 8x3:16x1 --workers-per-host 4 --links 25Gb/s --model-size 500MB"
         " --sample-time 15ms --global-batch 1024",
         allow_abbrev=False,
@@ -28,7 +28,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     for name, flag in FLAGS.items():
         parser.add_argument(name, metavar=flag.example, help=flag.help)
-    parser.add_argument("--ddp", action="store_true", help="the script was written for torchrun: no async mode")
+    parser.add_argument("--ddp", action="store_true", help="forecast for a DDP script, which cannot use async mode")
     parser.add_argument("--json", action="store_true", help="print the forecast as JSON")
     return parser
 

@@ -30,7 +30,7 @@ _FORCED_FLAGS = (
     "--sync-mode=sync", "--checkpoint-dir=", "--fault-tolerant=off", "--tensorboard=", "--prometheus=",
 )  # fmt: skip
 """These override the user's flags, so that probing the command line of a real run leaves its files untouched."""
-_NOTICE = "the script stops after its warm-up; files that it writes itself until then are written as usual"
+_NOTICE = "the script stops after its warm-up; until then it writes its own files as usual"
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -40,7 +40,7 @@ def make_parser() -> argparse.ArgumentParser:
         prog="hpcps probe",
         usage="hpcps probe [flags] script.py [arguments]",
         description="Train about forty batches in sync mode, print throughput, bandwidth and memory use, and save them"
-        " as profile.json in --out. Runs as one process, on ranks that it launches, or under mpirun or srun.",
+        " as profile.json in --out. The probe can start its own ranks, or run under mpirun or srun.",
         epilog=f"Checkpoints and --log-dir are not touched. {_NOTICE.capitalize()}.",
         allow_abbrev=False,
     )
@@ -104,4 +104,4 @@ def _print_profile(directory: Path, *, began_s: float) -> None:
     path = directory / "profile.json"
     print(profile)
     write_private(path, profile.as_json(), replaces=_HEAD)
-    print(f"\nprofile: {path}; pass it as --capacity-prior to start the same ranks balanced")
+    print(f"\nprofile: {path}; pass it as --capacity-prior to balance these workers from the first step")

@@ -47,7 +47,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--default",
         metavar="NAME=VALUE",
         action="append",
-        help="like --set, but the script's own arguments override it",
+        help="like --set, but the script's arguments to hpcps.init() override it",
     )
     return parser
 

@@ -27,7 +27,7 @@ _COMMON_FLAGS = (
     ("--ntasks", "N", "number of tasks; without GPUs, each is a server or a worker"),
     ("--ntasks-per-node", "N", "tasks on each node"),
     ("--cpus-per-task", "N", "CPUs of each task"),
-    ("--gpus", "[TYPE:]N", "GPUs in all; each gets one worker"),
+    ("--gpus", "[TYPE:]N", "total GPUs; each gets one worker"),
     ("--gpus-per-node", "[TYPE:]N", "GPUs on each node"),
     ("--gpus-per-task", "N", "GPUs of each task"),
     ("--cpus-per-gpu", "N", "CPUs for each GPU; default: the site's, or 4"),
@@ -42,7 +42,7 @@ _COMMON_FLAGS = (
     ("--exclude", "HOSTS", "nodes to avoid"),
     ("--output", "FILE", "file for the job's output"),
     ("--mail-type", "EVENTS", "events about which Slurm sends mail"),
-    ("--mail-user", "ADDRESS", "recipient of that mail"),
+    ("--mail-user", "ADDRESS", "recipient of Slurm's mail"),
 )
 """The flags of sbatch that ``--help-all`` lists."""
 _PROFILE = ("--capacity-prior", ".json")
@@ -59,10 +59,10 @@ def make_parser() -> argparse.ArgumentParser:
         everyday=(*EVERYDAY_FLAGS, "--partition", "--ntasks", "--gpus", "--time", "--dry-run"),
         prog="hpcps sbatch",
         usage="hpcps sbatch [flags] [: flags of more nodes] script.py [arguments]",
-        description="Write a Slurm batch script and submit it. Before its time limit and on preemption the job saves a"
-        " checkpoint, requeues itself, and resumes.",
-        epilog="For several kinds of nodes, separate their flags with a colon, as for sbatch; a first kind without"
-        " GPUs runs the servers. Each GPU gets one worker. Example: hpcps sbatch -p gpu --gpus=a100:4 : -p gpu"
+        description="Write a Slurm batch script and submit it. A native script is checkpointed, requeued and resumed"
+        " at the time limit and on preemption. A DDP script must save and load its own checkpoints.",
+        epilog="For several kinds of nodes, separate their flags with a colon, as for sbatch. If the first kind has no"
+        " GPUs, it runs the servers. Each GPU gets one worker. Example: hpcps sbatch -p gpu --gpus=a100:4 : -p gpu"
         " --gpus=v100:8 train.py",
         allow_abbrev=False,
     )
@@ -74,16 +74,16 @@ def make_parser() -> argparse.ArgumentParser:
     for flag in (*WITH_VALUE, *SWITCHES):
         if flag not in (*(row[0] for row in _COMMON_FLAGS), *_OWN):
             slurm.add_argument(flag, help=argparse.SUPPRESS)  # so that a typo gets a suggestion
-    slurm.add_argument(_OTHER, metavar="FLAG", action="append", help="pass on a flag that hpcps does not know")
+    slurm.add_argument(_OTHER, metavar="FLAG", action="append", help="give sbatch a flag unknown to hpcps")
     parser.add_argument("--job-name", metavar="NAME", help="Slurm job name; default: the script's name")
     parser.add_argument("-n", "--num-ranks", metavar="N", help="total ranks; same as --ntasks")
     parser.add_argument(
         "--restarts", metavar="N", help="restart a failed job up to N times, without nodes that were lost"
     )
     parser.add_argument(
-        "--nnodes", metavar="N|MIN:MAX", help="nodes with workers, as for torchrun; further ones are spares"
+        "--nnodes", metavar="N|MIN:MAX", help="nodes with workers, as for torchrun; other nodes are spares"
     )
-    parser.add_argument("--nproc-per-node", metavar="N|gpu|cpu|auto", help="workers on each of them, as for torchrun")
+    parser.add_argument("--nproc-per-node", metavar="N|gpu|cpu|auto", help="workers on each node, as for torchrun")
     parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
     parser.add_argument("--wait", action="store_true", help="wait for the job to end, and return its exit code")
     parser.add_argument("--dry-run", action="store_true", help="print the batch script without submitting it")

@@ -18,11 +18,11 @@ _DOCUMENTED = (
     (
         "--nnodes",
         "N|MIN:MAX",
-        "hosts with workers, from the Slurm job or --worker-endpoints; further ones are spares; default: 1",
+        "hosts with workers, from the Slurm job or --worker-endpoints; other hosts are spares; default: 1",
     ),
     ("--standalone", "", "run on one host"),
     ("--max-restarts", "N", "restart all ranks after any failure, up to N times"),
-    ("--no-python", "", "the program is a console script; hpcps also finds that out itself"),
+    ("--no-python", "", "the program is a console script; optional, as hpcps detects this"),
     ("--module", "", "same as -m"),
 )
 _VARIABLES = {"--rdzv-id": "TORCHELASTIC_RUN_ID", "--role": "ROLE_NAME", "--master-addr": "MASTER_ADDR"}
@@ -68,7 +68,7 @@ class TorchrunFlags:
 def add_torchrun_flags(parser: argparse.ArgumentParser) -> None:
     """Add all of torchrun's flags; the help lists those that have an effect on the job."""
     group = parser.add_argument_group(
-        "flags of torchrun", "Each implies --ddp, unless the script imports more of hpcps than micro_batches."
+        "flags of torchrun", "These flags imply --ddp, unless the script imports hpcps (other than micro_batches)."
     )
     for flag, metavar, text in _DOCUMENTED:
         if metavar:

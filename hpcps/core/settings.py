@@ -22,7 +22,7 @@ from types import MappingProxyType
 from hpcps.core.config import RunConfig
 from hpcps.core.config.deprecated import DEPRECATED, deprecations, upgrade
 from hpcps.core.config.fields import aliases_of, describe
-from hpcps.core.config.values import abbreviate, reader_of
+from hpcps.core.config.values import EntryError, abbreviate, reader_of
 from hpcps.core.settings_file import MAX_DEPTH, read_toml
 from hpcps.errors import ConfigError
 
@@ -221,9 +221,10 @@ def _read(setting: _Setting, value: object, source: str) -> object:
         default = DEPRECATED[setting.name].default if setting.name in DEPRECATED else _value(RunConfig(), setting)
         example = reader.example or ",".join(map(str, default if isinstance(default, tuple) else [default]))
         need = "a smaller number" if isinstance(error, OverflowError) else reader.need
+        entry = f" {error};" if isinstance(error, EntryError) else ""
         raise ConfigError(
             f"cannot accept {setting.name} from the {source}: got {abbreviate(value)}, need {need};"
-            f" write for example {setting.name}={example}"
+            f"{entry} write for example {setting.name}={example}"
         ) from None
 
 

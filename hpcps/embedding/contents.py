@@ -116,7 +116,7 @@ class TableContents(StepHooks, ABC):
         """Replace all rows with the first worker's; None only warns. Collective over the workers."""
         name = self._tables[table].spec.name
         if rows is None or module is not self._tables[table].module:
-            why = "a copy of a model has none of its own" if rows is not None else "the loaded state lacks them"
+            why = "a copy of a model has no rows of its own" if rows is not None else "the loaded state lacks them"
             self.warn(f"the rows of table {name!r} stay as they are: {why}")
             return
         self._loop.before_collective(f"loads the rows of table {name!r}")

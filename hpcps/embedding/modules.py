@@ -34,12 +34,12 @@ class ServerEmbedding(ServerTable):
         padding_idx: id of a row that starts as zeros and is never trained.
         sparse: ignored; a step always updates only the rows in its batch.
         std: standard deviation of the initial values; None: 1, as in torch.
-        seed: with the id, determines the initial values of a row; None: drawn from torch's generator.
+        seed: a row's initial values depend on this and on its id; None: drawn from torch's generator.
         admit_after: an id is stored and trained once it has occurred in this many steps.
         expire_after: a row is evicted soon after this many steps of the table without its id; 0: never.
         norm_type: ignored, as in torch without ``max_norm``.
         device: where the looked-up vectors are returned; "meta" means the CPU.
-        dtype: their type. The servers store float32.
+        dtype: the type of the looked-up vectors. The servers store float32.
         _weight: the initial rows, as for `from_pretrained`.
         _freeze: do not train the rows.
         others: further arguments of the torch class, such as ``max_norm``; they must be None or False.
@@ -63,7 +63,7 @@ class ServerEmbedding(ServerTable):
         """Look up the row of each id. The result has shape ``[*ids.shape, embedding_dim]``.
 
         Args:
-            ids: of any shape.
+            ids: the row ids, in any shape.
             input: torch's name for ``ids``.
         """
         ids = _given_ids(ids, input)

@@ -179,7 +179,7 @@ def _describe_start(spec: TableSpec, saved: SavedTable) -> str:
     elif spec.num_rows > saved.num_rows:
         notes.append(f"ids from {saved.num_rows} are new")
     if saved.initial is None and saved.num_stored < min(saved.num_rows, spec.num_rows) and spec.num_rows != ANY_ID:
-        notes.append("the others are drawn anew")
+        notes.append("the others are reinitialized")
     return ", ".join(notes)
 
 

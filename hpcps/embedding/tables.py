@@ -106,8 +106,8 @@ class Tables(TableContents):
         requires_grad = table.module.weight.requires_grad
         if requires_grad and table.group and not table.is_trained:
             raise ConfigError(
-                f"cannot train table {table.spec.name!r}: it was frozen when its optimizer was made; let its weight"
-                " require a gradient before, and freeze it after that"
+                f"cannot train table {table.spec.name!r}: it was frozen when its optimizer was made; create the"
+                " optimizer first, and freeze the table afterwards"
             )
         return table.is_trained and requires_grad
 

@@ -80,7 +80,7 @@ def as_text(result: dict[str, Any]) -> str:
         f" model {format_bytes(result['model_bytes'])}, global batch {result['global_batch']}"
         f" in local batches of {sizes}",
         "",
-        f"{'':8}{'step':>10}{'samples/s':>12}{'/ DDP':>8}{'groups':>8}{'steps to a loss':>17}",
+        f"{'':8}{'step':>10}{'samples/s':>12}{'vs DDP':>8}{'groups':>8}{'steps vs sync':>17}",
     ]
     for name, row in {"DDP": result["ddp"], **result["modes"]}.items():
         rate = f"{row['samples_per_s']:,.{0 if row['samples_per_s'] >= 100 else 2}f}"
@@ -98,17 +98,17 @@ def as_text(result: dict[str, Any]) -> str:
     if period := result["modes"][result["recommended"]]["local_steps"]:
         lines.append(f"the groups merge every {period} local steps")
     if result["recommended"] != "sync":
-        lines.append("the extra steps were measured on small models: compare the time to a loss with sync mode")
-    return "\n".join([*lines, *result["notes"], "", "the job of the table:", result["command"]])
+        lines.append("'steps vs sync' (to reach the same loss) was measured on small models; check it on yours")
+    return "\n".join([*lines, *result["notes"], "", "to run this job:", result["command"]])
 
 
 def _verdict(advice: dict[str, Any], *, remove: str = "") -> str:
     gain = advice["gain"]
     if gain is None:
-        return "needed, because the memory of the others does not hold the batch"
+        return "needed, because the global batch does not fit in the other workers' memory"
     if remove and 1 / gain > 1 + WORTH_FRAC:
         return f"{remove}, for {1 / gain:.2f} times the throughput"
     worth = "worth" if advice["is_worth_it"] else "not worth"
     if remove:
-        return f"{worth} keeping, {gain:.2f} times the throughput without them"
+        return f"{worth} keeping, {gain:.2f} times the throughput of a job without them"
     return f"{worth} adding, {gain:.2f} times the throughput"

@@ -108,7 +108,7 @@ FLAGS: Mapping[str, Flag] = {
         _listed(lambda text: _positive(float(text))),
         "a speed above 0 for each worker, with a decimal point as in 1.5",
         "3:2:1:1",
-        "relative speed of each worker; 8x3:16x1 repeats values",
+        "relative speed of each worker; 8x3:16x1 means 8 workers of speed 3 and 16 of speed 1",
     ),
     "--sample-time": Flag(
         lambda text: _positive(_duration_s(text)),
@@ -120,7 +120,7 @@ FLAGS: Mapping[str, Flag] = {
         _duration_s,
         "a time with a unit",
         "20ms",
-        "time of a step that no sample causes, as of the optimizer; default: 0",
+        "time per step that does not depend on the batch size, such as the optimizer's; default: 0",
     ),
     "--model-size": Flag(
         _model_size, "a size in bytes with a unit", "500MB", "size of the gradient: 4 bytes per parameter in float32"
@@ -144,11 +144,11 @@ FLAGS: Mapping[str, Flag] = {
         _num_ranks,
         "a whole number above 0",
         "2",
-        "servers, each on a host of its own if there are links; default: as measured, or 1",
+        "number of servers, each on its own host if the job has network links; default: as measured, or 1",
     ),
-    "--server-links": Flag(_listed(_link), _RATES, "25Gb/s", "of each server host; default: the fastest link"),
+    "--server-links": Flag(_listed(_link), _RATES, "25Gb/s", "server bandwidth; default: the fastest of --links"),
     "--compression": Flag(
-        _codec, "one codec, such as fp16, int8 or topk:0.01, and not auto", "int8", "codec of hpcps; default: none"
+        _codec, "one codec, such as fp16, int8 or topk:0.01, and not auto", "int8", "gradient codec; default: none"
     ),
     "--ddp-bucket": Flag(_size, "a size in bytes with a unit", "25MiB", "DDP's bucket_cap_mb; default: 25MiB"),
 }

@@ -92,7 +92,7 @@ def _network(typed: Typed, measured: Measured | None, *, num_workers: int) -> Cl
     if len(sizes) == 1:
         sizes = [min(sizes[0], num_workers - at) for at in range(0, num_workers, sizes[0])]
     if sum(sizes) != num_workers:
-        raise refusal("--workers-per-host", f"got {sum(sizes)} workers in all", f"{num_workers}, as there are speeds")
+        raise refusal("--workers-per-host", f"got {sum(sizes)} workers in all", f"{num_workers}, one per speed")
     num_servers = typed.get("--server-num", measured.num_servers if measured else 1)
     servers = tuple(range(num_workers, num_workers + num_servers))
     node_rates = network.rates[: network.num_nodes]

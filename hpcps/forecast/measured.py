@@ -132,7 +132,7 @@ def _of_run(run: RunEvents) -> Measured:
     if num_steps + drop_steps < config.capacity.settle_steps + RECENT_STEPS:
         notes.append(f"the run has only {num_steps + drop_steps} steps, so its speeds are uncertain")
     if config.ddp:
-        notes.append("the run is of a DDP script; if that uses an adapter, launch it without --ddp")
+        notes.append("the run used a DDP script; if the script has an adapter, launch it without --ddp")
     return Measured(
         is_ddp=config.ddp,
         notes=notes,
@@ -150,7 +150,7 @@ def _of_run(run: RunEvents) -> Measured:
 
 
 def _exchange_factor(run: RunEvents, network: ClusterFacts) -> float:
-    """Compare the start-up trial of the reduction with the links; on fast ones, software is the limit."""
+    """Compare the start-up timing of the reduction with the links; on fast ones, software is the limit."""
     trials = [each for each in run.paths if (each.what, each.optimizer_on) == ("reduction", "workers")]
     rate = trials[-1].bytes_per_s.get(trials[-1].chosen) if trials else None
     if not (rate and network.rates and network.num_nodes > 1):

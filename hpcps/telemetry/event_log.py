@@ -59,7 +59,9 @@ class EventLog:
             else:
                 self._file.write(self._encoder.encode(event).decode() + "\n")
         except OSError as error:
-            logger.warning("cannot write events to %s: %s; training continues without", self.folder, error.strerror)
+            logger.warning(
+                "cannot write events to %s: %s; training continues without them", self.folder, error.strerror
+            )
             self.close()
 
     def end(self) -> None:

@@ -18,16 +18,16 @@ class CheckpointConfig:
 
     dir: str = setting("", "checkpoint directory: the job resumes from the newest and saves new ones; empty: none")
     default_dir: str = setting("", "checkpoint directory if neither checkpoint.dir nor job.checkpoint names one")
-    every: str = setting("10min", "interval: a time such as 90s, 10min or 2h, or global batches such as 500")
+    every: str = setting("10min", "time between checkpoints (90s, 10min, 2h), or a number of global batches")
     keep: Count = setting(3, "number of checkpoints to keep")
     replicas: Natural = setting(
-        0, "other hosts that hold each server's in-memory checkpoint; a resume uses the newest", example="1"
+        0, "number of other hosts that keep a copy of each server's checkpoint in memory", example="1"
     )
     time_limit: str = setting(
         "", "run time by which the job saves and exits, such as 2h, 1:30:00 or 90 (minutes); empty: Slurm's time limit"
     )
     start_from: str = setting(
-        "", "checkpoint or export of another job, loaded by name unless this job resumes from its own; empty: none"
+        "", "another job's checkpoint or export to take initial weights from; ignored on resume; empty: none"
     )
 
     def __post_init__(self) -> None:

@@ -71,10 +71,10 @@ class CompressionConfig:
         0.1, "fraction of the exchange time that a codec must save before auto starts to compress"
     )
     switch_gain_frac: Fraction = setting(
-        0.05, "fraction of the exchange time that a codec must save before auto switches from another"
+        0.05, "fraction of the exchange time that a codec must save before auto switches codecs"
     )
     hold_steps: Count = setting(
-        20, "minimum steps between two codec switches of auto; it can return to none at any time"
+        20, "minimum steps before auto switches codecs again; it can stop compressing at any time"
     )
 
     responses = Alias[str]("replies")

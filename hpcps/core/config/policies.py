@@ -44,15 +44,16 @@ class CapacityConfig:
     )
     prior: tuple[Positive, ...] = setting(
         (),
-        "relative worker speeds in rank order; the flag also accepts a profile.json; empty: unknown",
+        "initial guess of the workers' relative speeds, in rank order; the flag also accepts a profile.json; empty:"
+        " unknown",
         example="3:2:1:1",
     )
     follow: bool = setting(True, "adapt local batch sizes to speed changes; off: keep the sizes from the warm-up")
     probe: bool = setting(False, "stop the script after the warm-up and save nothing; set by hpcps probe")
     compare_batches: int = setting(
-        0, "with probe, save the first gradients and stop after this many batches instead; set by hpcps compare"
+        0, "with capacity.probe, save the first gradients and stop after this many batches; set by hpcps compare"
     )
-    compare_even: bool = setting(False, "keep the batches of those gradients even; set by hpcps compare")
+    compare_even: bool = setting(False, "record gradients with equal batch sizes; set by hpcps compare")
 
     rebalance = Alias[bool]("follow")
 
@@ -78,12 +79,12 @@ class PartitionConfig:
     )
     multiple: Natural = setting(
         0,
-        "local batch sizes are multiples of this; 0: automatic, with few sizes if a new one needs compilation or"
-        " autotuning; 1: any size, whatever a new one costs",
+        "local batch sizes are multiples of this; 0: automatic, with few distinct sizes if each new size needs"
+        " compilation or autotuning; 1: any size",
         example="8",
     )
     micro_batches: bool = setting(
-        True, "move whole micro-batches between the workers of a DDP script that accumulates; off: only cut batches"
+        True, "give faster workers more micro-batches if a DDP script accumulates; off: only change batch sizes"
     )
 
     min_batch_size = Alias[int]("min_share")
@@ -165,15 +166,16 @@ class WindowConfig:
 
     deadline: Literal["none", "mad", "fixed"] = setting(
         "none",
-        "none: apply the pushes that have arrived; mad: wait for the median + k MAD of past arrival offsets;"
-        " fixed: wait for window.fixed_s. Setting quorum_frac, mad_k or min_history makes mad the default",
+        "how long a server waits for more pushes before an update; none: no wait; mad: the median + k median absolute"
+        " deviations of past arrival delays; fixed: window.fixed_s. Setting quorum_frac, mad_k or min_history makes"
+        " mad the default",
     )
     quorum_frac: Annotated[float, Meta(gt=0, le=1)] = setting(
-        _QUORUM_FRAC, "fraction of live groups required at the deadline"
+        _QUORUM_FRAC, "fraction of the live groups whose pushes an update needs, even after the deadline"
     )
     fixed_s: Positive = setting(0.1, "seconds from the first push to the fixed deadline")
     mad_k: NonNegative = setting(3.0, "factor k of the mad deadline")
-    min_history: Count = setting(8, "number of arrival offsets required before the mad deadline is used")
+    min_history: Count = setting(8, "number of arrival delays required before the mad deadline is used")
 
     def __post_init__(self) -> None:
         meant = self.deadline != "none" or self.quorum_frac == _QUORUM_FRAC
@@ -187,12 +189,12 @@ class MergeConfig:
 
     max_delay_frac: Annotated[float, Meta(ge=0, le=1)] = setting(
         1.0,
-        "fraction of its period that a group keeps stepping while it waits for the response to a change;"
-        " 0: it waits at once, for all groups",
+        "how long a group keeps training while a merge is under way, as a fraction of local_steps; 0: it stops until"
+        " all groups have merged",
     )
-    outer_lr: Positive = setting(1.0, "factor of the groups' mean change in the servers' update")
+    outer_lr: Positive = setting(1.0, "learning rate of a merge: it scales the groups' mean parameter change")
     outer_momentum: Fraction = setting(
-        0.0, "Nesterov momentum of that update; DiLoCo has 0.9 and rate 0.7", example="0.9"
+        0.0, "Nesterov momentum of a merge; DiLoCo uses 0.9, with outer_lr 0.7", example="0.9"
     )
 
 
@@ -214,7 +216,7 @@ class StalenessConfig:
     patience: NonNegative = setting(
         _PULL_WAIT_FRAC,
         "fraction of a step that a worker waits for its pull response (async, hybrid); also limited by"
-        " staleness.pull_wait_s. With a window.deadline, the defaults of both stand for 1.5 steps",
+        " staleness.pull_wait_s. With a window.deadline, the wait is 1.5 steps unless you change either setting",
     )
     patience_s: NonNegative = setting(
         _PULL_WAIT_S,

@@ -46,8 +46,8 @@ class CommConfig:
     )
     reduce: Literal["auto", "mpi", "servers", "torch"] = setting(
         "auto",
-        "how a group reduces gradients; mpi: MPI collectives; servers: in two hops; torch: NCCL on GPUs and gloo on"
-        " CPUs, or a DDP script's own process group; auto: the one that measures fastest",
+        "how a group reduces gradients; mpi: MPI collectives; servers: hpcps's own two-hop exchange; torch: NCCL on"
+        " GPUs and gloo on CPUs, or a DDP script's own process group; auto: the one that measures fastest",
     )
     sums: Literal["auto", "host"] = setting(
         "auto", "where gradients are reduced within a host; auto: on the GPUs with NCCL if possible; host: on the CPU"
@@ -91,7 +91,9 @@ class DataConfig:
         "most batches that one assignment covers; 0: one for every 16 workers; 1: workers request every batch",
     )
     buffers: Literal["mean", "first", "none"] = setting(
-        "mean", "final model buffers; mean: weighted by samples; first: the first worker's; none: not merged"
+        "mean",
+        "how the workers' final buffers are merged; mean: weighted by samples; first: worker 0's are used; none: each"
+        " keeps its own",
     )
 
     lease_steps = Alias[int]("plan_steps")
@@ -177,26 +179,29 @@ class RunConfig:
     server_num: Count = setting(1, "number of server ranks; a single process is both server and worker")
     worker_num: Natural = setting(0, "number of worker ranks; 0: all ranks that are not servers")
     heterogeneous: bool = setting(
-        False, "size local batches by measured throughput; off: equal sizes; on by default except in sync mode"
+        False, "give faster workers larger batches; off: equal batch sizes; on by default except in sync mode"
     )
     sync_mode: Literal["sync", "async", "hybrid"] = setting(
-        "sync", "sync (default): all workers in one group; async: one group per worker; hybrid: as many as pay off"
+        "sync",
+        "sync (default): all workers step together; async: each worker steps at its own pace; hybrid: the workers of"
+        " each sync group step together",
     )
-    sync_group_size: Natural = setting(0, "workers per group in hybrid mode; 0: chosen from the measured speeds")
+    sync_group_size: Natural = setting(0, "workers per sync group in hybrid mode; 0: chosen from the measured speeds")
     local_steps: str = setting(
         "off",
-        "steps that each of several groups makes with its own optimizer between two merges; auto, the default in hybrid"
-        " mode: chosen from the links; off or 0: groups push every gradient to an optimizer on the servers",
+        "optimizer steps that each sync group makes on its own before the groups merge their models; auto (default in"
+        " hybrid mode): chosen from the network's speed; off or 0: groups push every gradient to an optimizer on the"
+        " servers",
     )
     overlap: Literal[0, 1] = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")
     optimizer_on: Literal["auto", "workers", "servers"] = setting(
-        "auto", "where the optimizer runs: workers, servers, or auto (on the workers while they form one group)"
+        "auto", "where the optimizer runs: workers, servers, or auto (usually the workers; the log says which)"
     )
     ddp: bool = setting(False, "run a script that was written for torchrun, unchanged; implies heterogeneous")
     loss: Literal["auto", "mean", "sum"] = setting(
         "auto",
-        "how the loss is weighted over uneven batches; auto: as its autograd graph shows; mean: it is a mean over the"
-        " local samples; sum: it is a sum, or is already normalized over all workers",
+        "the kind of loss, which decides how unequal batches are weighted; auto: detect it; mean: a mean over the"
+        " local batch; sum: a sum, or a loss that is already normalized over all workers",
     )
     seed: Natural = setting(0, "seed of the sample order")
     precision: tuple[Literal["fp32", "bf16", "fp16"], ...] = setting(
@@ -207,8 +212,8 @@ class RunConfig:
     survive: bool = setting(
         False, "if a rank dies, the others resume from the newest checkpoint without it; needs Open MPI 5"
     )
-    worker_endpoints: tuple[str, ...] = setting((), "hosts of the workers, as host or host:port")
-    server_endpoints: tuple[str, ...] = setting((), "hosts of the servers, as host or host:port")
+    worker_endpoints: tuple[str, ...] = setting((), "the workers' hosts, as host or host:port, separated by commas")
+    server_endpoints: tuple[str, ...] = setting((), "the servers' hosts, as host or host:port, separated by commas")
     capacity: CapacityConfig = setting(CapacityConfig(), "throughput measurement")
     partition: PartitionConfig = setting(PartitionConfig(), "bounds on local batch sizes")
     grouping: GroupingConfig = setting(GroupingConfig(), "regrouping in hybrid mode")

@@ -14,7 +14,7 @@ from typing import Literal, TypeVar, get_origin
 from hpcps.core.hostlist import expand_hosts
 from hpcps.core.units import parse_bytes, parse_seconds
 
-__all__ = ["Reader", "abbreviate", "reader_of", "split_numbers"]
+__all__ = ["EntryError", "Reader", "abbreviate", "reader_of", "split_numbers"]
 
 _T = TypeVar("_T")
 
@@ -24,6 +24,10 @@ _MAX_INT_BITS = 128
 """The size of a NumPy seed, the largest integer that any setting needs."""
 _MAX_SHOWN = 80
 """Characters of a value that a message repeats."""
+
+
+class EntryError(ValueError):
+    """Tells the user which entry of a list is wrong."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,16 +158,20 @@ def _list_of(read: Callable[[object], _T], split: Callable[[str], list[str]]) ->
         items: Sequence[object] = value if isinstance(value, (list, tuple)) else [value]
         if isinstance(value, str):
             items = [item.strip() for item in split(value)] if value.strip() else []
-        found = tuple(map(read, items))
-        if "" in found:
-            raise ValueError
-        return found
+        for number, item in enumerate(items, 1):
+            if isinstance(item, str) and not item.strip():
+                raise EntryError(f"entry {number} is empty")
+        return tuple(map(read, items))
 
     return read_list
 
 
 def _hosts(value: object) -> tuple[str, ...]:
-    return expand_hosts(_list_of(_text, _split_names)(value))
+    entries = _list_of(_text, _split_names)(value)
+    for number, entry in enumerate(entries, 1):
+        if separator := re.search(r"[;\s]", entry.strip()):
+            raise EntryError(f"entry {number} contains {separator[0]!r}")
+    return expand_hosts(entries)
 
 
 _NAMES = "names separated by commas"

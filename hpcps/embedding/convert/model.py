@@ -36,18 +36,18 @@ def convert_embeddings(
     """Move the large ``nn.Embedding`` and ``nn.EmbeddingBag`` layers of a model to the servers, and return the model.
 
     Each becomes a `ServerEmbedding` or `ServerEmbeddingBag` in place, with its values, options, hooks and
-    ``state_dict`` key. A layer that a table cannot replace, such as one with a tied weight, stays, and a warning says
+    ``state_dict`` key. A layer that a table cannot replace, such as one with a tied weight, is kept, and a warning says
     why. Call this after the model is initialized, and before the ``DistributedOptimizer`` is created.
 
     A large layer on the meta device is never allocated: the servers generate its rows, at the scale of its TorchRec
-    config or of ``std``. Layers that stay are allocated on the CPU if either of those gives their initial values.
+    config or of ``std``. Unconverted meta layers are allocated on the CPU if a config or ``std`` gives their scale.
 
     Args:
         model: any module; it may contain TorchRec's ``EmbeddingBagCollection`` and ``EmbeddingCollection``.
         min_rows: layers with fewer rows stay on the workers.
         std: standard deviation of the initial values of layers on the meta device. A number is for all that have no
             TorchRec config; a mapping from layer names overrides configs too.
-        exclude: names of layers that stay, as in ``model.named_modules()``.
+        exclude: names of layers to keep on the workers, as in ``model.named_modules()``.
 
     Raises:
         ConfigError: the scale of a layer on the meta device is unknown, an argument is invalid, or a job trains the
@@ -106,7 +106,7 @@ def _find_initializers(
             raise ConfigError(f"cannot convert the model with std={value}; need a finite value >= 0")
         found[layer] = partial(nn.init.normal_, std=value)
     if std is not None and not (given and given.keys() <= set(on_meta)):
-        logger.warning("std=%s is not used for layers that have values, nor a single number for TorchRec's", std)
+        logger.warning("std=%s is not used for layers that have values; TorchRec layers need a dict by name", std)
     return {layer: found[layer] for layer in on_meta if layer in found}
 
 

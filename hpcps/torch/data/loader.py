@@ -75,7 +75,7 @@ class DistributedLoader(DataLoader[Any]):
         shuffle: reshuffle every epoch from the job's seed; an evaluation loader shuffles the same way every time.
             Leave it out with a sampler.
         sampler: yields the indices of an epoch for all workers together, the same on every worker.
-        batch_sampler: likewise, yields the global batches. Their sizes may vary.
+        batch_sampler: yields the global batches of an epoch, the same on every worker. Their sizes may vary.
         generator: its initial seed seeds the sampler and the DataLoader workers, together with the job's seed. It does
             not change the order of ``shuffle``.
         train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.

@@ -43,7 +43,7 @@ class MicroBatches:
     methods and collectives such as ``job.sum`` belong outside that loop.
 
     Attributes:
-        num_samples: of all its micro-batches.
+        num_samples: the number of samples in all of these micro-batches.
 
     Example:
         for step in ht.DistributedLoader(dataset, 256, job, micro_batch=2):
@@ -68,7 +68,7 @@ class MicroBatches:
 
 
 class Cutter:
-    """Cuts local batches by the current micro-batch size."""
+    """Splits local batches by the current micro-batch size."""
 
     def __init__(self, *, is_shared: bool) -> None:
         self._sizes = torch.ones(2, dtype=torch.int64, device="cpu")
@@ -124,7 +124,7 @@ class MicroBatcher:
             self._meter = memory_meter(str(params[0].device) if params else self._job.device)
             if self._meter() is None:
                 self._size = _UNCUT
-                logger.info('micro_batch="auto" does not cut the local batch: only the memory of a GPU is measured')
+                logger.info('micro_batch="auto" does not split the local batch: it can measure only GPU memory')
         self._resize()
 
     def wrap(self, parts: Parts) -> MicroBatches:

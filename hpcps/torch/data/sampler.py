@@ -31,15 +31,15 @@ class Splitter(Protocol):
 
 
 class BalancedBatchSampler(Sampler[list[int]]):
-    """A batch sampler that cuts each global batch by the workers' throughput.
+    """A batch sampler that splits each global batch by the workers' throughput.
 
     Use it with a ``DataLoader`` class of your own, and loop over ``sampler.iterate(loader)``. Otherwise use
-    ``DistributedLoader``, whose ``batch_sampler`` it is. All workers must create the same ones in the same order.
+    ``DistributedLoader``, which has this sampler built in. All workers must create their samplers in the same order.
 
     Args:
         batches: yields the global batches of an epoch as lists of indices, the same on every worker. Sizes may vary.
         job: the result of ``hpcps.init()``, or the splitter of an integration.
-        global_batch: the size for which local batch sizes are chosen; by default that of the largest batch.
+        global_batch: the global batch size that balancing plans for; by default the size of the largest batch.
         train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
 
     Attributes:
@@ -75,7 +75,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
 
     @property
     def splitter(self) -> Splitter:
-        """The object that decides this worker's part."""
+        """The object that decides this worker's part of each global batch."""
         return self._splitter
 
     def __iter__(self) -> Iterator[list[int]]:

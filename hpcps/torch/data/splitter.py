@@ -1,4 +1,4 @@
-"""``JobSplitter``: cuts global batches as the coordinator assigns them, in jobs with a ``DistributedOptimizer``.
+"""``JobSplitter``: splits global batches as the coordinator assigns them, in jobs with a ``DistributedOptimizer``.
 
 Each position of an epoch's order goes to exactly one worker. If samples have costs, a range belongs to a group, whose
 members select their samples from it by the same rule. All scripts see the same number of training batches: a worker

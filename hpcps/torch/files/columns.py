@@ -76,7 +76,7 @@ class Jagged(NamedTuple):
     Attributes:
         values: the items of all sequences, one after the other.
         offsets: where each sequence starts, shape [samples].
-        lengths: the items of each sequence, shape [samples].
+        lengths: the number of items in each sequence, shape [samples].
 
     Example:
         history = ht.Jagged(torch.tensor([7, 8, 9]), torch.tensor([0, 2]), torch.tensor([2, 1]))

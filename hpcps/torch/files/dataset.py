@@ -34,14 +34,14 @@ class FileDataset(Dataset[Any]):
 
     Args:
         paths: a file, a directory or a glob pattern, or a list of them.
-        columns: by key in a batch, a ``Column``, or the kind of the stored column with that name. Or a list of names.
+        columns: a list of column names, or a dict from each key of a batch to a `Column` or to that column's kind.
             By default, all columns of the first file.
         names: the names of all columns, for text files that have no header.
         header: with ``names``, whether to skip a text file's first line. By default, a header is recognized.
         separator: the character between cells. By default, it is recognized in each file.
         decimal: the decimal mark in text files.
-        encoding: that of text files without a byte order mark.
-        lanes: the places in the files from which each global batch takes samples. Use at least twice the number of
+        encoding: the encoding of text files without a byte order mark.
+        lanes: how many positions in the files each global batch reads from. Use at least twice the number of
             workers, and keep it when you resume. With 1 and ``shuffle=False``, batches are in file order.
         buffer_rows: the rows that all lanes together decode and shuffle at a time.
 
@@ -115,7 +115,7 @@ class FileDataset(Dataset[Any]):
 
     @staticmethod
     def hash(values: Sequence[str | int | None]) -> torch.Tensor:
-        """Return the ids that the kind ``"hash"`` gives to some values, for serving. That of an empty value is 0."""
+        """Return the ids that the kind ``"hash"`` gives to some values, for serving. An empty value gets id 0."""
         _require_pyarrow()
         import pyarrow as pa
 

@@ -27,7 +27,7 @@ _PROBE_BYTES = 8192
 
 
 class Count(NamedTuple):
-    """The rows and lines of a block; ``num_rows`` is -1 if its file cannot be cut at line ends."""
+    """The rows and lines of a block; ``num_rows`` is -1 if its file cannot be split at line ends."""
 
     num_rows: int
     num_lines: int
@@ -82,7 +82,7 @@ class Source(ABC):
 
     @abstractmethod
     def blocks(self, block_bytes: int) -> list[Block]:
-        """Cut the file into blocks of about this size, as far as its format allows."""
+        """Split the file into blocks of about this size, as far as its format allows."""
 
     @abstractmethod
     def count(self, block: Block) -> Count:

@@ -27,7 +27,7 @@ class Lists:
 
     @classmethod
     def of_lengths(cls, values: Array, lengths: Array) -> Lists:
-        """Cut values into consecutive sequences."""
+        """Split values into consecutive sequences."""
         return cls(values, _bounds_of(lengths))
 
     def __len__(self) -> int:

@@ -55,7 +55,7 @@ class ParameterCopies:
             for name, value in _shaped_state(optimizer, param):
                 if name not in is_copy:
                     is_copy[name] = _resembles_parameters(optimizer, name)
-                    verdict = "is a copy of the parameters, so merges move it" if is_copy[name] else "stays as it is"
+                    verdict = "is a copy of the parameters, so merges update it" if is_copy[name] else "is not merged"
                     logger.info("the state %r of %s %s", name, type(optimizer).__name__, verdict)
                 if is_copy[name]:
                     copies[value.data_ptr()] = value

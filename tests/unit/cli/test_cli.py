@@ -317,8 +317,9 @@ LAUNCH_REFUSED = [
     ("-n 0 train.py", 2, "cannot launch '0' ranks: need an integer of at least 1"),
     ("-n 4 --worker-num 6 --server-num 2 train.py", 2, "cannot launch 4 ranks: worker_num 6 and server_num 2 make 8"),
     ("-n 2 --server-num 2 train.py", 2, "cannot launch 2 ranks: server_num is 2, need at least one rank more"),
-    ("-n 3 --worker-endpoints a,b train.py", 2, "cannot place 1 servers: got 0 server_endpoints, need 1 to 1"),
-    ("-n 2 --server-endpoints s train.py", 2, "cannot place 1 workers: got 0 worker_endpoints, need 1 to 1"),
+    ("-n 3 --worker-endpoints a,b train.py", 2, "cannot place the servers: workers and servers both need hosts"),
+    ("-n 2 --server-endpoints s train.py", 2, "cannot place the workers: workers and servers both need hosts"),
+    ("-n 2 --server-num 1 --server-endpoints s,t --worker-endpoints a train.py", 2, "cannot place the servers: got 2"),
     ("--worker-num 3 --requeue train.py", 2, "cannot requeue the job: this is not a Slurm job; leave out"),
     ("--worker-num 3 trian.py", 2, "cannot run 'trian.py': no such file in"),
     ("--worker-num 3", 2, "cannot run a script: none given, need one; write hpcps launch [flags] script.py"),
@@ -425,7 +426,7 @@ def test_help_of_a_command_documents_the_flags(command: str, capsys: pytest.Capt
         main([command, "--seed", "1", "--help-all"])
     out = " ".join(capsys.readouterr().out.split())
     assert caught.value.code == 0
-    assert "--sync-group-size N workers per group in hybrid mode; 0: chosen from the measured speeds" in out
+    assert "--sync-group-size N workers per sync group in hybrid mode; 0: chosen from the measured speeds" in out
     assert "--fault-tolerant" in out
     assert "survive" not in out
 

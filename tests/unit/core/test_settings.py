@@ -146,7 +146,10 @@ BAD = [
     ("capacity.prior", "3::1", "need finite numbers"),
     ("capacity.prior", True, "need finite numbers"),
     ("capacity.prior", ["inf"], "need finite numbers"),
-    ("worker_endpoints", "a,,b", "need names separated by commas"),
+    ("capacity.prior", "3:1:", "need finite numbers, with a decimal point as in 1.5; entry 3 is empty"),
+    ("worker_endpoints", "a,,b", "need names separated by commas, with ascending ranges; entry 2 is empty"),
+    ("worker_endpoints", "a:1;b:1", "need names separated by commas, with ascending ranges; entry 1 contains ';'"),
+    ("server_endpoints", "a, b c", "need names separated by commas, with ascending ranges; entry 2 contains ' '"),
     ("worker_endpoints", "gpu[4-1]", "need names separated by commas, with ascending ranges"),
     ("worker_endpoints", [1], "need names separated by commas"),
 ]
