@@ -11,22 +11,18 @@ import socket
 import threading
 from collections.abc import Callable
 
-__all__ = ["EXIT_WATCH_VARIABLE", "GIVE_UP", "HELLO", "ExitReport", "Stage"]
+from hpcps.launch.handshake import CONNECT_S, connect
+
+__all__ = ["EXIT_WATCH_VARIABLE", "GIVE_UP", "ExitReport", "Stage"]
 
 logger = logging.getLogger(__name__)
 
 EXIT_WATCH_VARIABLE = "HPCPS_EXIT_WATCH"
-HELLO = b"hpcps exit watch\n"
 GIVE_UP = b"!"
 """Tells a rank to stop waiting for the job to close."""
 
-_CONNECT_S = 3.0
-_HELLO_S = 30.0
-"""``hpcps launch`` greets all ranks from one thread, on a host that may be busy with their imports."""
 _POLL_MS = 500
 """How soon a server reports that it has begun or finished a checkpoint."""
-_KEEPALIVE_S = 60
-"""Keeps firewalls from forgetting the connection, which is idle for as long as the job trains."""
 
 
 class Stage(enum.Enum):
@@ -90,7 +86,7 @@ class ExitReport:
     def end(self, code: int, *, aborts: bool = False) -> None:
         """Report the script's end, or the whole job's."""
         if self.is_watched and not aborts:
-            self._is_settled.wait(_CONNECT_S)  # a short script ends before the connection is made
+            self._is_settled.wait(CONNECT_S)  # a short script ends before the connection is made
         with self._lock:
             self._code = code
             self._stage = Stage.ABORTING if aborts else Stage.ENDED
@@ -113,11 +109,13 @@ class ExitReport:
                 os.write(self._descriptor, line)
 
     def _follow(self, address: str, rank: int) -> None:
-        connection = _connect(address, rank)
-        if connection is None:
+        try:
+            connection = connect(address, rank, socket.gethostname())
+        except OSError:
             logger.warning("hpcps launch is unreachable over TCP, so it cannot end a job that stalls at its exit")
             self._is_settled.set()
             return
+        connection.setblocking(False)
         self._descriptor = connection.detach()
         self._send()
         self._is_settled.set()
@@ -139,17 +137,3 @@ class ExitReport:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
-
-
-def _connect(address: str, rank: int) -> socket.socket | None:
-    token, port, *hosts = address.split(",")
-    for host in hosts:
-        with contextlib.suppress(OSError), socket.create_connection((host, int(port)), _CONNECT_S) as connection:
-            connection.settimeout(_HELLO_S)
-            if connection.recv(len(HELLO)) == HELLO:  # else another host has the same address
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                connection.sendall(f"{token} {rank} {socket.gethostname()}\n".encode())
-                return connection.dup()
-    return None

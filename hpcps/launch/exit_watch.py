@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import secrets
 import selectors
 import socket
 import time
@@ -22,8 +21,8 @@ from dataclasses import dataclass
 
 from hpcps.errors import ConfigError
 from hpcps.launch.descriptors import BASE, raise_limit
-from hpcps.launch.exit_report import GIVE_UP, HELLO, Stage
-from hpcps.launch.sockets import host_addresses
+from hpcps.launch.exit_report import GIVE_UP, Stage
+from hpcps.launch.handshake import MAX_LINE_BYTES, Listener
 
 __all__ = ["EXIT_TIMEOUT_S", "TIMEOUT_VARIABLE", "ExitWatch", "exit_timeout_s"]
 
@@ -33,7 +32,6 @@ TIMEOUT_VARIABLE = "HPCPS_EXIT_TIMEOUT_S"
 
 _MAX_GAP_S = 2.0
 """Longest interval between polls that is counted; a longer one means that the job was suspended."""
-_MAX_LINE_BYTES = 1024
 _USUAL_FILES = 1024
 _MAX_NAMED = 4
 _PLACES = {
@@ -99,16 +97,14 @@ class ExitWatch:
         self._limit_s = limit_s
         self._tolerates_loss = tolerates_loss
         self._say = say
-        self._listener = socket.create_server(("127.0.0.1" if is_local else "", 0), backlog=num_ranks + BASE)
-        self._listener.setblocking(False)
+        self._listener = Listener(is_local=is_local, backlog=num_ranks + BASE)
+        self._listener.socket.setblocking(False)
         self._selector = selectors.DefaultSelector()
-        self._selector.register(self._listener, selectors.EVENT_READ)
-        self._token = secrets.token_hex(16)
+        self._selector.register(self._listener.socket, selectors.EVENT_READ)
         self._ranks: list[_Rank] = []
         self._waited_s = 0.0
         self._has_interrupted = False
-        hosts = ["127.0.0.1"] if is_local else host_addresses()
-        self.address = ",".join([self._token, str(self._listener.getsockname()[1]), *hosts])
+        self.address = self._listener.address
         self.code = 0
         self.is_overdue = False
 
@@ -146,7 +142,7 @@ class ExitWatch:
             if key.data is not None:
                 key.data.connection.close()
         self._selector.close()
-        self._listener.close()
+        self._listener.socket.close()
 
     def _stages(self) -> set[Stage]:
         """A rank whose connection ends without a report counts as running: its script may have called ``exec``."""
@@ -181,26 +177,26 @@ class ExitWatch:
 
     def _accept(self) -> None:
         try:
-            connection = self._listener.accept()[0]
+            connection = self._listener.socket.accept()[0]
         except (BlockingIOError, ConnectionError):
             return
         except OSError as error:
             self._say(f"cannot watch the end of the job: {error.strerror}; raise ulimit -n")
-            self._selector.unregister(self._listener)
-            self._listener.close()
+            self._selector.unregister(self._listener.socket)
+            self._listener.socket.close()
             return
         self._selector.register(connection, selectors.EVENT_READ, _Rank(connection))
         with contextlib.suppress(OSError):
-            connection.send(HELLO)
+            connection.send(self._listener.greeting)
 
     def _read(self, rank: _Rank) -> None:
         try:
-            data = rank.connection.recv(_MAX_LINE_BYTES)
+            data = rank.connection.recv(MAX_LINE_BYTES)
             rank.has_exited = not data
             *lines, rank.unread = (rank.unread + data).split(b"\n")
             for line in lines:
                 self._take(rank, line)
-            if data and len(rank.unread) < _MAX_LINE_BYTES:
+            if data and len(rank.unread) < MAX_LINE_BYTES:
                 return
         except (OSError, ValueError):  # the network has failed, or this is no rank
             pass
@@ -214,11 +210,9 @@ class ExitWatch:
             rank.has_served |= rank.stage is Stage.SERVING
             self.code = self.code or int(code)
             return
-        token, number, host = line.split()
-        if not secrets.compare_digest(token, self._token.encode()):
-            raise ValueError("wrong token")
+        number, host = self._listener.identify(line)
         rank.number = int(number)
-        rank.host = host.decode()
+        rank.host = host
         self._ranks.append(rank)
 
 

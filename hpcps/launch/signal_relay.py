@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import secrets
 import signal
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
+from hpcps.launch.handshake import CONNECT_S, MAX_LINE_BYTES, Listener, connect
 from hpcps.launch.layout import Layout
-from hpcps.launch.sockets import host_addresses
 
 __all__ = ["ADDRESS_VARIABLE", "GRACE_S", "JobConnection", "SignalReceiver"]
 
@@ -27,14 +26,10 @@ GRACE_S = 30.0
 """Time that scripts get to end after a signal; torchrun's default."""
 ADDRESS_VARIABLE = "HPCPS_SIGNAL_RELAY"
 
-_CONNECT_S = 3.0
-_HELLO = b"hpcps launch\n"
 _TRAINED = b"trained\n"
 _SIGNALS = b"signals\n"
 _TIMEOUT = b"timeout "
 _CLOSED = b"closed\n"
-_KEEPALIVE_S = 60
-"""Keeps firewalls from forgetting the connection, which is idle for as long as the job trains."""
 
 
 class JobConnection:
@@ -49,11 +44,9 @@ class JobConnection:
     """
 
     def __init__(self, *, is_local: bool) -> None:
-        self._listener = socket.create_server(("127.0.0.1" if is_local else "", 0))
-        self._token = secrets.token_hex(16)
+        self._listener = Listener(is_local=is_local)
         self._connection: socket.socket | None = None
-        hosts = ["127.0.0.1"] if is_local else host_addresses()
-        self.address = ",".join([self._token, str(self._listener.getsockname()[1]), *hosts])
+        self.address = self._listener.address
         self.layout: Layout | None = None
         self.has_trained = False
         self.timeout_s = 0.0
@@ -76,39 +69,39 @@ class JobConnection:
 
     def close(self) -> None:
         """Stop listening, and read the reports that have arrived."""
-        with contextlib.suppress(OSError), self._listener:
-            self._listener.shutdown(socket.SHUT_RDWR)  # wakes the thread
+        with contextlib.suppress(OSError), self._listener.socket as listening:
+            listening.shutdown(socket.SHUT_RDWR)  # wakes the thread
         if self._connection is not None:
             with contextlib.suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RD)
-            self._thread.join(_CONNECT_S)
+            self._thread.join(CONNECT_S)
 
     def _serve(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                with self._listener.accept()[0] as connection, contextlib.suppress(OSError):
-                    connection.settimeout(_CONNECT_S)
-                    connection.sendall(_HELLO)
-                    if secrets.compare_digest(connection.recv(len(self._token)), self._token.encode()):
-                        connection.settimeout(None)
-                        self._connection = connection
-                        self._read_reports(connection)
+                connection = self._listener.socket.accept()[0]
+                with connection, connection.makefile("rb") as lines, contextlib.suppress(OSError, ValueError):
+                    connection.settimeout(CONNECT_S)
+                    connection.sendall(self._listener.greeting)
+                    self._listener.identify(lines.readline(MAX_LINE_BYTES))
+                    connection.settimeout(None)
+                    self._connection = connection
+                    self._read_reports(lines)
 
-    def _read_reports(self, connection: socket.socket) -> None:
+    def _read_reports(self, lines: Iterable[bytes]) -> None:
         self._takes_signals = False
-        with connection.makefile("rb") as lines:
-            for line in lines:
-                if line == _TRAINED:
-                    self.has_trained = True
-                elif line == _SIGNALS:
-                    self._takes_signals = True
-                elif line.startswith(_TIMEOUT):
-                    self.timeout_s = float(line.removeprefix(_TIMEOUT))
-                elif line == _CLOSED:
-                    self.is_open = False
-                elif line.endswith(b"\n"):
-                    self.layout = self.layout or Layout.decode(line)
-                    self.is_open = True
+        for line in lines:
+            if line == _TRAINED:
+                self.has_trained = True
+            elif line == _SIGNALS:
+                self._takes_signals = True
+            elif line.startswith(_TIMEOUT):
+                self.timeout_s = float(line.removeprefix(_TIMEOUT))
+            elif line == _CLOSED:
+                self.is_open = False
+            elif line.endswith(b"\n"):
+                self.layout = self.layout or Layout.decode(line)
+                self.is_open = True
 
 
 class SignalReceiver:
@@ -123,7 +116,7 @@ class SignalReceiver:
 
     def __init__(self, address: str, report: Callable[[int], None] | None, *, layout: Layout, timeout_s: float) -> None:
         signals = b"" if report is None else _SIGNALS
-        self._greeting = signals + _TIMEOUT + f"{timeout_s}\n{layout.encode()}\n".encode()
+        self._first_reports = signals + _TIMEOUT + f"{timeout_s}\n{layout.encode()}\n".encode()
         self._has_trained = False
         self._lock = threading.Lock()
         self._connection: socket.socket | None = None
@@ -147,21 +140,14 @@ class SignalReceiver:
                 self._connection.shutdown(socket.SHUT_RDWR)
 
     def _follow(self, address: str, report: Callable[[int], None] | None) -> None:
-        token, port, *hosts = address.split(",")
-        for host in hosts:
-            with contextlib.suppress(OSError), socket.create_connection((host, int(port)), _CONNECT_S) as connection:
-                if connection.recv(len(_HELLO)) != _HELLO:  # another host has the same address
-                    continue
-                connection.settimeout(None)
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
-                with self._lock:
-                    if self._is_closed:
-                        return
-                    connection.sendall(token.encode() + self._greeting + _TRAINED * self._has_trained)
-                    self._connection = connection
-                while not self._is_closed and (received := connection.recv(1)):
-                    if report is not None:
-                        report(received[0])
-                return
+        with contextlib.suppress(OSError), connect(address) as connection:
+            with self._lock:
+                if self._is_closed:
+                    return
+                connection.sendall(self._first_reports + _TRAINED * self._has_trained)
+                self._connection = connection
+            while not self._is_closed and (received := connection.recv(1)):
+                if report is not None:
+                    report(received[0])
+            return
         logger.info("hpcps launch is unreachable over TCP, so it cannot pass on signals or see the job's steps")

@@ -16,7 +16,6 @@ import dataclasses
 import json
 import logging
 import os
-import secrets
 import socket
 import threading
 import time
@@ -27,7 +26,7 @@ from functools import partial
 import msgspec
 
 from hpcps.checkpoint.signals import interrupts
-from hpcps.launch.sockets import host_addresses
+from hpcps.launch.handshake import CONNECT_S, HANDSHAKE_S, Listener, connect
 from hpcps.policy.hang_detection import HangDetector, HangStatus, Position
 from hpcps.runtime.positions import read_position
 from hpcps.runtime.shutdown import Note, RankShutdown, Supervisor, call_after
@@ -43,14 +42,9 @@ _OUTPUT_S = 0.5
 """A rank's output reaches the user through the launcher within this time."""
 _END_S = 15.0
 """All ranks of a finished job exit within this time."""
-_CONNECT_S = 3.0
-_HELLO_S = 30.0
-"""Timeout for the monitor's greeting; its rank may be slow to start."""
 _LINE_BYTES = 1 << 20
 _SPARE_BACKLOG = 100
 """Connections that may wait to be accepted besides those of the ranks."""
-_HELLO = b"hpcps\n"
-_HERE = b"here\n"
 _BYE = b"bye\n"
 _LOST = b"lost\n"
 """A rank was lost, and the others restart."""
@@ -88,14 +82,6 @@ class JobHooks:
     supervisor: Supervisor | None = None
 
 
-class _Address(msgspec.Struct):
-    """Where the monitor listens; ``token`` is the secret that a rank must present."""
-
-    hosts: list[str]
-    port: int
-    token: str
-
-
 class FailureDetector:
     """One rank's part of the failure detector. Every rank creates one, gets the monitor's address, and joins.
 
@@ -116,7 +102,7 @@ class FailureDetector:
         self._socket: socket.socket | None = None
         self._sending = threading.RLock()
         self._done = False
-        self.address = self._monitor.address if self._monitor is not None else ""
+        self.address = self._monitor.listener.address if self._monitor is not None else ""
         """The address that the other ranks need; empty except on the monitor's rank."""
 
     def join(self, address: str, job: JobHooks) -> None:
@@ -127,8 +113,7 @@ class FailureDetector:
         """
         if self._monitor is not None:
             self._monitor.start(job)
-        monitor = msgspec.json.decode(address, type=_Address)
-        self._socket = _connect(monitor.hosts, monitor.port, f"{monitor.token} {self._rank}\n".encode())
+        self._socket = connect(address, self._rank)
         _keep_alive(self._socket, job.heartbeat_timeout_s)
         os.register_at_fork(after_in_child=partial(_close_in_child, self._socket))
         threading.Thread(target=self._follow, args=[self._socket, job], name="hpcps-detector", daemon=True).start()
@@ -142,7 +127,7 @@ class FailureDetector:
         self._done = True
         self._write(_BYE)
         if self._monitor is not None and self._socket is not None:
-            self._monitor.has_said_bye.wait(_CONNECT_S)
+            self._monitor.has_said_bye.wait(CONNECT_S)
 
     def close(self, *, restart: bool = False) -> None:
         """Disconnect, because all ranks have finished or, with ``restart``, because one was lost."""
@@ -201,11 +186,7 @@ class _Monitor:
     def __init__(self, names: Sequence[str], *, local: bool) -> None:
         self._names = names
         self._backlog = len(names) + _SPARE_BACKLOG
-        self._socket = socket.create_server(("127.0.0.1" if local else "", 0), backlog=self._backlog)
-        self._token = secrets.token_hex(16)
-        hosts = ["127.0.0.1"] if local else host_addresses()
-        address = _Address(hosts=hosts, port=self._socket.getsockname()[1], token=self._token)
-        self.address = msgspec.json.encode(address).decode()
+        self.listener = Listener(is_local=local, backlog=self._backlog)
         self._positions: dict[int, Position] = {}
         """The responses to the latest poll, by rank."""
         self._writers: dict[int, asyncio.StreamWriter] = {}
@@ -236,14 +217,15 @@ class _Monitor:
         self._is_lost |= restart
         with contextlib.suppress(RuntimeError):  # it has stopped already
             self._loop.call_soon_threadsafe(self._done.set)
-        self._thread.join(_CONNECT_S)
+        self._thread.join(CONNECT_S)
 
     def _run_loop(self) -> None:
         with contextlib.closing(self._loop):
             self._loop.run_until_complete(self._run())
 
     async def _run(self) -> None:
-        server = await asyncio.start_server(self._accept, sock=self._socket, limit=_LINE_BYTES, backlog=self._backlog)
+        listening = self.listener.socket
+        server = await asyncio.start_server(self._accept, sock=listening, limit=_LINE_BYTES, backlog=self._backlog)
         done = asyncio.create_task(self._done.wait())
         while not (await asyncio.wait([done], timeout=_POLL_S))[0]:
             if self._job.supervisor is not None:
@@ -262,9 +244,9 @@ class _Monitor:
         """Serve one rank until it disconnects; drop a connection that does not present the token."""
         self._connections.add(writer)
         try:
-            token, rank = (await asyncio.wait_for(reader.readline(), _CONNECT_S)).split()
-            if secrets.compare_digest(token, self._token.encode()):
-                await self._serve(int(rank), reader, writer)
+            writer.write(self.listener.greeting)
+            (rank,) = self.listener.identify(await asyncio.wait_for(reader.readline(), HANDSHAKE_S))
+            await self._serve(int(rank), reader, writer)
         except (OSError, ValueError, asyncio.TimeoutError):
             logger.debug("the failure detector dropped a connection that is not from a rank")
         finally:
@@ -273,9 +255,6 @@ class _Monitor:
 
     async def _serve(self, rank: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         _keep_alive(writer.get_extra_info("socket"), self._job.heartbeat_timeout_s)
-        writer.write(_HELLO)
-        if await reader.readline() != _HERE:
-            return  # the rank timed out waiting for the greeting
         self._writers[rank] = writer
         writer.write(self._notes)
         line = b""
@@ -358,24 +337,6 @@ def _close_in_child(connection: socket.socket) -> None:
     descriptor = connection.detach()
     if descriptor >= 0:
         os.close(descriptor)
-
-
-def _connect(hosts: Sequence[str], port: int, greeting: bytes) -> socket.socket:
-    """Connect to the first address that sends the monitor's greeting; another host may have the same address."""
-    problem = OSError("there is no address")
-    for host in hosts:
-        try:
-            found = socket.create_connection((host, port), timeout=_CONNECT_S)
-            found.settimeout(_HELLO_S)
-            found.sendall(greeting)
-            if found.recv(len(_HELLO), socket.MSG_WAITALL) == _HELLO:
-                found.settimeout(None)
-                found.sendall(_HERE)
-                return found
-            found.close()
-        except OSError as error:
-            problem = error
-    raise problem
 
 
 def _keep_alive(connection: socket.socket, heartbeat_timeout_s: float) -> None:

@@ -13,8 +13,9 @@ import pytest
 
 from hpcps.cli.child import run_child
 from hpcps.errors import ConfigError
-from hpcps.launch.exit_report import GIVE_UP, HELLO, ExitReport
+from hpcps.launch.exit_report import GIVE_UP, ExitReport
 from hpcps.launch.exit_watch import TIMEOUT_VARIABLE, ExitWatch, exit_timeout_s
+from hpcps.launch.handshake import greeting_of
 
 LIMIT_S = 0.1
 
@@ -32,7 +33,7 @@ def watched():
             connections = [stack.enter_context(socket.create_connection((host, int(port)), 60)) for _ in ranks]
             for connection in connections:
                 watch.poll(60)
-                assert connection.recv(len(HELLO)) == HELLO
+                assert connection.recv(100) == greeting_of(token)
             for number, (connection, reports) in enumerate(zip(connections, ranks, strict=True)):
                 lines = [each for each in reports.split(", ") if each != "exit"]
                 own = "0" * len(token) if "stranger" in lines else token

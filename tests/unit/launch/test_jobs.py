@@ -453,7 +453,7 @@ if "--mpi=list" not in sys.argv:
     token, port, *_ = os.environ["HPCPS_SIGNAL_RELAY"].split(",")
     with socket.create_connection(("127.0.0.1", int(port))) as connection:
         connection.recv(100)
-        connection.sendall(token.encode() + b"trained\\n" * {trains})
+        connection.sendall(token.encode() + b"\\n" + b"trained\\n" * {trains})
         connection.shutdown(socket.SHUT_WR)
         connection.recv(1)
     sys.exit({code})

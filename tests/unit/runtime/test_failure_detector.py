@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import logging
 import socket
 import threading
@@ -17,6 +16,7 @@ from dataclasses import replace
 import pytest
 
 import hpcps.runtime.failure_detector as detector_module
+from hpcps.launch.handshake import greeting_of
 from hpcps.runtime.failure_detector import FailureDetector, JobHooks, position
 
 NAMES = ["server 0 (rank 0 on a)", "worker 0 (rank 1 on b)", "worker 1 (rank 2 on c)"]
@@ -154,10 +154,9 @@ def test_a_position_keeps_no_local_variable_alive() -> None:
 @pytest.mark.slow
 def test_a_rank_that_gave_up_joining_is_not_reported_as_dead(log: pytest.LogCaptureFixture) -> None:
     ranks = Ranks(["a", "a", "a"])
-    place = json.loads(ranks.detectors[0].address)
-    with socket.create_connection((place["hosts"][0], place["port"])) as late:
-        late.sendall(f"{place['token']} 1\n".encode())
-    with socket.create_connection((place["hosts"][0], place["port"])) as stranger:
+    _, port, host = ranks.detectors[0].address.split(",")
+    socket.create_connection((host, int(port))).close()
+    with socket.create_connection((host, int(port))) as stranger:
         stranger.sendall("é\n".encode())
     time.sleep(0.5)
     assert not log.records
@@ -170,16 +169,19 @@ def test_an_unknown_client_is_disconnected_when_the_job_ends(
     log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, sent: bytes, restart: bool
 ) -> None:
     """A task that outlives the monitor's loop would print a traceback when the process exits."""
-    monkeypatch.setattr(detector_module, "_CONNECT_S", 60.0)
+    monkeypatch.setattr(detector_module, "CONNECT_S", 60.0)
+    monkeypatch.setattr(detector_module, "HANDSHAKE_S", 60.0)
     detector = FailureDetector(0, NAMES[:1], hosts=["a"], first=0)
-    place, monitor = json.loads(detector.address), detector._monitor
+    token, port, host = detector.address.split(",")
+    monitor = detector._monitor
     assert monitor is not None
     hooks = JobHooks(deadline_s=60, heartbeat_timeout_s=5, is_server=True, waits_for=str, resume_hint=str, end=print)
-    with socket.create_connection((place["hosts"][0], place["port"]), timeout=10) as stranger:
+    with socket.create_connection((host, int(port)), timeout=10) as stranger:
         stranger.sendall(sent)
         detector.join(detector.address, hooks)  # connections are accepted in order
         detector.close(restart=restart)
         assert not asyncio.all_tasks(monitor._loop)
         assert monitor._loop.is_closed()
+        assert stranger.recv(100) == greeting_of(token)
         assert stranger.recv(1) == b""
     assert not log.records
