@@ -14,7 +14,7 @@ from hpcps.transport.requests import Requests
 from hpcps.transport.tags import Stream
 from hpcps.transport.wakeup import WakeupPipe
 
-__all__ = ["EngineRequests", "open_engine"]
+__all__ = ["EngineRequests", "NoEngine", "open_engine"]
 
 _FUNCTIONS = ("MPI_Irecv", "MPI_Issend", "MPI_Testsome", "MPI_Get_count", "MPI_Cancel", "MPI_Wait", "MPI_Error_string")
 _MAX_STATUS_BYTES = 64
@@ -29,6 +29,19 @@ class _Library(NamedTuple):
     comm: int
     byte_type: int
     null_request: int
+
+
+class NoEngine:
+    """What a transport calls in place of an engine if it has none: no chunk is ever in flight."""
+
+    def is_sending(self) -> bool:
+        """Return False."""
+        return False
+
+    def _ignore(self, *_: int) -> None:
+        pass
+
+    limit_writes = stop_writes = cancel_reads = close = _ignore
 
 
 def open_engine(comm: MPI.Intracomm, wakeup: WakeupPipe) -> Any | None:
@@ -88,6 +101,9 @@ class EngineRequests(Requests):
     @property
     def pending(self) -> list[MPI.Request]:
         return [request for request, _ in self._by_address.values()]
+
+    def buffer_owner(self) -> object:
+        return self  # the receiver of the reports holds the arrays to which the engine points
 
     def poll(self) -> bool:
         engine = self._engine

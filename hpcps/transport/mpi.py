@@ -17,7 +17,7 @@ from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
 from hpcps.transport.chunking import pieces
 from hpcps.transport.collectives import Collectives
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
-from hpcps.transport.engine_requests import EngineRequests, open_engine
+from hpcps.transport.engine_requests import EngineRequests, NoEngine, open_engine
 from hpcps.transport.envelopes import may_use_wildcards
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
@@ -93,9 +93,13 @@ class MpiTransport(Transport):
         self.may_reduce_on_device = not world.library.startswith("Open MPI")
         # A fault-tolerant job must test each send by itself, and an emulated link delays the streams in Python.
         wants_engine = len(set(memory_ids)) > 1 and not (fault_tolerant or link_bytes_per_s)
-        self.engine: Any = open_engine(world.data, wakeup) if wants_engine else None
+        self.engine = open_engine(world.data, wakeup) if wants_engine else None
         self.requests = Requests(fault_tolerant=fault_tolerant)
+        self._engine: Any = NoEngine()
+        engine_sleep = None
         if self.engine is not None:
+            self._engine = self.engine
+            engine_sleep = self._sleep_in_engine if backoff.has_wakeups else None
             self.requests = EngineRequests(self.engine, lambda report: self.on_engine_report(report))
         self.collectives = Collectives(self.requests)
         self._has_local_peers = bool(local_peers.ranks)
@@ -107,7 +111,7 @@ class MpiTransport(Transport):
             # within a host, each poll advances a collective by only a few small fragments
             is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and self._is_awaited(),
             wake_interval_s=lambda: self.wake_interval_s if backoff.has_wakeups and self._is_behind_script() else 0.0,
-            engine_sleep=self._sleep_in_engine if self.engine is not None and backoff.has_wakeups else None,
+            engine_sleep=engine_sleep,
             wakeup=wakeup,
             backoff=backoff,
             on_error=self._fail,
@@ -181,8 +185,7 @@ class MpiTransport(Transport):
 
     def limit_writes(self, num_bytes: int) -> None:
         self.streams.limit_bytes = num_bytes
-        if self.engine is not None:
-            self.engine.limit_writes(num_bytes)
+        self._engine.limit_writes(num_bytes)
 
     def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
         self.collectives.reduce(buffer, done, root=root)
@@ -231,8 +234,7 @@ class MpiTransport(Transport):
         control = self._world.control
         yield from _completion(control.Ibarrier())
         self.streams.close()
-        if self.engine is not None:
-            self.engine.stop_writes()
+        self._engine.stop_writes()
         discard_messages()
         if self.windows is not None:
             self.windows.drain()
@@ -246,8 +248,7 @@ class MpiTransport(Transport):
         while (self.messenger.received < expected).any():
             yield False
         self.requests.cancel()
-        if self.engine is not None:
-            self.engine.cancel_reads()
+        self._engine.cancel_reads()
         if self.windows is not None:
             self.windows.free()
         done()
@@ -261,9 +262,7 @@ class MpiTransport(Transport):
 
     def abandon(self) -> None:
         self._close_wakeups(has_stopped=self.progress.abandon(_STOP_S))
-        _abandoned.extend(self.requests.pending)
-        if self.engine is not None:
-            _abandoned.append(self)
+        _abandoned.append(self.requests.buffer_owner())
 
     def abort(self, code: int) -> None:
         self.progress.call(lambda: all_ranks().Abort(code))
@@ -276,17 +275,16 @@ class MpiTransport(Transport):
             raise ChannelError(
                 f"cannot shut down rank {self.rank}: the progress thread hangs; see its stack", rank=self.rank
             )
-        if self.engine is not None:
-            self.engine.close()
+        self._engine.close()
         self._wakeup.close()
         self._local_peers.close()
 
     def _sleep_in_engine(self) -> bool:
         has_inflight = self.messenger.has_inflight or self.collectives.has_inflight or self._is_streaming()
-        return bool(self.engine.sleep(wakeup_timeout_s(has_inflight=has_inflight)))
+        return bool(self._engine.sleep(wakeup_timeout_s(has_inflight=has_inflight)))
 
     def _is_writing(self) -> bool:
-        return self._is_streaming() or (self.engine is not None and self.engine.is_sending())
+        return self._is_streaming() or self._engine.is_sending()
 
     def _is_streaming(self) -> bool:
         return self.streams.has_inflight or (self.windows is not None and self.windows.has_inflight)

@@ -64,6 +64,10 @@ class Requests:
         """All pending requests."""
         return [*self._requests, *(send for send, _ in self._sends)]
 
+    def buffer_owner(self) -> object:
+        """Return an object that keeps alive all memory that MPI may still use."""
+        return self.pending
+
     def test_send(self, send: MPI.Request) -> bool:
         """Return whether a send has completed, so that its buffer may be reused."""
         if not self._fault_tolerant:
