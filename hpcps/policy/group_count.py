@@ -139,6 +139,8 @@ class ChooseLocalGroups:
             how += (
                 f" and {chosen.step_factor:.2f} times the steps, against {format_seconds(whole.seconds)} in one group"
             )
+        if self._group_size:
+            how += f"; --sync-group-size {self._group_size} forces this grouping"
         decision = _replace_groups(by_speed, groups, how)
         return dataclasses.replace(
             decision,
