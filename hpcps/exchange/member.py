@@ -75,7 +75,7 @@ class Round:
 
     Args:
         finish: called when this worker's gradient holds the sum.
-        is_on_host: no part of the gradient is on a device.
+        is_host_only: no part of the gradient is on a device.
         is_node_sum: the devices have already summed the node's gradients, and each delegate holds its chunks.
         target: receives this delegate's sums, which the node's devices then share; None to deliver them on the host.
         on_sum: gets the number of each of this delegate's chunks whose sum has reached its host gradient.
@@ -85,7 +85,7 @@ class Round:
     """
 
     finish: Callable[[], None]
-    is_on_host: bool = False
+    is_host_only: bool = False
     is_node_sum: bool = False
     target: ResponseTarget | None = None
     on_sum: Callable[[int], None] | None = None
@@ -176,7 +176,7 @@ class Member:
 
     def post(self, round_: Round, batch: Batch, *, is_first: bool) -> None:
         """From the script's thread: `submit` a batch, and `begin` the round with its first one."""
-        if self.engine is None or self._peers or not (round_.is_on_host and self._tasks):
+        if self.engine is None or self._peers or not (round_.is_host_only and self._tasks):
             if is_first:
                 self._transport.call(partial(self.begin, round_))
             self._transport.call(partial(self.submit, batch))

@@ -164,7 +164,7 @@ class GroupExchange:
         self,
         batch: Batch,
         *,
-        is_on_host: bool = False,
+        is_host_only: bool = False,
         is_node_sum: bool = False,
         target: ResponseTarget | None = None,
         on_sum: Callable[[int], None] | None = None,
@@ -176,7 +176,7 @@ class GroupExchange:
             self.handle = RequestHandle(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
             finish = partial(self._channel.finish, self.handle)
             self._round = Round(
-                finish=finish, is_on_host=is_on_host, is_node_sum=is_node_sum, target=target, on_sum=on_sum
+                finish=finish, is_host_only=is_host_only, is_node_sum=is_node_sum, target=target, on_sum=on_sum
             )
         self._member.post(self._round, batch, is_first=is_first)
 

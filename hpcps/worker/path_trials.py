@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 import msgspec
@@ -46,7 +46,6 @@ _KEPT = "same as before the checkpoint, to keep the rounding"
 _TRIAL = "the trial of a reduction"
 _NCCL_GROUP = "ranks "
 """Begins the key of a group's choice for or against NCCL in `WorkerCollectives.reductions`."""
-_CROSSES_ONCE = "only two hops cross each uplink once"
 _OVER_UPLINK = "rma", "the uplink is the limit"
 _BREAK_EVEN_BYTES_PER_S = 10e9 / 8
 """The link rate above which encoding on the CPU takes longer than it saves; from ``make bench ONLY=cpu``."""
@@ -70,6 +69,25 @@ class Staging:
     trial: TorchTrial = lambda _: lambda: None
     widening: float = 1.0
     fits: bool = True
+
+
+@dataclass(slots=True)
+class _Choice:
+    """A transport or a reduction; ``path`` is empty until it is chosen, and ``rates`` has the paths that were timed."""
+
+    path: str = ""
+    reason: str = ""
+    rates: dict[str, float] = field(default_factory=dict)
+    rules_out_torch: bool = False
+    needs_one_host: bool = False
+    """It holds only while no group spans hosts."""
+
+    @classmethod
+    def fastest(cls, rates: dict[str, float], blocked_frac: float = 0.0) -> _Choice:
+        return cls(*choose_path(rates, blocked_frac=blocked_frac), rates)
+
+    def event(self, what: str) -> PathEvent:
+        return PathEvent(what=what, chosen=self.path, bytes_per_s=self.rates, reason=self.reason)
 
 
 def choose_exchange(
@@ -101,50 +119,61 @@ def choose_exchange(
         return [_report(client, PathEvent(what="reduction", chosen="torch", reason=why_torch), place)]
     if place == "workers":
         _warn_of_fast_links(client)
-    (transport, why_transport), (reduction, why_reduction) = _given_paths(client, place, on_gpu=on_gpu)
-    if why_reduction == _CROSSES_ONCE:
-        torch_trial = None
-    if open_gloo and not reduction and _may_use_torch(client) and not client.gather([on_gpu], _TRIAL).any():
+    transport, reduction = _given_paths(client, place, on_gpu=on_gpu)
+    may_use_torch = _may_use_torch(client) and not reduction.rules_out_torch
+    if open_gloo and not reduction.path and may_use_torch and not client.gather([on_gpu], _TRIAL).any():
         torch_trial = open_gloo()
-    paths = [] if reduction in ("mpi", "torch") else [transport] if transport else ["rma", "p2p"]
-    paths += [] if reduction == "servers" else ["mpi"]
-    rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), paths) if paths[1:] else ({}, 0.0)
-    events = []
-    if reduction not in ("mpi", "torch"):
-        compared = {} if transport else {name: rates[name] for name in ("rma", "p2p")}
-        if compared:
-            transport, why_transport = choose_path(compared, blocked_frac=blocked_frac)
-            client.flush_frac = blocked_frac
-        events.append(PathEvent(what="transport", chosen=transport, bytes_per_s=compared, reason=why_transport))
-    elif client.config.comm.mode != "auto":
-        events.append(PathEvent(what="transport", chosen="none", reason="with comm.reduce=mpi nothing is pushed"))
-    compared = {} if reduction else {"mpi": rates["mpi"], "servers": rates[transport]}
-    if compared:
-        reduction, why_reduction = choose_path(compared)
-    if torch_trial is not None and _may_use_torch(client):
-        path = transport if reduction == "servers" else reduction
+    may_push = reduction.path not in ("mpi", "torch")
+    transport, reduction, rates = _choose_open_paths(client, model_bytes, transport, reduction)
+    if torch_trial is not None and may_use_torch:
+        path = transport.path if reduction.path == "servers" else reduction.path
         has_gpu = client.gather([on_gpu], "the other workers' devices").any()
         torch_rate, own_rate = _time_against_torch(
             client, model_bytes, path, torch_trial, staging=staging if has_gpu else None, own_rate=rates.get(path)
         )
-        compared = {**compared, "torch": torch_rate, reduction: own_rate}
+        compared = {**reduction.rates, "torch": torch_rate, reduction.path: own_rate}
         # In a tie, a script keeps the library that it was written for.
-        names = ("torch", reduction) if open_gloo is None else (reduction, "torch")
-        reduction, why_reduction = choose_path({name: compared[name] for name in names})
-        events = [] if reduction == "torch" else events
-    events.append(PathEvent(what="reduction", chosen=reduction, bytes_per_s=compared, reason=why_reduction))
-    if reduction == "mpi" and place == "workers":
+        names = ("torch", reduction.path) if open_gloo is None else (reduction.path, "torch")
+        reduction = _Choice(*choose_path({name: compared[name] for name in names}), compared)
+    return _use_paths(client, transport, reduction, place=place, may_push=may_push and reduction.path != "torch")
+
+
+def _choose_open_paths(
+    client: WorkerClient, model_bytes: int, transport: _Choice, reduction: _Choice
+) -> tuple[_Choice, _Choice, dict[str, float]]:
+    """Time the candidates for what is not chosen yet. Returns the transport, the reduction and all measured rates."""
+    paths = [] if reduction.path in ("mpi", "torch") else [transport.path] if transport.path else ["rma", "p2p"]
+    paths += [] if reduction.path == "servers" else ["mpi"]
+    if len(paths) == 1:
+        return transport, reduction, {}
+    rates, blocked_frac = _time_exchanges(client, _trial_bytes(client, model_bytes), paths)
+    if not transport.path:
+        transport = _Choice.fastest({name: rates[name] for name in ("rma", "p2p")}, blocked_frac)
+        client.flush_frac = blocked_frac
+    if not reduction.path:
+        reduction = _Choice.fastest({"mpi": rates["mpi"], "servers": rates[transport.path]})
+    return transport, reduction, rates
+
+
+def _use_paths(
+    client: WorkerClient, transport: _Choice, reduction: _Choice, *, place: str, may_push: bool
+) -> list[PathEvent]:
+    """Put the choices into effect, and report them."""
+    events = [transport.event("transport")] if may_push else []
+    if not may_push and client.config.comm.mode != "auto":
+        events = [PathEvent(what="transport", chosen="none", reason="with comm.reduce=mpi nothing is pushed")]
+    if reduction.path == "mpi" and place == "workers":
         _warn_of_unused_codec(client, "MPI")
-    if why_reduction != ONE_HOST or not client.spans_hosts(client.roles.workers) or len(client.grouping.groups) == 1:
-        client.reductions[place] = reduction  # otherwise later groups may span hosts, and need the trial
-    client.is_exchange_one_sided = transport == "rma"
+    if not (reduction.needs_one_host and client.spans_hosts(client.roles.workers) and len(client.grouping.groups) > 1):
+        client.reductions[place] = reduction.path  # otherwise later groups may span hosts, and need the trial
+    client.is_exchange_one_sided = transport.path == "rma"
     if place == "servers":
         # In sync mode pushes meet traffic in both directions, as in this trial and unlike in their own.
-        if transport == "p2p" and "rma" in rates and client.config.sync_mode == "sync":
+        if transport.path == "p2p" and transport.rates and client.config.sync_mode == "sync":
             client.channel.put_to(())
         else:
-            events = events[-1:]
-    return [_report(client, event, place) for event in events]
+            events = []
+    return [_report(client, event, place) for event in (*events, reduction.event("reduction"))]
 
 
 def may_choose_nccl(client: WorkerClient) -> bool:
@@ -164,10 +193,9 @@ def choose_nccl(client: WorkerClient, model_bytes: int, *, trial: TorchTrial, st
         other = client.reduction(place)
         path = "rma" if other == "servers" and client.is_exchange_one_sided else other
         pair = _time_against_torch(client, model_bytes, path, trial, staging=staging, everyone=False)
-        rates = dict(zip(("torch", other), pair, strict=True))
-        client.reductions[name], reason = choose_path(rates)
-        event = PathEvent(what="reduction", chosen=client.reductions[name], bytes_per_s=rates, reason=reason)
-        _report(client, event, place)
+        choice = _Choice.fastest(dict(zip(("torch", other), pair, strict=True)))
+        client.reductions[name] = choice.path
+        _report(client, choice.event("reduction"), place)
     return client.reductions[name] == "torch"
 
 
@@ -175,9 +203,8 @@ def choose_push_transport(client: WorkerClient) -> PathEvent:
     """For an optimizer on the servers, choose between one-sided and two-sided pushes."""
     if "workers" not in client.reductions:
         _warn_of_fast_links(client)
-    chosen, reason = _given_transport(client)
-    rates: dict[str, float] = {}
-    if not chosen:
+    transport = _given_transport(client)
+    if not transport.path:
         memory_of = client.channel.transport.memory_of
         workers = client.roles.workers
         remote = {
@@ -185,16 +212,14 @@ def choose_push_transport(client: WorkerClient) -> PathEvent:
         }
         server = max(remote, key=lambda each: len(remote[each]))
         if client.has_racks and client.grouping.period:  # a trial would take seconds over a slow uplink
-            chosen, reason = _OVER_UPLINK
+            transport = _Choice(*_OVER_UPLINK)
         elif client.grouping.period and client.flush_frac <= MAX_BLOCKED_FRAC:
-            chosen = "rma"
-            reason = "no step waits for the pushes of local steps"
+            transport = _Choice("rma", "no step waits for the pushes of local steps")
         else:
-            rates, blocked_frac = _time_pushes(client, server, remote[server][:PROBE_SENDERS])
-            chosen, reason = choose_path(rates, blocked_frac=blocked_frac)
-        if chosen == "rma":
+            transport = _Choice.fastest(*_time_pushes(client, server, remote[server][:PROBE_SENDERS]))
+        if transport.path == "rma":
             client.channel.put_to([server for server, senders in remote.items() if client.rank in senders])
-    return _report(client, PathEvent(what="transport", chosen=chosen, bytes_per_s=rates, reason=reason), "servers")
+    return _report(client, transport.event("transport"), "servers")
 
 
 def choose_shard_sums(client: WorkerClient, model_bytes: int, *, all_members: bool) -> PathEvent:
@@ -207,10 +232,10 @@ def choose_shard_sums(client: WorkerClient, model_bytes: int, *, all_members: bo
     """
     if all_members:
         return choose_exchange(client, model_bytes, place="servers")[-1]
-    chosen, reason = _given_reduction(client, "servers")
-    client.reductions["servers"] = chosen or "servers"
-    reason = reason or "each part goes straight to the member that pushes it"
-    return _report(client, PathEvent(what="reduction", chosen=chosen or "servers", reason=reason), "servers")
+    given = _given_reduction(client, "servers")
+    reduction = given if given.path else _Choice("servers", "each part goes straight to the member that pushes it")
+    client.reductions["servers"] = reduction.path
+    return _report(client, reduction.event("reduction"), "servers")
 
 
 def restore_reductions(client: WorkerClient, saved: Mapping[str, str]) -> None:
@@ -274,50 +299,47 @@ def _report(client: WorkerClient, event: PathEvent, place: str) -> PathEvent:
     return event
 
 
-def _given_paths(client: WorkerClient, place: str, *, on_gpu: bool) -> tuple[tuple[str, str], tuple[str, str]]:
+def _given_paths(client: WorkerClient, place: str, *, on_gpu: bool) -> tuple[_Choice, _Choice]:
     """Like `_given_transport` and `_given_reduction`, but also with what the cluster's layout decides for a sum."""
     roles = client.roles
     memory_of = client.channel.transport.memory_of
-    transport, why_transport = _given_transport(client)
+    transport = _given_transport(client)
     topology = find_topology(roles.workers, roles.servers, memory_of)
-    if not topology.servers and (not transport or (transport == "rma" and len(topology.nodes) > 1)):
-        transport = "p2p"
-        why_transport = "no server sums gradients, so nothing is pushed into a window"
-    reduction, why_reduction = _given_reduction(client, place)
-    if client.has_racks and not reduction:  # a trial would take seconds over a slow uplink
-        reduction = "servers"
-        why_reduction = _CROSSES_ONCE
-        transport, why_transport = (transport, why_transport) if transport else _OVER_UPLINK
+    if not topology.servers and (not transport.path or (transport.path == "rma" and len(topology.nodes) > 1)):
+        transport = _Choice("p2p", "no server sums gradients, so nothing is pushed into a window")
+    reduction = _given_reduction(client, place)
+    if client.has_racks and not reduction.path:  # a trial would take seconds over a slow uplink
+        reduction = _Choice("servers", "only two hops cross each uplink once", rules_out_torch=True)
+        transport = transport if transport.path else _Choice(*_OVER_UPLINK)
     may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.intra_node_reduce == "auto"
-    if not reduction and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
-        reduction = "servers"
-        why_reduction = "the GPUs of a host may sum by NCCL first, which a trial cannot measure"
-    return (transport, why_transport), (reduction, why_reduction)
+    if not reduction.path and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
+        reduction = _Choice("servers", "the GPUs of a host may sum by NCCL first, which a trial cannot measure")
+    return transport, reduction
 
 
-def _given_transport(client: WorkerClient) -> tuple[str, str]:
-    """Return the transport and the reason if no trial is needed; otherwise empty strings."""
+def _given_transport(client: WorkerClient) -> _Choice:
+    """Return the transport if no trial is needed; otherwise an empty choice."""
     channel = client.channel
     mode = client.config.comm.mode
     if mode != "auto":
-        return mode, f"comm.mode={mode}"
+        return _Choice(mode, f"comm.mode={mode}")
     if not client.spans_hosts((*client.roles.workers, *client.roles.servers)):
-        return SHARED_MEMORY, "all ranks share one host"
+        return _Choice(SHARED_MEMORY, "all ranks share one host")
     if _is_emulated(client):
-        return "p2p", "the links are emulated, so a trial would show nothing"
-    return ("p2p", channel.why_no_windows) if channel.why_no_windows else ("", "")
+        return _Choice("p2p", "the links are emulated, so a trial would show nothing")
+    return _Choice("p2p", channel.why_no_windows) if channel.why_no_windows else _Choice()
 
 
-def _given_reduction(client: WorkerClient, place: str) -> tuple[str, str]:
-    """Return the reduction for an optimizer on ``place`` and the reason if no trial is needed; else empty strings."""
+def _given_reduction(client: WorkerClient, place: str) -> _Choice:
+    """Return the reduction for an optimizer on ``place`` if no trial is needed; else an empty choice."""
     forced = client.config.comm.reduce
     if forced != "auto":
-        return forced, f"comm.reduce={forced}"
+        return _Choice(forced, f"comm.reduce={forced}")
     if obstacle := _why_not_mpi(client):
-        return "servers", obstacle
+        return _Choice("servers", obstacle)
     if place in client.restored_reductions:
-        return client.reductions[place], _KEPT
-    return ("", "") if spans_hosts(client) else ("servers", ONE_HOST)
+        return _Choice(client.reductions[place], _KEPT)
+    return _Choice() if spans_hosts(client) else _Choice("servers", ONE_HOST, needs_one_host=True)
 
 
 def _trial_bytes(client: WorkerClient, model_bytes: int) -> int:
@@ -415,7 +437,7 @@ def _time_exchanges(
     exchange.segment(0, SegmentRule(numel=num_bytes // 4, dtype="float32", codec="none"))
 
     def run(num_chunks: int) -> None:
-        exchange.submit(Batch(stop=num_chunks), is_on_host=True)
+        exchange.submit(Batch(stop=num_chunks), is_host_only=True)
         client.control.wait(_TRIAL, handles=[each for each in (exchange.handle,) if each])
         exchange.end_round(np.zeros((1, NUM_FACTS)))
 

@@ -63,7 +63,7 @@ class Exchange:
         began_s = time.perf_counter()
         np.multiply(self.gradient, 1.0 if self.alone else 1.0 / self.num_workers, out=self.pushed)
         if not self.alone:
-            self.sums.submit(Batch(stop=len(self.sums.plan.chunks)), is_on_host=True)
+            self.sums.submit(Batch(stop=len(self.sums.plan.chunks)), is_host_only=True)
             self.client.control.wait("the group's gradient", handles=[self.sums.handle])
             self.sums.end_round(np.zeros((1, NUM_FACTS)))
         summed_s = time.perf_counter()

@@ -47,10 +47,10 @@ def plan_of(workers, push, response, is_sharded):
 
 
 class Worker:
-    def __init__(self, channel: Channel, workers, *, is_on_host):
+    def __init__(self, channel: Channel, workers, *, is_host_only):
         self.channel = channel
         self.workers = workers
-        self.is_on_host = is_on_host
+        self.is_host_only = is_host_only
         self.memory = [NodeMemory(gradients=[np.zeros(NUMEL, kind)], residual=np.zeros(NUMEL, kind)) for kind in "fd"]
         self.rng = np.random.default_rng(channel.rank)
         self.found = []
@@ -85,7 +85,7 @@ class Worker:
         self.memory[0].gradients[0][: 2 * overflows] = np.inf
         handle = RequestHandle()
         sums = []
-        round_ = Round(finish=lambda: self.channel.finish(handle), is_on_host=self.is_on_host, on_sum=sums.append)
+        round_ = Round(finish=lambda: self.channel.finish(handle), is_host_only=self.is_host_only, on_sum=sums.append)
         for stop in (1, 17, len(plan.chunks)):
             self.channel.exchange.member.post(round_, Batch(stop=stop), is_first=stop == 1)
         self.wait(handle)
@@ -93,11 +93,11 @@ class Worker:
         self.found.append((arrays, Counter(sums), round_.num_not_finite))
 
 
-def run(ranks: Ranks, monkeypatch, *, has_engine, is_on_host=True):
+def run(ranks: Ranks, monkeypatch, *, has_engine, is_host_only=True):
     workers = ranks.roles(1).workers
 
     def body(channel):
-        worker = Worker(channel, workers, is_on_host=is_on_host)
+        worker = Worker(channel, workers, is_host_only=is_host_only)
         for each in PLANS if ranks.rank else ():
             plan = plan_of(workers, *each)
             worker.install(plan)
@@ -117,7 +117,7 @@ def test_the_engine_gives_the_results_of_python(ranks: Ranks, monkeypatch) -> No
     expected = run(ranks, monkeypatch, has_engine=False)
     variants = {
         "whole gradients": run(ranks, monkeypatch, has_engine=True),
-        "chunk by chunk, as for a device": run(ranks, monkeypatch, has_engine=True, is_on_host=False),
+        "chunk by chunk, as for a device": run(ranks, monkeypatch, has_engine=True, is_host_only=False),
         "on every second rank": run(ranks, monkeypatch, has_engine=ranks.rank % 2 == 0),
     }
     differing = ranks.gather([name for name, found in variants.items() if found != expected])

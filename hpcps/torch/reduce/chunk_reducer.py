@@ -145,7 +145,7 @@ class ChunkReducer(Reducer):
         if not self._libraries.stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
             self._exchange.submit(
-                batch, is_on_host=transfers is None, is_node_sum=nccl is not None, target=target, on_sum=self._on_sum
+                batch, is_host_only=transfers is None, is_node_sum=nccl is not None, target=target, on_sum=self._on_sum
             )
 
     def clear(self, begin: int) -> None:
