@@ -48,8 +48,8 @@ class Leases:
         self._has_short_leases = not (config.capacity.probe or config.data.lease_steps)
         self._first_short_step = config.capacity.settle_steps + SHORT_LEASE_STEPS
         self._phases = {rank: index for index, rank in enumerate(workers)}
-        self._previous: dict[int, tuple[int, int, int, float]] = {}
-        """Each worker's previous request: the loader, the epoch, the finished batches, and the time."""
+        self._previous: dict[int, AssignmentRequest] = {}
+        """Each worker's previous request."""
         self._caps: dict[int, int] = {}
         self._paused_until = 0
 
@@ -67,11 +67,12 @@ class Leases:
 
     def num_following(self, request: AssignmentRequest, *, step: int) -> int:
         """Return how many batches may come with a requested one; none until the worker has shown its step time."""
-        loader, epoch, done, sent_s = self._previous.get(request.rank, (-1, -1, 0, 0.0))
-        self._previous[request.rank] = request.loader, request.epoch, request.done, request.sent_s
-        if (loader, epoch) != (request.loader, request.epoch) or request.done <= done or step < self._paused_until:
+        last = self._previous.get(request.rank, request)
+        self._previous[request.rank] = request
+        is_same_pass = (last.loader, last.epoch) == (request.loader, request.epoch)
+        if not is_same_pass or request.done <= last.done or step < self._paused_until:
             return 0
-        step_s = max((request.sent_s - sent_s) / (request.done - done), 1e-9)
+        step_s = max((request.sent_s - last.sent_s) / (request.done - last.done), 1e-9)
         if self.max_steps < 2:
             # Powers of two end together, so the diagnosis gets the same steps from all workers.
             length = 1 << int(math.log2(max(1.0, min(SHORT_LEASE_STEPS, SHORT_LEASE_S / step_s))))

@@ -1,7 +1,7 @@
 """Assigns samples to workers: one cursor per epoch, one local batch size per worker, one grouping for the job.
 
 Runs on the first server. Every decision is made here once and sent to the workers in batch assignments, so no two ranks
-can decide differently. Reads no clock: the workers report their step times. See `batches`, `batch_sizes`, `regrouping`,
+can decide differently. Reads no clock: the workers report their step times. See `batches`, `balancing`, `regrouping`,
 `lead_tracker`, `backlog`, `leases`, `assignments`, `position` and `consistency` for the parts.
 
 A request costs the same whatever the number of workers. Work over all workers is done only when a batch is created.
@@ -9,28 +9,24 @@ A request costs the same whatever the number of workers. Work over all workers i
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hpcps.coordinator.assignments import Assignments
 from hpcps.coordinator.backlog import Backlog
-from hpcps.coordinator.batch_sizes import BatchSizer, Progress, Urgency
+from hpcps.coordinator.balancing import Balancing
 from hpcps.coordinator.batches import Batch, Loader, Pass
 from hpcps.coordinator.consistency import ControlFlow, check_early_exit, check_same_data
-from hpcps.coordinator.costs import Costs, CostTerms
 from hpcps.coordinator.lead_tracker import Beside, LeadTracker
 from hpcps.coordinator.leases import Leases
-from hpcps.coordinator.links import Links
 from hpcps.coordinator.orders import Orders
 from hpcps.coordinator.position import CheckpointHook, LoaderPositions, Position
 from hpcps.coordinator.regrouping import Regrouping
-from hpcps.coordinator.speeds import Report, Speeds
+from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Grouping
 from hpcps.errors import ProtocolError
-from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
-from hpcps.policy.partition import smallest_cap
+from hpcps.policy.cost_model import ClusterFacts
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
     PROMPT_BATCHES,
@@ -71,10 +67,6 @@ class Coordinator:
     def __init__(self, config: RunConfig, workers: Sequence[int], policies: Policies, *, report: Report) -> None:
         self._config = config
         self._workers = tuple(workers)
-        self._report = report
-        capacity = config.capacity if config.heterogeneous else dataclasses.replace(config.capacity, prior=())
-        self._speeds = Speeds(capacity, workers, fit=policies.fit, detect=policies.detect, report=report)
-        self._links = Links(report=report)
         self._regrouping = Regrouping(
             config,
             workers,
@@ -87,7 +79,6 @@ class Coordinator:
         self._single_group = self._regrouping.grouping
         self._leads = LeadTracker(workers)
         self._loaders: dict[int, Loader] = {}
-        self._costs = Costs(config.capacity, workers, learn=policies.learn, report=report)
         self._assignments = Assignments()
         self._leases = Leases(config, workers)
         self._orders = Orders(len(workers))
@@ -104,10 +95,10 @@ class Coordinator:
         self.checkpoint_hook = CheckpointHook()
         self._interleaves = False
         """The script alternates between two training loaders."""
-        self.progress = Progress()
-        self._sizer = BatchSizer(
-            config, workers, speeds=self._speeds, partition=policies.partition, progress=self.progress, report=report
-        )
+        self._balancing = Balancing(config, workers, policies, regrouping=self._regrouping, report=report)
+        self._speeds = self._balancing.speeds
+        self._sizer = self._balancing.sizer
+        self.progress = self._balancing.progress
 
     def require_batch_size(self, min_batch_size: int) -> None:
         """Give each worker at least this many samples, or none."""
@@ -148,7 +139,7 @@ class Coordinator:
         self._positions.seek(message.loader, loader)
         known = self._loaders.setdefault(message.loader, loader)
         check_same_data(message, known)
-        self._costs.on_loader(message, known.costs)
+        self._balancing.costs.on_loader(message, known.costs)
         if message.trains:
             self.progress.epoch_total = 0 if message.num_samples == STREAM_SAMPLES else message.num_samples
         if message.trains and known is loader:
@@ -163,7 +154,7 @@ class Coordinator:
 
     def _form_first_groups(self, loader: Loader) -> None:
         known_speeds = self._speeds.known or not self._config.heterogeneous
-        self._regrouping.begin(lambda: self._facts(loader), known=known_speeds)
+        self._regrouping.begin(lambda: self._balancing.facts(loader, step=self.num_batches), known=known_speeds)
 
     def on_order(self, message: OrderLength | OrderDigest) -> None:
         """A worker describes what its sampler drew; see `Orders`."""
@@ -445,25 +436,6 @@ class Coordinator:
             responses += [(rank, BarrierLeave(index=message.index)) for rank in self._workers]
         return responses + self._respond_to_all()
 
-    def _facts(self, loader: Loader) -> dict[int, WorkerFacts]:
-        """The facts from which groups are formed; equal for all workers while speeds are unknown."""
-        sizes = self._sizer.current(loader, self.grouping, index=0, step=self.num_batches)
-        if not self._speeds.known:
-            return {rank: WorkerFacts(speed=1.0) for rank in self._workers}
-        return {
-            rank: WorkerFacts.of(fit, count)
-            for rank, fit, count in zip(self._workers, self._speeds.fits, sizes, strict=True)
-        }
-
-    def _early_facts(self, loader: Loader) -> dict[int, WorkerFacts] | None:
-        """The workers' facts from the first few steps, for batch sizes in proportion to the speeds."""
-        early = self._sizer.warmup.estimate(is_bound=self._regrouping.may_split_at_uplink)
-        if early is None:
-            return None
-        unit = loader.global_batch / sum(fit.speed for fit in early.fits)
-        pairs = zip(self._workers, early.fits, strict=True)
-        return {rank: WorkerFacts.of(fit, max(1, round(unit * fit.speed))) for rank, fit in pairs}
-
     def _take_report(self, request: AssignmentRequest) -> None:
         progress = self.progress
         progress.add(request)
@@ -472,35 +444,7 @@ class Coordinator:
         progress.num_epochs = max(progress.num_epochs, request.num_epochs)
         progress.staleness = max(progress.staleness, request.staleness)
         self._leases.note_memory(request, step=self.num_batches)
-        self._links.record(request.rank, request.links)
-        steps, renewed = self._costs.record(request)
-        self._regrouping.merge_waits.record(request.rank, request.merge_wait_s)
-        if self._config.sync_mode == "hybrid":
-            self._regrouping.stalls.record(request.rank, steps)
-        if self._config.heterogeneous:
-            if not self._speeds.measured:
-                self._sizer.warmup.record(request.rank, steps)
-            num_changes = self._speeds.num_changes
-            moved = self._speeds.record(request.rank, steps, link_s=request.link_s, micro_batch=request.micro_batch)
-            if renewed:
-                self._speeds.restart_units(self._costs.steps())
-            if self._sizer.limits.record(request):
-                self._sizer.request_review(Urgency.LIMITS)
-            elif renewed or moved:
-                has_jumped = renewed or self._speeds.num_changes != num_changes
-                self._sizer.request_review(Urgency.JUMP if has_jumped else Urgency.DRIFT)
-
-    def _review_speeds(self) -> None:
-        """Rebalance before a training batch if speeds, limits or lags have changed."""
-        if len(self.grouping.groups) > 1 and self._sizer.update_lag(self._leads.behind):
-            self._sizer.request_review(Urgency.DRIFT)
-        if self._sizer.take_review(step=self.num_batches):
-            self._regrouping.on_speeds()
-            self._resize_batches(self._loaders.values())
-
-    def _resize_batches(self, loaders: Iterable[Loader]) -> None:
-        for loader in loaders:
-            self._sizer.rebalance(loader, self.grouping, step=self.num_batches)
+        self._balancing.record(request)
 
     def _is_split(self) -> bool:
         """True while a worker is in a pass that others left early; those would never join new groups formed there."""
@@ -520,16 +464,16 @@ class Coordinator:
         least = 0
         beside = False
         if loader.trains:
-            self._review_speeds()
+            self._balancing.review(self._loaders.values(), self._leads, step=self.num_batches)
             least = self._sizer.min_batch_size
             beside = self._regrouping.is_in_other_pass(request.rank, request.loader, request.epoch)
             if not (beside or self._is_split()) and self._regrouping.consider(
-                lambda: self._facts(loader),
+                lambda: self._balancing.facts(loader, step=self.num_batches),
                 measured=self._speeds.measured,
                 index=pass_.num_made,
-                early=lambda: self._early_facts(loader),
+                early=lambda: self._balancing.early_facts(loader),
             ):
-                self._resize_batches([loader])
+                self._balancing.resize([loader], step=self.num_batches)
             grouping = self.grouping
         sizes, caps = self._sizer.next_batch(loader, grouping, pass_, step=self.num_batches)
         save = ""
@@ -545,19 +489,4 @@ class Coordinator:
         batch.ends = ends
         self.num_batches += loader.trains
         if loader.costs:
-            self._assignments.set_terms(request.loader, batch, self._terms_of(loader, batch))
-
-    def _terms_of(self, loader: Loader, batch: Batch) -> list[CostTerms | None]:
-        """For each group, the terms by which its members divide a batch whose samples have costs."""
-        is_fitted = loader.trains and self._config.heterogeneous and self._speeds.known
-        fits = dict(zip(self._workers, self._speeds.fits, strict=True)) if is_fitted else {}
-        caps = dict(zip(self._workers, self._sizer.limits.caps(loader), strict=True))
-        return [
-            self._costs.terms(
-                loader.costs,
-                list(part.counts.values()),
-                fits=[fits[rank] for rank in part.counts] if fits and len(part.counts) > 1 else (),
-                caps=[smallest_cap(self._config.partition.max_batch_size, caps[rank]) for rank in part.counts],
-            )
-            for part in batch.parts
-        ]
+            self._assignments.set_terms(request.loader, batch, self._balancing.terms_of(loader, batch))

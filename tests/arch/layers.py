@@ -113,7 +113,7 @@ GATED = """
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
     coordinator.divergence_monitor coordinator.lead_tracker coordinator.links coordinator.orders coordinator.position
     coordinator.assignments coordinator.pauses coordinator.merge_waits
-    coordinator.backlog coordinator.leases coordinator.step_history
+    coordinator.backlog coordinator.balancing coordinator.leases coordinator.step_history
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.stalls coordinator.state_machine
     worker.epoch worker.state_machine server.actions server.arrivals server.key_state server.shard_state
     server.state_machine checkpoint.messages

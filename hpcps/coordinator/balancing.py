@@ -1,0 +1,109 @@
+"""Turns the workers' reports into speeds, local batch sizes and the facts from which groups are formed."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Sequence
+
+from hpcps.coordinator.batch_sizes import BatchSizer, Progress, Urgency
+from hpcps.coordinator.batches import Batch, Loader
+from hpcps.coordinator.costs import Costs, CostTerms
+from hpcps.coordinator.lead_tracker import LeadTracker
+from hpcps.coordinator.links import Links
+from hpcps.coordinator.regrouping import Regrouping
+from hpcps.coordinator.speeds import Report, Speeds
+from hpcps.core.config import RunConfig
+from hpcps.policy.cost_model import WorkerFacts
+from hpcps.policy.partition import smallest_cap
+from hpcps.policy.policies import Policies
+from hpcps.protocol.batch_messages import (
+    AssignmentRequest,
+)
+
+__all__ = ["Balancing"]
+
+
+class Balancing:
+    """What the `Coordinator` knows about the workers' speeds. In its methods, ``step`` counts the global batches."""
+
+    def __init__(
+        self, config: RunConfig, workers: Sequence[int], policies: Policies, *, regrouping: Regrouping, report: Report
+    ) -> None:
+        self._config = config
+        self._workers = tuple(workers)
+        self._regrouping = regrouping
+        self.progress = Progress()
+        capacity = config.capacity if config.heterogeneous else dataclasses.replace(config.capacity, prior=())
+        self.speeds = Speeds(capacity, workers, fit=policies.fit, detect=policies.detect, report=report)
+        self._links = Links(report=report)
+        self.costs = Costs(config.capacity, workers, learn=policies.learn, report=report)
+        self.sizer = BatchSizer(
+            config, workers, speeds=self.speeds, partition=policies.partition, progress=self.progress, report=report
+        )
+
+    def facts(self, loader: Loader, *, step: int) -> dict[int, WorkerFacts]:
+        """The facts from which groups are formed; equal for all workers while speeds are unknown."""
+        sizes = self.sizer.current(loader, self._regrouping.grouping, index=0, step=step)
+        if not self.speeds.known:
+            return {rank: WorkerFacts(speed=1.0) for rank in self._workers}
+        return {
+            rank: WorkerFacts.of(fit, count)
+            for rank, fit, count in zip(self._workers, self.speeds.fits, sizes, strict=True)
+        }
+
+    def early_facts(self, loader: Loader) -> dict[int, WorkerFacts] | None:
+        """The workers' facts from the first few steps, for batch sizes in proportion to the speeds."""
+        early = self.sizer.warmup.estimate(is_bound=self._regrouping.may_split_at_uplink)
+        if early is None:
+            return None
+        unit = loader.global_batch / sum(fit.speed for fit in early.fits)
+        pairs = zip(self._workers, early.fits, strict=True)
+        return {rank: WorkerFacts.of(fit, max(1, round(unit * fit.speed))) for rank, fit in pairs}
+
+    def record(self, request: AssignmentRequest) -> None:
+        """Record the times and limits that a worker reports."""
+        self._links.record(request.rank, request.links)
+        steps, renewed = self.costs.record(request)
+        self._regrouping.merge_waits.record(request.rank, request.merge_wait_s)
+        if self._config.sync_mode == "hybrid":
+            self._regrouping.stalls.record(request.rank, steps)
+        if self._config.heterogeneous:
+            if not self.speeds.measured:
+                self.sizer.warmup.record(request.rank, steps)
+            num_changes = self.speeds.num_changes
+            moved = self.speeds.record(request.rank, steps, link_s=request.link_s, micro_batch=request.micro_batch)
+            if renewed:
+                self.speeds.restart_units(self.costs.steps())
+            if self.sizer.limits.record(request):
+                self.sizer.request_review(Urgency.LIMITS)
+            elif renewed or moved:
+                has_jumped = renewed or self.speeds.num_changes != num_changes
+                self.sizer.request_review(Urgency.JUMP if has_jumped else Urgency.DRIFT)
+
+    def review(self, loaders: Iterable[Loader], leads: LeadTracker, *, step: int) -> None:
+        """Rebalance before a training batch if speeds, limits or lags have changed."""
+        if len(self._regrouping.grouping.groups) > 1 and self.sizer.update_lag(leads.behind):
+            self.sizer.request_review(Urgency.DRIFT)
+        if self.sizer.take_review(step=step):
+            self._regrouping.on_speeds()
+            self.resize(loaders, step=step)
+
+    def resize(self, loaders: Iterable[Loader], *, step: int) -> None:
+        """Choose new local batch sizes for these loaders."""
+        for loader in loaders:
+            self.sizer.rebalance(loader, self._regrouping.grouping, step=step)
+
+    def terms_of(self, loader: Loader, batch: Batch) -> list[CostTerms | None]:
+        """For each group, the terms by which its members divide a batch whose samples have costs."""
+        is_fitted = loader.trains and self._config.heterogeneous and self.speeds.known
+        fits = dict(zip(self._workers, self.speeds.fits, strict=True)) if is_fitted else {}
+        caps = dict(zip(self._workers, self.sizer.limits.caps(loader), strict=True))
+        return [
+            self.costs.terms(
+                loader.costs,
+                list(part.counts.values()),
+                fits=[fits[rank] for rank in part.counts] if fits and len(part.counts) > 1 else (),
+                caps=[smallest_cap(self._config.partition.max_batch_size, caps[rank]) for rank in part.counts],
+            )
+            for part in batch.parts
+        ]
