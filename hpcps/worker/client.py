@@ -5,8 +5,6 @@ It connects the worker's state machine to the channel. Only the script's thread 
 
 from __future__ import annotations
 
-import dataclasses
-import hashlib
 import time
 import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -20,20 +18,20 @@ from hpcps.compression.encoder import Encoded, plain
 from hpcps.compression.rules import codec_of_rows
 from hpcps.core.codecs import Codec
 from hpcps.core.config import RunConfig
-from hpcps.core.layout import Group, Grouping, Roles, Route, Shard, TensorSpec, digest
+from hpcps.core.layout import Group, Grouping, Roles, Route, TensorSpec
 from hpcps.errors import PlanMismatchError, ProtocolError
-from hpcps.kernels import checksum
 from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
 from hpcps.protocol.control import Done, DrainTo, EndOfData, Register, RouteChange
-from hpcps.protocol.layout_wire import frame_shape, to_json
-from hpcps.protocol.messages import Kind, Mark
+from hpcps.protocol.layout_wire import frame_shape
+from hpcps.protocol.messages import Kind
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.collectives import WorkerCollectives
 from hpcps.worker.control_client import ControlClient
 from hpcps.worker.encoders import Compression
+from hpcps.worker.frames import FrameSender, describe_layout
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.link_survey import LinkSurvey
 from hpcps.worker.placement import check_memory, check_servers, place_shards, rerouted, with_rules
@@ -42,9 +40,6 @@ from hpcps.worker.state_machine import WorkerProtocol, owner_of
 from hpcps.worker.step_agreement import StepAgreement
 
 __all__ = ["Array", "Bytes", "RequestHandle", "WorkerClient"]
-
-POOLED_AT_ONCE = 8
-"""Shards whose residuals are all-reduced together: more would take memory, fewer would add latency."""
 
 
 class WorkerClient(WorkerCollectives):
@@ -147,19 +142,12 @@ class WorkerClient(WorkerCollectives):
             PlanMismatchError: another worker has a different shard layout.
         """
         self.min_batch_size = max(self.min_batch_size, min_batch_size)
-        rule_texts = [rule.to_json() for rule in rules]
-        first = self.rank == self.roles.workers[0]
-        unseeded = [dataclasses.replace(table, seed=0) for table in tables]  # the first worker's seed is used
         message = Register(
             rank=self.rank,
-            digest=f"{digest(route)}-{_text_digest(f'{to_json(tensors)}{rule_texts}{unseeded}')}",
-            route=to_json(route) if first else "",
-            tensors=to_json(tensors) if first else "",
-            rules=rule_texts if first else [],
-            tables=list(tables) if first else [],
             min_batch_size=min_batch_size,
             on_workers=on_workers,
             measures_memory=self.measures_memory,
+            **describe_layout(route, tensors, rules=rules, tables=tables, in_full=self.rank == self.roles.workers[0]),
         )
         # Another worker may finish registering first and forward pull responses before this one is done.
         parts = [shard.part for shard in route.shards]
@@ -171,7 +159,7 @@ class WorkerClient(WorkerCollectives):
                 raise PlanMismatchError(refusal, rank=self.rank)
         self._route = route
         self._sent_end = {}
-        self._shapes = [frame_shape(shard, rules[shard.part]) for shard in route.shards]
+        self.frames = FrameSender(self, self.protocol, [frame_shape(each, rules[each.part]) for each in route.shards])
         if self.grouping.generation > 0:
             self.channel.regroup([list(group.workers) for group in self.grouping.groups])
 
@@ -188,8 +176,8 @@ class WorkerClient(WorkerCollectives):
         handles = []
         for key in keys:
             shard = self.route.shards[key]
-            meta = self._shapes[key].pack_meta(options[shard.part], bytes(len(shard.pieces)))
-            handles.append(self.send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
+            meta = self.frames.shapes[key].pack_meta(options[shard.part], bytes(len(shard.pieces)))
+            handles.append(self.frames.send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
         return handles
 
     def overwrite_and_wait(
@@ -277,66 +265,33 @@ class WorkerClient(WorkerCollectives):
             for key in filter(self.owns, (shard.key for shard in reversed(shards))):
                 wait(key)
         for turn, shard in enumerate(shards):  # the next forward pass needs the first shards first
-            if self.owns(shard.key):
-                after = AwaitedResponse(shards[turn - max_inflight].key, clock) if 0 < max_inflight <= turn else None
-                payload = encoded.get(shard.key) or self.compression.encode(
-                    shard, gradients[shard.key], counts=contribution.weight > 0
-                )
-                presence = bytes(bool(contribution.present[piece.tensor]) for piece in shard.pieces)
-                handles.append(
-                    self.send(
-                        shard,
-                        Kind.GRADIENT,
-                        encoded=payload,
-                        meta=self._shapes[shard.key].pack_meta(contribution.options, presence),
-                        weight=contribution.weight,
-                        share_frac=contribution.share_frac,
-                        sample_cost=contribution.sample_cost,
-                        is_sent=shard.key in sent,
-                        after=after,
-                    )
-                )
-                if payload.codec is not Codec.NONE:
-                    self.encoded_pushes.append(handles[-1])
+            if not self.owns(shard.key):
+                continue
+            after = AwaitedResponse(shards[turn - max_inflight].key, clock) if 0 < max_inflight <= turn else None
+            payload = encoded.get(shard.key) or self.compression.encode(
+                shard, gradients[shard.key], counts=contribution.weight > 0
+            )
+            presence = bytes(bool(contribution.present[piece.tensor]) for piece in shard.pieces)
+            handle = self.frames.send(
+                shard,
+                Kind.GRADIENT,
+                encoded=payload,
+                meta=self.frames.shapes[shard.key].pack_meta(contribution.options, presence),
+                weight=contribution.weight,
+                share_frac=contribution.share_frac,
+                sample_cost=contribution.sample_cost,
+                is_sent=shard.key in sent,
+                after=after,
+            )
+            handles.append(handle)
+            if payload.codec is not Codec.NONE:
+                self.encoded_pushes.append(handle)
         return handles
 
-    def send(
-        self,
-        shard: Shard,
-        kind: Kind,
-        *,
-        encoded: Encoded,
-        meta: bytes | None = None,
-        weight: float = 0.0,
-        share_frac: float = 0.0,
-        sample_cost: float = 1.0,
-        marks: Sequence[Mark] = (),
-        is_sent: bool = False,
-        after: AwaitedResponse | None = None,
-    ) -> RequestHandle:
-        """Send one frame; without ``meta`` its options are zero, and its presence flags are zero or ``marks``.
-
-        ``is_sent`` says that the server already holds the payload. For ``after`` see `Channel.push`.
-        """
-        meta = bytes(marks).rjust(self._shapes[shard.key].meta_bytes, b"\0") if meta is None else meta
-        header = self.protocol.header(
-            shard,
-            kind,
-            group=self.group,
-            generation=self.grouping.generation,
-            num_groups=len(self.grouping.groups),
-            weight=weight,
-            share_frac=share_frac,
-            sample_cost=sample_cost,
-            meta_bytes=len(meta),
-            payload_bytes=encoded.payload.size,
-            codec=encoded.codec,
-            assigns=any(Mark.VALUES in mark for mark in marks),
-            checksum=checksum(encoded.payload) if self.config.comm.checksum and not self.channel.shares_memory else 0,
-        )
-        if is_sent:
-            return self.channel.commit_push(shard.server, shard.key, header.pack() + meta, after=after)
-        return self.channel.push(shard.server, header.pack() + meta, encoded.payload, after=after)
+    @property
+    def send(self) -> Callable[..., RequestHandle]:
+        """The released name of `FrameSender.send`."""
+        return self.frames.send
 
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
         """Copy the pull responses to the group's pushes into the model as they arrive.
@@ -373,7 +328,7 @@ class WorkerClient(WorkerCollectives):
         self.protocol.num_refreshes += 1
         for shard in self.route.shards:
             if self.owns(shard.key):
-                self.send(shard, Kind.ASK, encoded=plain(out[shard.key][:0]), meta=b"")
+                self.frames.send(shard, Kind.ASK, encoded=plain(out[shard.key][:0]), meta=b"")
         take = partial(self.responses.take_newest, kind=Kind.ASK, clock=self.protocol.num_refreshes)
         self._take(range(len(out)), out, "the newest values", take)
 
@@ -456,20 +411,7 @@ class WorkerClient(WorkerCollectives):
         return True
 
     def _pool_residuals(self) -> None:
-        """Sum the old groups' error-feedback residuals, weighted by their fractions of the global batch.
-
-        Every new group gets the whole sum, because the servers weight its pushes by its own fraction.
-        """
-        shards = [shard for shard in self.route.shards if self.compression.may_have_residual(shard)]
-        for first in range(0, len(shards), POOLED_AT_ONCE):
-            batch = shards[first : first + POOLED_AT_ONCE]
-            totals = [self.compression.take_residual(shard) for shard in batch]
-            self.control.wait(
-                "the other groups' residuals", handles=[self.allreduce(each, everyone=True) for each in totals]
-            )
-            for shard, total in zip(batch, totals, strict=True):
-                if self.owns(shard.key):
-                    self.compression.set_residual(shard, total)
+        self.compression.pool_residuals(self.route.shards, self, owns=self.owns)
 
     def end_of_data(self) -> None:
         """Tell the servers that the group pauses its pushes. Repeated calls send nothing.
@@ -540,7 +482,3 @@ class WorkerClient(WorkerCollectives):
             self._route = rerouted(self.route, message)
             for key in message.keys:
                 self.compression.reroute(self._route.shards[key])
-
-
-def _text_digest(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:16]

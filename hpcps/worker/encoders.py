@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,10 +19,14 @@ from hpcps.core.events import NotFiniteEvent
 from hpcps.core.layout import Shard
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.auto_codecs import AutoCodecs, ShardState
+from hpcps.worker.collectives import WorkerCollectives
 
 __all__ = ["Compression"]
 
 logger = logging.getLogger(__name__)
+
+POOLED_AT_ONCE = 8
+"""Shards whose residuals are all-reduced together: more would take memory, fewer would add latency."""
 
 _DIRECT_BYTES = 32 * 1024
 """Smaller payloads are copied to the host together, because GPU-aware MPI does a handshake per message. An estimate."""
@@ -196,6 +200,24 @@ class Compression:
         state.encoder.feedback.put(residual)
         scaled: Array = residual * residual.dtype.type(self.batch_frac)
         return scaled
+
+    def pool_residuals(
+        self, shards: Sequence[Shard], client: WorkerCollectives, *, owns: Callable[[int], bool]
+    ) -> None:
+        """Sum the old groups' error-feedback residuals, weighted by their fractions of the global batch.
+
+        Every new group gets the whole sum, because the servers weight its pushes by its own fraction.
+        """
+        shards = [shard for shard in shards if self.may_have_residual(shard)]
+        for first in range(0, len(shards), POOLED_AT_ONCE):
+            batch = shards[first : first + POOLED_AT_ONCE]
+            totals = [self.take_residual(shard) for shard in batch]
+            client.control.wait(
+                "the other groups' residuals", handles=[client.allreduce(each, everyone=True) for each in totals]
+            )
+            for shard, total in zip(batch, totals, strict=True):
+                if owns(shard.key):
+                    self.set_residual(shard, total)
 
     def set_residual(self, shard: Shard, residual: Array) -> None:
         """Replace the residual of a shard, taking ownership of the array."""

@@ -199,11 +199,11 @@ class GroupExchange:
         if ended is None:
             return False
         self._note_not_finite(ended)
+        wants_plan, transfers_s, waits_s = facts.T.tolist()
         if self._control is not None and before is not None and len(self._nodes) > 1:
-            transfer_s, wait_s = facts[:, 1:].min(axis=0).tolist()
-            times = RoundTimes(transfer_s=transfer_s, wait_s=wait_s, step_s=ended.ended_s - before.ended_s)
+            times = RoundTimes(transfer_s=min(transfers_s), wait_s=min(waits_s), step_s=ended.ended_s - before.ended_s)
             self._control.note_round(times, ended.ready, now_s=time.monotonic())
-        return bool(facts[0, 0])
+        return bool(wants_plan[0])
 
     def note_scaled(self) -> None:
         """Record that gradients are multiplied by a loss scale or by the script's own weights."""

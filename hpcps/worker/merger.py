@@ -45,6 +45,7 @@ __all__ = ["Merger", "Parameters"]
 
 logger = logging.getLogger(__name__)
 
+_OTHERS = "the other groups to merge"
 _IDLE_WEIGHT = 1e-9
 """Of the assignment of a group that has had no samples."""
 _REPLACED_FRAC = 0.5
@@ -179,7 +180,7 @@ class Merger:
         changed = self._parameters.changed()
         tensors = sorted({piece.tensor for shard in self._client.route.shards for piece in shard.pieces})
         fracs = [math.nan if self._assignments.is_constrained(each) else changed.get(each, 0.0) for each in tensors]
-        rows = self._client.gather([self._parameters.changed_frac(), *fracs], "the other groups to merge")
+        rows = self._client.gather([self._parameters.changed_frac(), *fracs], _OTHERS)
         is_kept = rows == 0
         is_kept[:, 0] = rows[:, 0] <= _REPLACED_FRAC
         return np.asarray(((rows > _REPLACED_FRAC) & is_kept.any(axis=0)).any(axis=1))
@@ -265,7 +266,7 @@ class Merger:
         self._round_trip([key for schedule in schedules for key in schedule.keys])
         # The script may have written without a step since the last flush, and perhaps not on all workers.
         own = [bool(self._assignments.assigned(key)) for key in self._keys]
-        if keys := np.flatnonzero(self._client.gather([*own, False], "the other groups to merge").any(axis=0)).tolist():
+        if keys := np.flatnonzero(self._client.gather([*own, False], _OTHERS).any(axis=0)).tolist():
             self._round_trip(keys)
         self.note_values()
 
@@ -281,16 +282,16 @@ class Merger:
         is_edited = self._parameters.changed_frac() > _REPLACED_FRAC
         self.flush()
         versions = [client.protocol.used(key) if client.responses.is_exact(key) else CURRENT for key in self._keys]
-        rows = client.gather([digest, self._has_stepped, is_edited, *versions], "the other groups to merge")
+        every = client.gather_named(_OTHERS, digest=digest, stepped=self._has_stepped, edited=is_edited, used=versions)
         self._has_stepped = False
-        are_equal = not np.ptp(rows[:, 0])
+        are_equal = not np.ptp(every["digest"])
         # Without an edit, equal parameters may be those of one compressed response.
-        if (are_equal and rows[:, 2].any()) or not rows[:, 1].any():
+        if (are_equal and every["edited"].any()) or not every["stepped"].any():
             self._bases = before
             self._publish()
             needs_pull = not are_equal
         else:
-            needs_pull = bool(np.ptp(rows[:, 3:], axis=0).any() or (rows[:, 3:] == CURRENT).any())
+            needs_pull = bool(np.ptp(every["used"], axis=0).any() or (every["used"] == CURRENT).any())
         if needs_pull:
             for key in self._keys:
                 client.responses.note_overwritten(key)
@@ -334,20 +335,20 @@ class Merger:
 
     def _level_schedules(self) -> None:
         """Let groups with different numbers of steps take the same turns again. Collective over the workers."""
-        own = [*(each.num_steps for each in self._schedules), *self._client.protocol.clocks, self._has_ended]
-        self._has_ended = False
-        rows = self._client.gather(own, "the other groups to merge")
-        if not (np.ptp(rows, axis=0).any() or rows[:, -1].any()):
-            return
-        most = rows.max(axis=0).astype(int).tolist()
-        for schedule in self._schedules:
-            schedule.num_steps = most.pop(0)
+        steps = [each.num_steps for each in self._schedules]
         clocks = self._client.protocol.clocks
+        every = self._client.gather_named(_OTHERS, steps=steps, clocks=clocks, has_ended=self._has_ended)
+        self._has_ended = False
+        if not (every["has_ended"].any() or any(np.ptp(each, axis=0).any() for each in every.values())):
+            return
+        for schedule, num_steps in zip(self._schedules, every["steps"].max(axis=0), strict=True):
+            schedule.num_steps = int(num_steps)
+        most = every["clocks"].max(axis=0)
         for key in self._keys:
             while clocks[key] < most[key]:
                 self._pass_turn(key)
         self._send_end(num_left=1)  # the windows must wait for this group's flush
-        self._client.wait_for_workers("the other groups to merge")
+        self._client.wait_for_workers(_OTHERS)
 
     def _pass_turn(self, key: int) -> None:
         """Push nothing, and merge the response."""
@@ -357,7 +358,9 @@ class Merger:
         self._merge_responses(schedule, pushed_by=schedule.num_steps)
         client.protocol.advance(key)
         if client.owns(key):
-            client.send(shard, Kind.GRADIENT, encoded=client.compression.encode(shard, self._bases[key], counts=False))
+            client.frames.send(
+                shard, Kind.GRADIENT, encoded=client.compression.encode(shard, self._bases[key], counts=False)
+            )
         schedule.pending.append((key, schedule.num_steps))
         self._merge_responses(schedule, pushed_by=schedule.num_steps)
 
@@ -400,7 +403,7 @@ class Merger:
             encoded = client.compression.encode(shard, change, counts=work.weight > 0)
         num_steps = max(1, work.num_weighted)  # weights are per step: a window may join changes of unequal periods
         batch_frac = min(1.0, work.batch_frac / num_steps)
-        client.send(
+        client.frames.send(
             shard, Kind.GRADIENT, encoded=encoded, weight=weight / num_steps, share_frac=batch_frac, marks=marks
         )
 

@@ -23,6 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.errors import DataError
+from hpcps.worker.columns import Columns, Fields, to_columns, to_row
 
 __all__ = ["EMPTY_DENSITY", "Floats", "LocalBatch", "GroupSum", "MicroBatch", "Phase", "StepState"]
 
@@ -30,6 +31,8 @@ Floats = npt.NDArray[np.float64]
 
 EMPTY_DENSITY = 2.0**-60
 """The density of a batch whose targets are all ignored. It is negligible, but a step of such batches is still made."""
+_SHARED_FIELDS = ("computed", "group_weight", "lost_from", "weight", "kept_weight")
+"""The fields of `_Gradient` that a member puts into its row of the summary."""
 
 
 class Phase(enum.Enum):
@@ -107,7 +110,8 @@ class GroupSum:
             gradients that the script has added it to; 0 if ``total_weight`` is.
         present: per parameter, whether any member had a gradient.
         computed: per member, whether it contributed.
-        rows: per member, the extra numbers that it put into the summary; the first counts its steps.
+        facts: the numbers that each member put into the summary, by name.
+        rows: the same numbers as one row per member, which ends with `Reducer.facts`.
         divisor: turns the sum into the mean.
         bucket_divisors: (first bucket, divisor) pairs from bucket 0 on; a failed backward pass changes the divisor of
             the buckets that it did not send.
@@ -119,6 +123,7 @@ class GroupSum:
     step_weight: float = 0.0
     present: Sequence[bool] = ()
     computed: Sequence[bool] = ()
+    facts: Columns = field(default_factory=dict)
     rows: Floats = field(default_factory=lambda: np.empty((0, 0)))
     divisor: float = 1.0
     bucket_divisors: Sequence[tuple[int, float]] = ((0, 1.0),)
@@ -141,7 +146,9 @@ class GroupSum:
 
         A script that skips a batch neither steps its scheduler nor sets this step's learning rate.
         """
-        return max(range(len(self.computed)), key=lambda member: (self.computed[member], self.rows[member, 0]))
+        return max(
+            range(len(self.computed)), key=lambda member: (self.computed[member], self.facts["num_steps"][member])
+        )
 
     def divisor_of(self, bucket: int) -> float:
         """Return the divisor that turns the sum of one bucket into the mean."""
@@ -187,6 +194,16 @@ class _Gradient:
     applied: list[int] = field(default_factory=list)
 
 
+class _Totals(NamedTuple):
+    """The start of a summary: the members' total weight, and how many of them have each property."""
+
+    weight: float
+    num_weighted: float
+    num_custom: float
+    num_accumulating: float
+    num_sums: float
+
+
 class StepState:
     """One worker's step.
 
@@ -216,6 +233,8 @@ class StepState:
         """A backward pass ends with a reduction; False inside ``no_sync``."""
         self.custom_weight: float | None = None
         """The script's weight for the next backward pass, if it set one."""
+        self._own: Fields = {}
+        """This member's row of the last summary."""
         self._aborted_syncs: bool | None = None
         """``syncs`` of the last backward pass, if it failed."""
 
@@ -376,13 +395,11 @@ class StepState:
             self.gradient.weight = 0.0
         return self.gradient.is_discarded
 
-    def summary(
-        self, row: Sequence[float], *, batch_id: float, member: int, num_members: int, num_shared: int
-    ) -> Floats:
+    def summary(self, facts: Fields, *, batch_id: float, member: int, num_members: int, num_shared: int) -> Floats:
         """Return this member's contribution to the summary.
 
         Args:
-            row: extra numbers for the other members; the same length on all.
+            facts: extra numbers for the other members.
             batch_id: the id of the current batch.
             member: index of this worker in its group.
             num_members: the size of the group.
@@ -391,14 +408,20 @@ class StepState:
         gradient = self.gradient
         has_weight = self.gradient.weight > 0
         self.num_reduced += 1
-        own = [gradient.computed, gradient.group_weight, batch_id, gradient.lost_from, gradient.weight]
-        own += [gradient.kept_weight, *row]
         is_custom = self.custom_weight is not None or (gradient.micro is not None and gradient.is_custom)
-        head = [gradient.weight, has_weight, has_weight and is_custom]
-        head += [gradient.first_batch_id not in (0, batch_id), gradient.is_sum]
-        summary = np.zeros(5 + num_shared + num_members * len(own))
-        summary[: 5 + num_shared] = [*head, *gradient.present[:num_shared]]
-        summary[5 + num_shared + member * len(own) :][: len(own)] = own
+        totals = _Totals(
+            weight=gradient.weight,
+            num_weighted=has_weight,
+            num_custom=has_weight and is_custom,
+            num_accumulating=gradient.first_batch_id not in (0, batch_id),
+            num_sums=gradient.is_sum,
+        )
+        self._own = {**{name: getattr(gradient, name) for name in _SHARED_FIELDS}, "batch_id": batch_id, **facts}
+        own = to_row(self._own)
+        head_elems = len(totals) + num_shared
+        summary = np.zeros(head_elems + num_members * len(own))
+        summary[:head_elems] = [*totals, *gradient.present[:num_shared]]
+        summary[head_elems + member * len(own) :][: len(own)] = own
         return summary
 
     def on_summary(self, summary: Floats, *, num_members: int, num_shared: int) -> GroupSum:
@@ -407,28 +430,31 @@ class StepState:
         Raises:
             DataError: the members are at different batches, or only some of them set a batch weight.
         """
-        weight, num_weights, num_custom, num_accumulating, num_sums = summary[:5].tolist()
-        is_sum = self.sums_loss or num_sums > 0
-        rows = summary[5 + num_shared :].reshape(num_members, -1)
-        computed, group_weights, batch_ids, lost_from, weights, kept_weights = rows[:, :6].T.tolist()
-        self._check(batch_ids, num_custom=num_custom, num_weights=num_weights)
+        totals = _Totals(*summary[: len(_Totals._fields)].tolist())
+        weight = totals.weight
+        is_sum = self.sums_loss or totals.num_sums > 0
+        rows = summary[len(totals) + num_shared :].reshape(num_members, -1)
+        facts = to_columns(self._own, rows)
+        shared = {name: facts[name].tolist() for name in _SHARED_FIELDS}
+        self._check(facts["batch_id"].tolist(), num_custom=totals.num_custom, num_weights=totals.num_weighted)
         # A member may have skipped batches; the mean is over the contributions.
-        full_weight = 1.0 if num_custom else max(group_weights)
+        full_weight = 1.0 if totals.num_custom else max(shared["group_weight"])
 
         def divisor(lost: float) -> float:
-            return (weight - lost) / full_weight if weight > lost and (num_custom or not is_sum) else 1.0
+            return (weight - lost) / full_weight if weight > lost and (totals.num_custom or not is_sum) else 1.0
 
-        failures = [(int(first), lost) for first, lost in zip(lost_from, weights, strict=True) if first >= 0]
+        failures = [(int(at), lost) for at, lost in zip(shared["lost_from"], shared["weight"], strict=True) if at >= 0]
         firsts = sorted({0, *(first for first, _ in failures)})
         self.last = GroupSum(
             total_weight=weight,
-            step_weight=weight + max(kept_weights) if weight > 0 else 0.0,  # a member without samples kept nothing
-            present=(summary[5 : 5 + num_shared] > 0).tolist(),
-            computed=[each > 0 for each in computed],
-            rows=rows[:, 6:],
+            step_weight=weight + max(shared["kept_weight"]) if weight > 0 else 0.0,  # an idle member kept nothing
+            present=(summary[len(totals) :][:num_shared] > 0).tolist(),
+            computed=[each > 0 for each in shared["computed"]],
+            facts=facts,
+            rows=rows,
             divisor=divisor(0.0),
             bucket_divisors=[(at, divisor(sum(lost for first, lost in failures if first <= at))) for at in firsts],
-            accumulates=num_accumulating > 0,
+            accumulates=totals.num_accumulating > 0,
             is_sum=is_sum,
         )
         self.phase = Phase.REDUCED

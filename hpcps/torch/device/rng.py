@@ -91,12 +91,13 @@ def read_random() -> States:
 
 def write_random(states: States) -> None:
     """Set the states of all generators."""
-    torch.set_rng_state(states[0])
-    np.random.set_state(states[1])
-    random.setstate(states[2])
+    of_torch, of_numpy, of_python, of_gpu = states
+    torch.set_rng_state(of_torch)
+    np.random.set_state(of_numpy)
+    random.setstate(of_python)
     module = _gpu_in_use()
-    if module is not None and states[3] is not None:
-        module.set_rng_state(states[3])
+    if module is not None and of_gpu is not None:
+        module.set_rng_state(of_gpu)
 
 
 def _seed_torch(seed: int) -> None:

@@ -4,7 +4,7 @@
                complete buckets are sent at once
     its end    the remaining buckets and the summary are sent
 
-`StepState` decides and a `Reducer` sums; this module keeps ``p.grad`` as plain PyTorch would have it.
+`StepState` decides, a `Collector` copies and a `Reducer` sums, so that ``p.grad`` is as plain PyTorch would have it.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from torch.utils.hooks import unserializable_hook
 
 from hpcps.errors import DataError
 from hpcps.torch.device.precision import Precision
+from hpcps.torch.gradient.collector import Collector
 from hpcps.torch.gradient.exposed import Exposed, SavedGradient
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.inflight import InflightGradient
-from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.gradient.sparse import SparseGradients
-from hpcps.torch.intercept.autograd import add_weighted_, at_end_of_backward, uncompiled
+from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
 from hpcps.torch.loss.weights import LossWeights
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
+from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_state import Phase, StepState
 
@@ -46,8 +47,8 @@ class Trainer(Protocol):
     def name_of(self, param: torch.Tensor) -> str:
         """Return a parameter's name, for errors."""
 
-    def begin_reduce(self) -> list[float]:
-        """Return this member's extra numbers for the summary, the same count on all members."""
+    def begin_reduce(self) -> Fields:
+        """Return this member's extra numbers for the summary."""
 
 
 class GroupGradients:
@@ -86,6 +87,7 @@ class GroupGradients:
         self.losses = LossWeights(worker, self.state, lambda: self.reducer)
         self.hooks: list[GradientHooks] = []
         self.sparse = SparseGradients(worker.client)
+        self.collector = Collector(reducer, self.state, self.sparse, sharded)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False
@@ -104,7 +106,6 @@ class GroupGradients:
         """The running backward pass was started by ``job.backward``."""
         self._syncs = True
         """It ends with a reduction."""
-        self._exposed = Exposed()
         self._handles: list[Any] = []
         self._check_handles: list[Any] = []
         self._frozen_handles: dict[int, Any] = {}
@@ -123,7 +124,7 @@ class GroupGradients:
         """Close the reducer, and use another one for the same parameters from the next step on."""
         self.reducer.wait_free()
         self.reducer.close()
-        self.reducer = reducer
+        self.reducer = self.collector.reducer = reducer
         self._readiness.reset(reducer.buckets)
 
     def add_parameters(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
@@ -163,7 +164,7 @@ class GroupGradients:
         for hook in self.hooks:
             hook.start_step(kept=kept, carries=carries)
         self.sparse.reset()
-        self._exposed = Exposed()
+        self._exposed = self.collector.exposed = Exposed()
 
     def abort_failed_backward(self) -> bool:
         """Drop the batch of a backward pass that raised, e.g. an out-of-memory error that the script caught.
@@ -188,17 +189,6 @@ class GroupGradients:
         self._begin()
         self.is_assigned = True
         self._worker.metrics.end_compute()
-
-    def take_plain(self) -> None:
-        """Move an unreduced gradient that a group of one has kept in ``p.grad`` into the reducer's buffer."""
-        if self.state.phase is Phase.LOCAL and self.state.gradient.is_plain:
-            self.state.end_plain()
-            for index in filter(self.is_exposed, list(self._exposed.tensors)):
-                self._take(index, self.reducer.params[index], 1.0)
-
-    def is_exposed(self, index: int) -> bool:
-        """Whether a parameter's ``p.grad`` is the tensor that `expose` has put there."""
-        return self.reducer.params[index].grad is self._exposed.tensors.get(index)
 
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
         """Drop the gradients of one of several optimizers, whose parameters have these indices."""
@@ -247,7 +237,7 @@ class GroupGradients:
         if saved.is_empty:
             return
         for index, grad in saved.tensors.items():
-            self.expose(index, grad)
+            self.collector.expose(index, grad)
         self._exposed.is_zeroed = saved.is_zeroed
         if self._may_split:
             self._exposed.watch()
@@ -257,10 +247,6 @@ class GroupGradients:
     def abandon_step(self, *, is_lost: bool = False) -> None:
         """End the group's step without an update, and keep its gradient for a script that continues to add to it."""
         self.restore(replace(self.save_unapplied(), is_abandoned=True), is_lost=is_lost)
-
-    def expose(self, index: int, gradient: torch.Tensor) -> None:
-        """Put the group's gradient, or a placeholder for it, into ``p.grad``."""
-        self.reducer.params[index].grad = self._exposed.tensors[index] = gradient
 
     def finish_backward(self) -> None:
         """Make sure that the gradient is reduced, even if this worker computed none."""
@@ -420,7 +406,7 @@ class GroupGradients:
                 )
             gradient = self.state.gradient
             given = param.grad
-            self._take(index, param, gradient.scale)
+            self.collector.take(index, param, gradient.scale)
             if self._syncs and not gradient.is_plain:
                 stop = self._readiness.note(index)
                 if not gradient.is_scaled and self.reducer.may_overlap:
@@ -431,25 +417,6 @@ class GroupGradients:
     def _on_unfrozen(self, _: torch.Tensor) -> None:
         with self._lock:
             self._enter_backward()
-
-    def _take(self, index: int, param: torch.nn.Parameter, scale: float) -> None:
-        """Move ``p.grad``, times ``scale``, into the reducer's buffer."""
-        given = param.grad
-        gradient = self.state.gradient
-        assert given is not None
-        # An exposed p.grad holds the whole gradient so far, and the script may have changed it.
-        is_first = self._exposed.tensors.pop(index, None) is not None or not gradient.present[index]
-        self.state.set_present(index)
-        if gradient.is_plain and self.reducer.keeps_autograd_gradient:
-            self.expose(index, given.to_dense() if given.is_sparse and id(param) not in self.sparse.kept else given)
-            return
-        if given.is_sparse and scale:
-            self.sparse.note(index, param, given)
-        view = self.reducer.view(index)
-        add_weighted_(view, given, scale, is_first=is_first)
-        param.grad = None
-        if gradient.is_plain and param.dtype == view.dtype and param.device == view.device:
-            self.expose(index, view)
 
     def _start(self, stop: int) -> None:
         begin = self._readiness.num_started
@@ -487,28 +454,24 @@ class GroupGradients:
         if len(members) > 1 or not state.gradient.is_plain or self._sharded:
             self._start(reducer.buckets.count)
         own = self._trainer.begin_reduce()
-        losses = self.losses.facts()
-        row = [*own, self.sparse.has_any, *losses, *reducer.facts()]
-        num_shared = reducer.num_shared
-        sparse_column = len(own)
-        member = members.index(client.rank)
-        summary = state.summary(row, batch_id=batch_id, member=member, num_members=len(members), num_shared=num_shared)
+        facts = {**own, "losses": self.losses.facts(), "has_sparse": self.sparse.has_any, "reducer": reducer.facts()}
+        sizes = {"num_members": len(members), "num_shared": reducer.num_shared}
+        summary = state.summary(facts, batch_id=batch_id, member=members.index(client.rank), **sizes)
         handles = [client.allreduce(summary)]
         for hook in self.hooks:
             handles += hook.start_reduce()
         was_sent = reducer.wait(handles)
         lag_s = metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
-        summed = state.on_summary(summary, num_members=len(members), num_shared=num_shared)
-        self.losses.on_summary(summed.rows[:, sparse_column + 1 :][:, : len(losses)])
+        summed = state.on_summary(summary, **sizes)
+        self.losses.on_summary(summed.facts["losses"])
         reducer.note_present(state.gradient.present)
         self.present = reducer.finish(summed, computed=state.gradient.computed)
         reducer.decisions.begin(num_computing=sum(summed.computed), computes=state.gradient.computed)
         if not (state.gradient.is_plain and reducer.keeps_autograd_gradient):
-            self._expose_means()
-        if summed.rows[:, sparse_column].any():
-            for index in self.sparse.restore(reducer.params):
-                self._exposed.tensors[index] = reducer.params[index].grad  # type: ignore[assignment]
+            self.collector.expose_means(self.present)
+        if summed.facts["has_sparse"].any():
+            self.collector.restore_sparse()
         if any(summed.computed):
             self.reduced_frac = self._worker.batch_frac
             self._reduced_by = members
@@ -521,15 +484,7 @@ class GroupGradients:
         """Fill in the parameters that got no gradient from a hook, and discard all if a scaled loss overflowed."""
         gradient = self.state.gradient
         reducer = self.reducer
-        for index, param in enumerate(reducer.params):
-            is_unweighted = reducer.keeps_autograd_gradient and not gradient.is_plain and index in self._exposed.tensors
-            if gradient.present[index] and not is_unweighted:
-                continue
-            if gradient.computed and not self._sharded and param.grad is not None:  # left from an earlier backward
-                is_sum = self.state.sums_loss and index in self._exposed.kept
-                self._take(index, param, 1 / len(self._worker.client.group.workers) if is_sum else gradient.scale)
-            elif not (reducer.keeps_autograd_gradient or self._readiness.is_late(index)):
-                reducer.view(index).zero_()
+        self.collector.fill_missing(num_members=len(self._worker.client.group.workers), is_sent=self._readiness.is_late)
         overflowed = gradient.is_scaled and self._precision.update_scale(
             is_finite=reducer.is_finite() and all(hook.is_finite() for hook in self.hooks)
         )
@@ -539,13 +494,3 @@ class GroupGradients:
                 hook.discard()
             for exposed in self._exposed.tensors.values():
                 exposed.zero_()
-
-    def _expose_means(self) -> None:
-        with torch.no_grad():
-            for index, (param, present) in enumerate(zip(self.reducer.params, self.present, strict=True)):
-                if not present:
-                    param.grad = None
-                elif self._sharded:
-                    self.expose(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
-                else:
-                    self.expose(index, self.reducer.visible_gradient(index))

@@ -132,9 +132,9 @@ class ChunkReducer(Reducer):
             self._has_plan = True
             return
         row = [self._new_params_digest(), self._is_scaled or self._is_large()]
-        rows = self._client.gather_group(row, "the other workers' first gradient")
-        self._check_shared(rows[:, 0])
-        if rows[:, 1].any():
+        digests, are_scaled = self._client.gather_group(row, "the other workers' first gradient").T
+        self._check_shared(digests)
+        if are_scaled.any():
             self.note_scaled()
         self._replan()
 

@@ -62,7 +62,9 @@ class AssignedGradients:
         params = gradients.reducer.params
         owners = {id(param.grad): index for index, param in enumerate(params) if param.grad is not None}
         indices = [owners.get(id(each)) for each in tensors]
-        new = {id(params[index]) for index in indices if index is not None and not gradients.is_exposed(index)}
+        new = {
+            id(params[index]) for index in indices if index is not None and not gradients.collector.is_exposed(index)
+        }
         for model in self._models if new else ():
             if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
                 self.take(model)
@@ -96,7 +98,7 @@ class AssignedGradients:
             param.grad
             for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
             if (may_be_stale or not present) and id(param) in own and _has_gradient(param)
-            if param.grad is not None and not gradients.is_exposed(index)
+            if param.grad is not None and not gradients.collector.is_exposed(index)
         ]
 
 

@@ -142,10 +142,12 @@ class FirstGradient(StepHooks):
         if not worker.config.ddp:  # its warm-up is uneven from the first step, and its updates cannot be undone
             return bool(self._norms) or len(self._sizes) >= NUM_COMPARED_STEPS
         with worker.metrics.waiting():
-            rows = worker.client.gather([self._sizes[-1], num_batches], "the other workers' batch sizes")
-        self._num_uneven += bool(np.ptp(rows[:, 0]))
+            every = worker.client.gather_named("the other workers' batch sizes", size=self._sizes[-1], done=num_batches)
+        self._num_uneven += bool(np.ptp(every["size"]))
         # At most half of the run, because its last third is timed.
-        return self._num_uneven >= NUM_COMPARED_STEPS or 2 * rows[:, 1].max() >= worker.config.capacity.compare_batches
+        return (
+            self._num_uneven >= NUM_COMPARED_STEPS or 2 * every["done"].max() >= worker.config.capacity.compare_batches
+        )
 
     @uncompiled
     def _undo_update(self, *_: object) -> None:

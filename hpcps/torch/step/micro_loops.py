@@ -28,13 +28,13 @@ class MicroLoops:
         gradients = self._gradients
         if self._is_auto and self._worker.num_workers == 1 and not self._num_loops:
             gradients.losses.start(only_micro=True)
-        gradients.take_plain()
+        gradients.collector.take_plain()
         if gradients.state.phase is not Phase.LOCAL:
             self._uncleared = set()
         self._uncleared |= {
             id(param)
             for index, param in enumerate(gradients.reducer.params)
-            if param.grad is not None and gradients.is_exposed(index)
+            if param.grad is not None and gradients.collector.is_exposed(index)
             if isinstance(param.grad, ShardedGradient) or param.grad.any()
         }
         self._num_loops += 1

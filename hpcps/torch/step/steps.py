@@ -29,6 +29,7 @@ from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.assigned_gradients import AssignedGradients
 from hpcps.torch.step.micro_loops import MicroLoops
 from hpcps.torch.update.site import UpdateSite
+from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_state import EMPTY_DENSITY, Phase
 
@@ -200,10 +201,10 @@ class Steps:
         named = (each for model in self.models for each in model.module.named_parameters())
         return next((name for name, other in named if other is param), "a parameter outside of the model")
 
-    def begin_reduce(self) -> list[float]:
+    def begin_reduce(self) -> Fields:
         """Check the control flow, and return this member's step count and `Update.facts` for the summary."""
         self.worker.flow.begin_step(self.num_steps, self._options)
-        return [float(self.num_steps), *self.site.update.facts()]
+        return {"num_steps": self.num_steps, **self.site.update.facts()}
 
     # --- called by Job, TrainingLoop and DistributedLoader ---------------------------------------------
 

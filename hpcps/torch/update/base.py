@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.reducer import Reducer
+from hpcps.worker.columns import Fields
 
 __all__ = ["Update", "own_state"]
 
@@ -25,8 +26,8 @@ class Update(Protocol):
     def reducer(self) -> Reducer:
         """The reducer that sums gradients for this update."""
 
-    def facts(self) -> list[float]:
-        """Return the extra numbers for each summary, the same count on all members."""
+    def facts(self) -> Fields:
+        """Return the extra numbers for each summary."""
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -34,7 +35,7 @@ class Update(Protocol):
         """Step an optimizer with the group's gradient.
 
         Args:
-            gradients: are reduced; each row of the summary begins with a member's step count and `facts`.
+            gradients: are reduced; `GroupSum.facts` has the members' `facts`.
             optimizer_index: the optimizer.
             num_steps: optimizer steps of this worker's script so far.
             run: steps the script's optimizer; None if the script skipped this batch.

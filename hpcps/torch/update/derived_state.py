@@ -133,11 +133,12 @@ class DerivedState:
                 continue
             tensor = named[name]
             is_weight = isinstance(tensor, torch.nn.Parameter) or self._copies.resembles(tensor)
-            rows = self._client.gather([is_weight, *np.nan_to_num(sample(tensor), posinf=0, neginf=0)], _WHAT)
-            values = rows[:, 1:]
+            sampled = list(np.nan_to_num(sample(tensor), posinf=0, neginf=0))
+            every = self._client.gather_named(_WHAT, is_weight=is_weight, values=sampled)
+            values = every["values"]
             if any(np.ptp(values[each], axis=0).max() > _ROUNDING_FRAC * np.abs(values).max() for each in groups):
                 self._local.add(name)
-            elif rows[:, 0].all() or len(groups) < len(workers):
+            elif every["is_weight"].all() or len(groups) < len(workers):
                 chosen.append(tensor)
             else:
                 self._say_unmerged(f"the buffer {name}", "groups of one worker do not show whether it should be equal")

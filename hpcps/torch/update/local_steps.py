@@ -17,6 +17,7 @@ from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.update.derived_state import DerivedState, is_whole
 from hpcps.torch.update.on_workers import WorkerUpdate
+from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.merger import Merger
 
@@ -26,10 +27,6 @@ logger = logging.getLogger(__name__)
 
 _FRAC_STEPS = 16
 """Steps over which the group's fraction of the batch is averaged: an epoch's last batch is split differently."""
-_SKIPPED = 3
-"""The column of the skipped steps in a summary row: behind the step count and `WorkerUpdate.facts`."""
-_FIRST_COUNT = 4
-"""The first column of `Merger.count_arrived`."""
 _OWN_STATE = (
     "the groups merge the model and its copies; each keeps its own optimizer state, and all else that the script"
     " computes from weights or gradients"
@@ -89,11 +86,11 @@ class LocalUpdate(WorkerUpdate):
         states = [model.optimizer.state_dict() for model in self._models]
         return [{name: value for name, value in each.items() if name != "param_groups"} for each in states]
 
-    def facts(self) -> list[float]:
+    def facts(self) -> Fields:
         if not self._batches or self._batches[-1] is not self._worker.batch.assignment:
             self._batches.append(self._worker.batch.assignment)
         num_skipped = min(len(self._batches) - 1, self._client.num_dropped - self._num_dropped)
-        return [*(super().facts() or [0.0, 0.0]), num_skipped, *self.merger.count_arrived()]
+        return {**super().facts(), "num_skipped": num_skipped, "num_arrived": self.merger.count_arrived()}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -110,8 +107,8 @@ class LocalUpdate(WorkerUpdate):
             optimizer_index,
             weight=summed.step_weight,
             batch_frac=self._worker.batch_frac,
-            num_arrived=int(summed.rows[:, _FIRST_COUNT + optimizer_index].min()),
-            num_missed=int(summed.rows[:, _SKIPPED].max()),
+            num_arrived=int(summed.facts["num_arrived"][:, optimizer_index].min()),
+            num_missed=int(summed.facts["num_skipped"].max()),
         )
 
     def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None] | None:

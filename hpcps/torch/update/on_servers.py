@@ -30,6 +30,7 @@ from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimi
 from hpcps.torch.update.base import own_state
 from hpcps.torch.update.pipelined_pull import PipelinedPull
 from hpcps.worker.client import Array
+from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.server_state import init_servers, request_optimizer_state, send_optimizer_state
@@ -102,9 +103,9 @@ class ServerUpdate:
         init_servers(self._client, first, self._options(), states)
         self._edits.note(self._watched())
 
-    def facts(self) -> list[float]:
+    def facts(self) -> Fields:
         self.complete_pull()  # of the parameters that this batch has not used
-        return list(self._comparison.facts)
+        return {"edits": self._comparison.facts}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -282,7 +283,7 @@ class ServerUpdate:
         first = self._first_tensor(self._models[optimizer_index])
         for index, param in enumerate(self._models[optimizer_index].params, first):
             if param.grad is not None and self._flat.is_pushed(index, param.grad):
-                gradients.expose(index, InflightGradient(param.grad, self.reducer.wait_free))
+                gradients.collector.expose(index, InflightGradient(param.grad, self.reducer.wait_free))
 
     # --- values ----------------------------------------------------------------------------------------
 
@@ -335,7 +336,7 @@ class ServerUpdate:
         return changed
 
     def _compare_edits(self, *, is_written: bool, is_found: bool) -> None:
-        if self._comparison.differ(self._last.rows[:, 1:3]) and self._worker.worker_index == 0:
+        if self._comparison.differ(self._last.facts["edits"]) and self._worker.worker_index == 0:
             logger.warning(
                 "the script changes weights differently on each worker, so the servers get a mix of their changes; make"
                 " the same change on all workers, from values that they share, such as those of job.mean"
@@ -362,7 +363,7 @@ class ServerUpdate:
         """
         summed = self._last
         own = self._models[optimizer_index].options
-        if not (summed.is_partial or np.ptp(summed.rows[:, 0])):
+        if not (summed.is_partial or np.ptp(summed.facts["num_steps"])):
             return own
         rows = self._client.gather(own, "the other members' hyperparameters", everyone=False)
         return tuple(rows[summed.lead].tolist())

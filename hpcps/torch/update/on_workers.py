@@ -25,6 +25,7 @@ from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.torch.update.base import own_state
 from hpcps.torch.update.replicas import Replicas
 from hpcps.torch.update.state_transfer import StateTransfer
+from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["WorkerUpdate"]
@@ -73,10 +74,10 @@ class WorkerUpdate:
     def _is_alone(self) -> bool:
         return len(self._client.group.workers) == 1
 
-    def facts(self) -> list[float]:
+    def facts(self) -> Fields:
         if self._is_alone:
-            return []
-        return [zlib.crc32(repr(self._options()).encode()), self._replicas.was_edited()]
+            return {}
+        return {"options_digest": zlib.crc32(repr(self._options()).encode()), "was_edited": self._replicas.was_edited()}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -116,11 +117,11 @@ class WorkerUpdate:
         self.reducer.decisions.end(commits=True)
         if summed.total_weight <= 0:
             return time.monotonic() - began_s
-        digests, edits = summed.rows[:, 1:3].T
+        was_edited = bool(summed.facts["was_edited"].any())
         source = list(summed.computed).index(True)
-        replicas.before_step(source=source, was_edited=bool(edits.any()), was_partial=self.source is not None)
+        replicas.before_step(source=source, was_edited=was_edited, was_partial=self.source is not None)
         self._after_repair(source if summed.is_partial else None)
-        with self._options_of(summed.lead) if np.ptp(digests) else contextlib.nullcontext():
+        with self._options_of(summed.lead) if np.ptp(summed.facts["options_digest"]) else contextlib.nullcontext():
             waited_s = time.monotonic() - began_s
             before = self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:

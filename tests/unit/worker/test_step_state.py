@@ -23,7 +23,8 @@ def members(*samples: int, sums_loss: bool = False) -> list[StepState]:
 def summed(states: list[StepState], batch_ids: tuple[int, ...] = (1, 1, 1)) -> GroupSum:
     sizes = {"num_members": len(states), "num_shared": 2}
     total = sum(
-        state.summary([7.0 + at], batch_id=batch_ids[at], member=at, **sizes) for at, state in enumerate(states)
+        state.summary({"num_steps": 7.0 + at, "list": [at, 2]}, batch_id=batch_ids[at], member=at, **sizes)
+        for at, state in enumerate(states)
     )
     return [state.on_summary(total, **sizes) for state in states][-1]
 
@@ -34,7 +35,8 @@ def test_a_step_goes_through_its_phases() -> None:
     first.leave_backward(syncs=True)
     assert first.accumulating and not first.is_between_steps
     found = summed([first, second])
-    assert (found.total_weight, found.present, found.divisor, found.rows.tolist()) == (4, [True, False], 1, [[7], [8]])
+    assert (found.total_weight, found.present, found.divisor) == (4, [True, False], 1)
+    assert (found.facts["num_steps"].tolist(), found.facts["list"].tolist()) == ([7, 8], [[0, 2], [1, 2]])
     assert (first.phase, first.num_reduced, first.can_apply(1)) == (Phase.REDUCED, 1, False)
     first.apply(0)
     assert (first.is_between_steps, first.can_apply(0), first.can_apply(1)) == (True, False, True)
