@@ -127,7 +127,7 @@ class CheckpointClient(LoopHooks):
         directory = choose_directory(given, directory, is_open=self._started, warns=self._is_first)
         self.config = dataclasses.replace(
             given,
-            dir="" if self._loop.config.capacity.probe else directory,
+            dir="" if self._loop.config.capacity.purpose.stops_script else directory,
             every=given.every if given.every != default.every else every or default.every,
             keep=given.keep if given.keep != default.keep else keep or default.keep,
             start_from=given.start_from or absolute_path(start_from),
@@ -369,7 +369,7 @@ class CheckpointClient(LoopHooks):
             self._client.wait_responses()
             self._pause(path, data)
             self._stage.send()  # only now, because the pause would wait behind it on a slow link
-        if exits and self._loop.config.capacity.probe:
+        if exits and self._loop.config.capacity.purpose.stops_script:
             self._close_job()
             raise SystemExit(0)
         if exits:

@@ -204,7 +204,7 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
     OPENED.is_wanted = not config.ddp  # a DDP script has its own checkpoints and loaders
     try:
         with abort_on_error(PROCESS), explain_if_never_joined(PROCESS):
-            if config.capacity.compare_batches:
+            if config.capacity.purpose.records_gradients:
                 _seed()
             if config.ddp:
                 _patch_torch(program)

@@ -44,8 +44,8 @@ class Leases:
 
     def __init__(self, config: RunConfig, workers: Sequence[int]) -> None:
         wanted = config.data.lease_steps or min(MAX_LEASE_STEPS, len(workers) // WORKERS_PER_STEP)
-        self.max_steps = 0 if config.capacity.probe else wanted
-        self._has_short_leases = not (config.capacity.probe or config.data.lease_steps)
+        self.max_steps = 0 if config.capacity.purpose.stops_script else wanted
+        self._has_short_leases = not (config.capacity.purpose.stops_script or config.data.lease_steps)
         self._first_short_step = config.capacity.settle_steps + SHORT_LEASE_STEPS
         self._phases = {rank: index for index, rank in enumerate(workers)}
         self._previous: dict[int, AssignmentRequest] = {}

@@ -200,7 +200,7 @@ class Speeds:
         worker = self._workers[rank]
         self._fits = None
         worker.link_s.extend(link_s)
-        worker.may_end_early = micro_batch > 0 and not self._config.probe
+        worker.may_end_early = micro_batch > 0 and not self._config.purpose.needs_exact_times
         moved = False
         self._spare_fits = min(self._max_fits, self._spare_fits + len(steps) * self._max_fits / len(self._workers))
         for step in steps:
@@ -342,7 +342,7 @@ class Speeds:
         line = self._fit.decide(steps) or (self._fit.decide_early(steps) if worker.may_end_early else None)
         if line is None:
             return False
-        if not self._config.probe:  # a profile states the error instead
+        if not self._config.purpose.needs_exact_times:  # a profile states the error instead
             line = self._fit.simplify(line, steps)
         self.num_changes += 1
         self._unmeasured.discard(rank)

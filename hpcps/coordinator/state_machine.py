@@ -453,9 +453,9 @@ class Coordinator:
 
     def _is_probed(self, loader: Loader) -> bool:
         """True once all speeds are measured, or never will be because some workers get no samples."""
-        if self._config.capacity.compare_batches:
+        if wanted := self._config.capacity.purpose.num_batches:
             per_request = self._regrouping.batches_per_step if loader.is_even else 1  # such a loader counts steps
-            return self.num_batches * per_request >= self._config.capacity.compare_batches
+            return self.num_batches * per_request >= wanted
         return self._speeds.measured or self.num_batches >= _MAX_PROBE_WARMUPS * self._config.capacity.settle_steps
 
     def _create_batch(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:
@@ -482,7 +482,7 @@ class Coordinator:
             position = self.position(self._positions.before_batch(request.loader, request.epoch, pass_))
             in_pass = request.loader, request.epoch
             save, ends = self.checkpoint_hook.before_batch(position, in_pass, pass_.num_made - request.done)
-        if self._config.capacity.probe and loader.trains and not beside and self._is_probed(loader):
+        if self._config.capacity.purpose.stops_script and loader.trains and not beside and self._is_probed(loader):
             ends = loader.is_even or pass_.num_made % self._regrouping.batches_per_step == 0
         batch = loader.make(pass_, grouping, dict(zip(self._workers, sizes, strict=True)), least=least, caps=caps)
         batch.checkpoint_dir = save

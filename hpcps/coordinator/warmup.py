@@ -48,7 +48,7 @@ class Warmup:
         partition: Partition,
         report: Report,
     ) -> None:
-        self.alternates = config.probe and not config.compare_batches
+        self.alternates = config.purpose.alternates_sizes
         self._config = config
         self._limits = limits
         self._partition = partition
@@ -79,7 +79,7 @@ class Warmup:
         high = self._limits.high(loader)
         is_costly = self._limits.has_costly_shapes(loader)
         # hpcps compare needs uneven batches on equal devices too; a DDP script cuts them itself.
-        is_compared = self._config.compare_batches > 0 and step < NUM_COMPARED_STEPS and not loader.is_script
+        is_compared = self._config.purpose.records_gradients and step < NUM_COMPARED_STEPS and not loader.is_script
         alternates = (self.alternates or is_compared) and not is_costly
         if loader.global_batch < len(high) or alternates:  # workers take turns, to be timed
             multiples = self._limits.multiples(loader)

@@ -1,6 +1,7 @@
 """Emulated devices: how long a batch or an update would take on a device of a given speed.
 
 Emulation only adds sleeps; it changes no computed value. A trace file is read once, at start-up.
+Only the runtime imports this module. Workers and servers get a `Device`, and the transport a bandwidth.
 """
 
 from __future__ import annotations
@@ -9,16 +10,19 @@ import bisect
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
-from hpcps.core.config import EmulateConfig
+from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.layout import Roles
+from hpcps.core.pacing import Device
 from hpcps.errors import ConfigError, LaunchError
 
 __all__ = [
     "EmulatedDevice",
     "EmulatedPacer",
+    "Emulation",
     "Trace",
     "check_emulation",
     "read_trace",
@@ -27,7 +31,34 @@ __all__ = [
 ]
 
 
-class EmulatedDevice:
+class Emulation:
+    """The one reader of a job's ``emulate`` settings."""
+
+    def __init__(self, config: RunConfig) -> None:
+        self._config = own = config.emulate
+        self.link_bytes_per_s = own.link_bytes_per_s
+        self.has_devices = bool(own.speeds or own.server_bytes_per_s or own.script or own.trace)
+        self.has_slow_servers = any(own.server_bytes_per_s) or any(each.is_server for each in own.parsed_script())
+        self.check = partial(check_emulation, own)
+        self.worker_device = partial(worker_device, own)
+        self.server_device = partial(server_device, own)
+
+    def renumbered(
+        self, workers: list[int], servers: list[int], *, by_worker: Callable[[tuple[float, ...]], tuple[float, ...]]
+    ) -> EmulateConfig:
+        """Return the settings for ranks that had these indices in the first attempt. ``by_worker`` reorders a list."""
+        emulate = _without_trace(self._config)
+        script = tuple(
+            f"{change.step}:{'s' * change.is_server}{origins.index(change.index)}={change.speed!r}"
+            for change in emulate.parsed_script()
+            if change.index in (origins := servers if change.is_server else workers)
+        )
+        rates = emulate.server_bytes_per_s
+        rates = tuple(rates[index] for index in servers) if len(rates) == len(servers) else rates
+        return replace(emulate, speeds=by_worker(emulate.speeds), script=script, server_bytes_per_s=rates)
+
+
+class EmulatedDevice(Device):
     """A device with a given speed, which may change from step to step.
 
     Args:
@@ -35,17 +66,17 @@ class EmulatedDevice:
             before the first entry, mean the real speed.
     """
 
+    is_paced = True
+
     def __init__(self, changes: Sequence[tuple[int, float]]) -> None:
         self._steps = [step for step, _ in changes]
         self._unit_s = [unit_s for _, unit_s in changes]
         self._pacer = EmulatedPacer()
 
     def pace(self, step: int, work: float, *, began_s: float) -> None:
-        """Sleep until the device would have finished the work that it began at this monotonic time."""
         self._pacer.sleep_until_done(began_s, self.seconds(step, work))
 
     def seconds(self, step: int, work: float) -> float:
-        """Seconds that this amount of work takes at a step; 0: the real time."""
         index = bisect.bisect_right(self._steps, step) - 1
         return work * self._unit_s[index] if index >= 0 else 0.0
 
@@ -206,3 +237,17 @@ def _check_count(what: str, values: Sequence[float], count: int, each: str, flag
             f"cannot emulate {what} {':'.join(f'{value:g}' for value in values)}: got {len(values)}, need {count},"
             f" one {each}; change {flag} or the number of ranks"
         )
+
+
+def _without_trace(emulate: EmulateConfig) -> EmulateConfig:
+    """Express a trace file, whose columns are those of the first attempt, as speeds and their changes."""
+    if not emulate.trace:
+        return emulate
+    trace = read_trace(emulate.trace)
+    rows = [tuple(emulate.sample_s / unit_s for unit_s in row) for row in trace.unit_s]
+    changes = [
+        f"{step}:{worker}={speed!r}"
+        for step, row in zip(trace.steps[1:], rows[1:], strict=True)
+        for worker, speed in enumerate(row)
+    ]
+    return replace(emulate, trace="", speeds=rows[0], script=(*emulate.script, *changes))

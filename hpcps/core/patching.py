@@ -71,7 +71,7 @@ def leave_out(uses: Use) -> None:
 def unused_patches(config: RunConfig) -> Use:
     """Return the uses whose patches a DDP script does without. ``hpcps compare`` counts samples through the loaders."""
     unused = Use.NATIVE
-    if not (config.heterogeneous or config.capacity.compare_batches):
+    if not (config.heterogeneous or config.capacity.purpose.records_gradients):
         unused |= Use.BALANCING
     if not config.wants_local_steps:
         unused |= Use.HYBRID

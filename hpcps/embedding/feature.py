@@ -47,7 +47,7 @@ class EmbeddingFeature(Feature, SnapshotHook):
         spill_dir = (limits.dir or tempfile.gettempdir()) if tables and limits.memory_bytes else ""
         memory = kernels.RowMemory(spill_dir, limits.memory_bytes) if spill_dir else None
         self._rows = RowServer(
-            context.channel, context.index, tables, memory=memory, folder=spill_dir, device=context.emulated
+            context.channel, context.index, tables, memory=memory, folder=spill_dir, device=context.device
         )
         self._sizes = [[table.name, table.num_rows, table.dim] for table in tables]
         self._rules = [table.rule for table in tables]

@@ -13,7 +13,7 @@ import numpy as np
 from hpcps import kernels
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
 from hpcps.core.codecs import Codec
-from hpcps.core.emulation import EmulatedDevice
+from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.embedding.admission import Admission
 from hpcps.embedding.banks import NO_IDS, BankIds, make_banks, read_ids, split_body
 from hpcps.embedding.optimizers import state_dim, update_rows
@@ -83,7 +83,7 @@ class RowServer(TableStore):
         tables: all tables of the job.
         memory: the memory budget of all tables; None: unbounded.
         folder: directory for snapshots that exceed the budget; empty: snapshots stay in memory.
-        device: an emulated device, whose unit of work is a byte; None: no emulation.
+        device: sets the pace; its unit of work is a byte.
         clock: monotonic time in seconds.
     """
 
@@ -95,7 +95,7 @@ class RowServer(TableStore):
         *,
         memory: kernels.RowMemory | None = None,
         folder: str = "",
-        device: EmulatedDevice | None = None,
+        device: Device = REAL_DEVICE,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(server, tables, num_servers=len(channel.servers), memory=memory, folder=folder)
@@ -129,8 +129,7 @@ class RowServer(TableStore):
             self._repartition = None
             self._num_senders = 0
             self._send(worker, RowResponse(number=number, changed=[]), [])
-        if self._device is not None:
-            self._device.pace(max(self._num_steps), num_bytes, began_s=began_s)
+        self._device.pace(max(self._num_steps), num_bytes, began_s=began_s)
         self._busy_s += self._clock() - began_s
 
     def _dispatch(self, header: Any, bulk: BulkMessage) -> None:

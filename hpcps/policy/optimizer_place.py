@@ -31,6 +31,7 @@ class OptimizerFacts:
         is_portable: the servers can run all the optimizers.
         has_narrow_params: some trainable parameter is 16-bit.
         lacks_memory: the optimizer state would not fit on some worker.
+        has_slow_servers: the user has slowed servers down, which shows only if they run the optimizer.
     """
 
     num_workers: int
@@ -41,6 +42,7 @@ class OptimizerFacts:
     is_portable: bool = True
     has_narrow_params: bool = False
     lacks_memory: bool = False
+    has_slow_servers: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -104,13 +106,11 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
 def _preference(config: RunConfig, facts: OptimizerFacts) -> str:
     """Return why the servers are preferable although the workers could run the optimizer; empty: they are not."""
     is_lossy = facts.num_workers > 1 and config.compression.may_be_lossy()
-    emulate = config.emulate
     reasons = {
         "its state would not fit in a worker's memory": facts.lacks_memory and not facts.is_embedded,
         "the servers keep float32 master weights of 16-bit parameters": facts.has_narrow_params,
         "with several optimizers, only the gradient of the one that steps may enter a residual": is_lossy
         and facts.num_optimizers > 1,
-        "server speeds are emulated": any(emulate.server_bytes_per_s)
-        or any(change.is_server for change in emulate.parsed_script()),
+        "server speeds are emulated": facts.has_slow_servers,
     }
     return next((reason for reason, holds in reasons.items() if holds), "")

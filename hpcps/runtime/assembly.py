@@ -23,7 +23,7 @@ from hpcps.checkpoint.replicas import shortfall
 from hpcps.comm.channel import Channel
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import server_device, worker_device
+from hpcps.core.emulation import Emulation
 from hpcps.core.host_memory import free_memory, frozen_heap
 from hpcps.core.layout import Roles
 from hpcps.launch.layout import Layout
@@ -104,7 +104,7 @@ def run_server(context: RankContext) -> None:
             events=context.events,
             make_features=make_features,
             hosts=hosts,
-            emulated=server_device(config.emulate, roles.servers.index(context.world.rank)),
+            emulated=Emulation(config).server_device(roles.servers.index(context.world.rank)),
             memory=context.memory,
             progress=context.progress,
         )
@@ -128,7 +128,7 @@ def build_worker(context: RankContext) -> Job:
     roles = context.roles
     device = device_name(_gpu_index(context.world, roles) or 0, is_deferred=context.config.ddp)
     client = WorkerClient(channel, context.config, roles=roles, events=events, memory=context.memory)
-    emulated = worker_device(context.config.emulate, roles.workers.index(channel.rank))
+    emulated = Emulation(context.config).worker_device(roles.workers.index(channel.rank))
     loop = TrainingLoop(client, context.config, roles=roles, events=events, emulated=emulated)
 
     def close() -> None:
@@ -158,7 +158,7 @@ def build_single_process(
         for transport in single_process_pair()
     )
     # Nothing is delayed, but the server chooses its responses as it would for such a link.
-    server_end.transport.link.emulated_bytes_per_s = config.emulate.link_bytes_per_s
+    server_end.transport.link.emulated_bytes_per_s = Emulation(config).link_bytes_per_s
     server = ServerLoop(
         server_end,
         _with_time_limit(process, config),
@@ -166,7 +166,7 @@ def build_single_process(
         make_rule=rules_on("cpu", where=config.compression.where),
         events=events,
         make_features=make_features,
-        emulated=server_device(config.emulate, 0),
+        emulated=Emulation(config).server_device(0),
         progress=progress,
     )
     worker_end.run_server_once = server.turn
@@ -190,7 +190,7 @@ def build_single_process(
         release()
 
     client = WorkerClient(worker_end, config, roles=roles, events=events)
-    loop = TrainingLoop(client, config, roles=roles, events=events, emulated=worker_device(config.emulate, 0))
+    loop = TrainingLoop(client, config, roles=roles, events=events, emulated=Emulation(config).worker_device(0))
     device = device_name(0, is_deferred=config.ddp)
     return _register(process, Job(loop, events=events, device=device, close=close, abort=abort))
 

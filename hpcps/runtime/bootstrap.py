@@ -24,7 +24,7 @@ from hpcps.comm.tracing import trace_on_signal
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.config import DEFAULT_DIR, RunConfig
-from hpcps.core.emulation import check_emulation
+from hpcps.core.emulation import Emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.layout import Roles
 from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, given, nested_layer, resolve
@@ -116,7 +116,7 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
     if not context.roles.is_server(world.rank):
         return build_worker(context)
     run_server(context)
-    if config.capacity.probe:  # the workers of a probe exit too
+    if config.capacity.purpose.stops_script:  # the workers of a probe exit too
         raise SystemExit(0)
     return None
 
@@ -246,7 +246,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     if FIRST_LAYOUT_VARIABLE in os.environ:
         first_layout = Layout.decode(os.environ[FIRST_LAYOUT_VARIABLE])
         config = follow_hosts(config, first=first_layout, now=layout_of(world, roles))
-    check_emulation(config.emulate, roles)
+    Emulation(config).check(roles)
     role = "server" if roles.is_server(rank) else "worker"
     first = roles.servers[0]
     _check_descriptors(world, first_server=first)
@@ -263,9 +263,9 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
         world,
         roles.workers,
         config.comm,
-        link_bytes_per_s=config.emulate.link_bytes_per_s,
+        link_bytes_per_s=Emulation(config).link_bytes_per_s,
         fault_tolerant=config.fault_tolerant,
-        is_probe=config.capacity.probe,
+        is_probe=config.capacity.purpose.needs_exact_times,
     )
     process.aborter = Aborter(rank, channel.abort)
     events = _open_events(directory, config, rank=rank, role=role, hosts=hosts, began_s=world.ranks[0].began_s)
@@ -314,7 +314,7 @@ def _start_single_process(process: ProcessState, config: RunConfig) -> Job:
     process.hosts = (host,)
     cluster = Cluster(hosts=(Host(name=host),), places=(RankPlace(rank=0, host=host, local_rank=0),))
     roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
-    check_emulation(config.emulate, roles)
+    Emulation(config).check(roles)
     directory = run_dir(config.log.dir or (DEFAULT_DIR if config.log.trace_at else ""), world_size=1)
     displays = open_displays(config.log, is_alone=True, restarts=_is_restart(process))
     archive_previous_run(directory, rank=0, world_size=1)
@@ -356,8 +356,7 @@ def _fault_tolerant_config(process: ProcessState, config: RunConfig, world_size:
             "cannot run a fault-tolerant job: need Open MPI 5's mpirun with --with-ft ulfm, and a script started by"
             " hpcps run; use hpcps launch --fault-tolerant, or turn fault_tolerant off"
         )
-    emulate = config.emulate
-    if emulate.speeds or emulate.server_bytes_per_s or emulate.script or emulate.trace:
+    if Emulation(config).has_devices:
         raise LaunchError("cannot emulate speeds in a fault-tolerant job: ranks are renumbered when one is lost")
     if len(config.precision) > 1:
         raise LaunchError("cannot choose a precision for each worker in a fault-tolerant job; give one for all")

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TypeVar
 
-from hpcps.core.config import EmulateConfig, RunConfig
-from hpcps.core.emulation import read_trace
+from hpcps.core.config import RunConfig
+from hpcps.core.emulation import Emulation
 from hpcps.launch.layout import Layout
 
 __all__ = ["follow_hosts"]
@@ -26,14 +26,6 @@ def follow_hosts(config: RunConfig, *, first: Layout, now: Layout) -> RunConfig:
     def by_worker(values: tuple[_T, ...]) -> tuple[_T, ...]:
         return tuple(values[index] for index in workers) if len(values) == len(first.workers) else values
 
-    emulate = _without_trace(config.emulate)
-    script = tuple(
-        f"{change.step}:{'s' * change.is_server}{origins.index(change.index)}={change.speed!r}"
-        for change in emulate.parsed_script()
-        if change.index in (origins := servers if change.is_server else workers)
-    )
-    rates = emulate.server_bytes_per_s
-    rates = tuple(rates[index] for index in servers) if len(rates) == len(servers) else rates
     holders = tuple(servers.index(index) if index in servers else index for index in config.routing.servers)
     return replace(
         config,
@@ -41,22 +33,8 @@ def follow_hosts(config: RunConfig, *, first: Layout, now: Layout) -> RunConfig:
         capacity=replace(config.capacity, prior=by_worker(config.capacity.prior)),
         partition=replace(config.partition, caps=by_worker(config.partition.caps)),
         routing=replace(config.routing, servers=holders),
-        emulate=replace(emulate, speeds=by_worker(emulate.speeds), script=script, server_bytes_per_s=rates),
+        emulate=Emulation(config).renumbered(workers, servers, by_worker=by_worker),
     )
-
-
-def _without_trace(emulate: EmulateConfig) -> EmulateConfig:
-    """Express a trace file, whose columns are those of the first attempt, as speeds and their changes."""
-    if not emulate.trace:
-        return emulate
-    trace = read_trace(emulate.trace)
-    rows = [tuple(emulate.sample_s / unit_s for unit_s in row) for row in trace.unit_s]
-    changes = [
-        f"{step}:{worker}={speed!r}"
-        for step, row in zip(trace.steps[1:], rows[1:], strict=True)
-        for worker, speed in enumerate(row)
-    ]
-    return replace(emulate, trace="", speeds=rows[0], script=(*emulate.script, *changes))
 
 
 def _origins(first: Sequence[str], now: Sequence[str]) -> list[int] | None:

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import torch
 
+from hpcps.core.emulation import Emulation
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.runtime.features import StepFeatures, has_tables, prepare_model
@@ -78,6 +79,7 @@ def _build_steps(job: Job, models: Sequence[TrainedModel], ported: Sequence[Trai
         has_tables=has_tables(modules),
         is_sharded=models[0].sharded,
         is_portable=all(model.refusal is None for model in models),
+        has_slow_servers=Emulation(worker.config).has_slow_servers,
         has_narrow_params=any(param.itemsize == 2 for param in params),
     )
     if place_optimizer(worker.config, facts).needs_servers:
@@ -101,7 +103,7 @@ def _build_steps(job: Job, models: Sequence[TrainedModel], ported: Sequence[Trai
     steps = Steps(worker, models, site=site, precision=precision, hooks=hooks)
 
     features.attach(steps)
-    if worker.config.capacity.compare_batches:
+    if worker.config.capacity.purpose.records_gradients:
         hooks.append(FirstGradient(worker, [model.module for model in models]))
     steps.find_parameters()
     job.loop.stepper = steps

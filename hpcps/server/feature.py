@@ -13,8 +13,8 @@ from typing import Any, TypeAlias, TypeVar
 from hpcps.comm.channel import BulkMessage, Channel
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.layout import Roles
+from hpcps.core.pacing import Device
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.parts import ServerParts
@@ -58,7 +58,7 @@ class ServerContext:
         roles: the ranks of servers and workers.
         index: index of this server.
         hosts: host of each server.
-        emulated: the emulated device; None for the real one.
+        device: sets the pace of this server's work.
         clock: monotonic time in seconds.
         handlers: where features register their handlers.
         coordinator: the job's coordinator; None on all but the first server.
@@ -70,7 +70,7 @@ class ServerContext:
     roles: Roles
     index: int
     hosts: Sequence[str]
-    emulated: EmulatedDevice | None
+    device: Device
     clock: Callable[[], float]
     handlers: Handlers
     coordinator: CoordinatorService | None

@@ -16,10 +16,10 @@ from hpcps.comm.tracing import ServerTraces
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
 from hpcps.core.layout import Roles
+from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.errors import ProtocolError, RankLost
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest
@@ -80,7 +80,7 @@ class ServerLoop:
         events: EventLog,
         make_features: Callable[[ServerContext], Sequence[Feature]] = lambda _: (),
         hosts: Sequence[str] = (),
-        emulated: EmulatedDevice | None = None,
+        emulated: Device | None = None,
         measure: Callable[[float], float] = measure_throughput,
         memory: Callable[[], int] = free_memory,
         clock: Callable[[], float] = time.monotonic,
@@ -91,7 +91,7 @@ class ServerLoop:
         self._roles = roles
         self._make_rule = make_rule
         self._events = events
-        self._emulated = emulated
+        self._device = emulated or REAL_DEVICE
         self._measure = measure
         self._memory = memory
         self._clock = clock
@@ -125,7 +125,7 @@ class ServerLoop:
                 roles=roles,
                 index=self._index,
                 hosts=hosts or [str(server) for server in roles.servers],
-                emulated=emulated,
+                device=self._device,
                 clock=clock,
                 handlers=handlers,
                 coordinator=self._coordinator,
@@ -286,7 +286,7 @@ class ServerLoop:
 
     def _send_facts(self) -> None:
         """Announce this server's capacity, which the workers need to place shards."""
-        byte_s = 0.0 if self._emulated is None else self._emulated.seconds(0, 1)
+        byte_s = self._device.seconds(0, 1)
         facts = ServerFacts(
             server=self._index,
             bytes_per_s=self._measure(1 / byte_s if byte_s else 0.0),
@@ -364,7 +364,7 @@ class ServerLoop:
             new_rule=self._make_rule,
             stats=self.stats,
             meter=self._meter,
-            emulated=self._emulated,
+            device=self._device,
             memory=self._memory,
             clock=self._clock,
         )

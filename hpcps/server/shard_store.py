@@ -18,8 +18,8 @@ import numpy as np
 from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
 from hpcps.compression.accumulator import Accumulator
 from hpcps.core.config import MergeConfig
-from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.layout import Shard
+from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.protocol.update_rule import Rule
@@ -82,7 +82,7 @@ class ShardStore:
         num_options: number of options per parameter group, for each optimizer.
         stats: the server's counters.
         meter: records arrivals and admissions.
-        device: the emulated device, if any.
+        device: sets the pace; its unit of work is a byte.
         responses: compresses pull responses; None sends full values.
         option_names: option names of each optimizer, for staleness compensation with momentum; empty disables it.
         merge: configures the outer optimizer; None for the defaults.
@@ -95,7 +95,7 @@ class ShardStore:
         num_options: Sequence[int],
         stats: ServerStats,
         meter: LoadMeter,
-        device: EmulatedDevice | None = None,
+        device: Device = REAL_DEVICE,
         responses: ResponseStreams | None = None,
         option_names: Sequence[Sequence[str]] = (),
         merge: MergeConfig | None = None,
@@ -218,8 +218,7 @@ class ShardStore:
                 self._step(state, mean, step_frac=action.step_frac)
         else:
             self._stats.num_skipped += 1
-        if self._device is not None:
-            self._device.pace(action.version, state.window_bytes, began_s=began_s)
+        self._device.pace(action.version, state.window_bytes, began_s=began_s)
         self._free_pending(state)
         state.window_bytes = 0
         state.is_new = True

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.layout import Roles
+from hpcps.core.pacing import Device
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.control_flow import ControlFlow
@@ -18,13 +18,7 @@ class WorkerContext:
     """One worker's identity, settings, client, current batch, metrics and control-flow checker."""
 
     def __init__(
-        self,
-        client: WorkerClient,
-        config: RunConfig,
-        *,
-        roles: Roles,
-        events: EventLog,
-        emulated: EmulatedDevice | None,
+        self, client: WorkerClient, config: RunConfig, *, roles: Roles, events: EventLog, device: Device
     ) -> None:
         self.client = client
         self.config = config
@@ -34,11 +28,7 @@ class WorkerContext:
         self.worker_index = roles.workers.index(client.rank)
         self.batch = CurrentBatch()
         self.metrics = StepMetrics(
-            client,
-            events,
-            self.batch,
-            num_servers=0 if roles.is_single_process else len(roles.servers),
-            device=emulated,
+            client, events, self.batch, num_servers=0 if roles.is_single_process else len(roles.servers), device=device
         )
         self.flow = ControlFlow(client, self.batch, self.metrics)
 

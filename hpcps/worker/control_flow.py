@@ -74,7 +74,8 @@ class ControlFlow:
     def _check_without_loader(self, num_steps: int) -> None:
         config = self._client.config
         workers = self._client.roles.workers
-        if config.capacity.probe and num_steps >= config.capacity.settle_steps and not self._metrics.num_samples:
+        capacity = config.capacity
+        if capacity.purpose.stops_script and num_steps >= capacity.settle_steps and not self._metrics.num_samples:
             raise DataError(
                 f"cannot probe the script: it made {num_steps} steps without a DistributedLoader, need one to time the"
                 " batches; read the training data through a DistributedLoader"

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.events import StepEvent
+from hpcps.core.pacing import Device
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.telemetry.diagnosis import STEP_FIELDS
 from hpcps.telemetry.event_log import EventLog
@@ -30,7 +30,7 @@ class StepMetrics:
         events: receives the step events.
         batch: the batch that is being timed.
         num_servers: servers whose links are monitored.
-        device: the emulated device; None for the real one.
+        device: sets the pace; its unit of work is a sample.
 
     Attributes:
         micro_batch: size of the micro-batches into which this worker cuts its local batch; 0: it does not cut it.
@@ -38,20 +38,14 @@ class StepMetrics:
     """
 
     def __init__(
-        self,
-        client: WorkerClient,
-        events: EventLog,
-        batch: CurrentBatch,
-        *,
-        num_servers: int,
-        device: EmulatedDevice | None,
+        self, client: WorkerClient, events: EventLog, batch: CurrentBatch, *, num_servers: int, device: Device
     ) -> None:
         self.epoch = 0
         self.num_steps = 0
         self.num_samples = 0
         self.micro_batch = 0
         self.cuts_by_length = False
-        self.emulates = device is not None
+        self.emulates = device.is_paced
         workers = client.roles.workers
         self.loader_use = LoaderUse(batch, warns=len(workers) > 1 and client.rank == workers[0])
         self._client = client
@@ -225,14 +219,14 @@ class StepMetrics:
 
     def end_micro_batch(self, done_samples: int) -> Span:
         """Record that the gradients of so many samples of the batch are computed; return the work since the last."""
-        self._emulate(done_samples)
+        self._pace(done_samples)
         self._timed.compute.append(self._busy.take())
         return self._timed.compute[-1]
 
     def end_compute(self) -> None:
         """Record that the gradients are computed, and pause. An emulated device sleeps first."""
         if self._batch.assignment is not None:
-            self._emulate(self._batch.cost)
+            self._pace(self._batch.cost)
         self._timed.compute.append(self._busy.finish())
         self._waits.append(self._busy.take_waits())
         self._timed.has_compiled |= self._has_new_graphs()
@@ -397,9 +391,8 @@ class StepMetrics:
         self._client.merge_wait_s = 0.0
         return report
 
-    def _emulate(self, cost: float) -> None:
-        if self._device is not None:
-            self._device.pace(self.num_steps + 1, cost, began_s=self._batch_began_s)
+    def _pace(self, cost: float) -> None:
+        self._device.pace(self.num_steps + 1, cost, began_s=self._batch_began_s)
 
     def _read_times(self) -> None:
         if not self._busy.is_behind:

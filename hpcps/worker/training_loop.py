@@ -15,8 +15,8 @@ from dataclasses import replace
 from functools import partial
 
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import EmulatedDevice
 from hpcps.core.layout import Roles
+from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import (
     AssignmentRequest,
@@ -63,9 +63,9 @@ class TrainingLoop:
         *,
         roles: Roles,
         events: EventLog,
-        emulated: EmulatedDevice | None = None,
+        emulated: Device | None = None,
     ) -> None:
-        self.worker = worker = WorkerContext(client, config, roles=roles, events=events, emulated=emulated)
+        self.worker = worker = WorkerContext(client, config, roles=roles, events=events, device=emulated or REAL_DEVICE)
         self.client = client
         self.config = config
         self.roles = roles

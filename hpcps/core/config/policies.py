@@ -10,6 +10,7 @@ from msgspec import Meta
 from hpcps.core.config.deprecated import accepts_deprecated
 from hpcps.core.config.fields import Alias, Count, Fraction, Natural, NonNegative, Positive, require, setting, validated
 from hpcps.core.decay import DECAY_RULES
+from hpcps.core.purpose import Purpose, purpose_of
 
 __all__ = [
     "CapacityConfig",
@@ -56,6 +57,11 @@ class CapacityConfig:
     compare_even: bool = setting(False, "record gradients with equal batch sizes; set by hpcps compare")
 
     rebalance = Alias[bool]("follow")
+
+    @property
+    def purpose(self) -> Purpose:
+        """What ``hpcps probe`` or ``hpcps compare`` asks of the job."""
+        return purpose_of(probe=self.probe, compare_batches=self.compare_batches, compare_even=self.compare_even)
 
     @property
     def settle_steps(self) -> int:

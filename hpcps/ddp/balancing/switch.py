@@ -44,7 +44,7 @@ class BalancingSwitch:
         Raises:
             DataError: batches are uneven already, or the job only measures the script.
         """
-        if self._worker.config.capacity.probe:  # it would not be stopped
+        if self._worker.config.capacity.purpose.stops_script:  # it would not be stopped
             raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
         if self.is_on and self._is_uneven():
             raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
@@ -60,7 +60,8 @@ class BalancingSwitch:
         if self.is_on and not self._num_unwrapped:
             self._notices.warn_even(f"nothing is balanced while {reason} (at {script_site()}); {DATA_PARALLEL}")
         self._num_unwrapped += 1
-        if self._worker.config.capacity.probe and self._num_unwrapped > self._worker.config.capacity.settle_steps:
+        capacity = self._worker.config.capacity
+        if capacity.purpose.stops_script and self._num_unwrapped > capacity.settle_steps:
             self.stop(reason, remedy=DATA_PARALLEL)
 
     def close(self) -> None:

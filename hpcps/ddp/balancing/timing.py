@@ -46,7 +46,7 @@ class Timing:
         self._step_samples = 0
         self._num_elems = 0
         # A probe needs absolute times, and training needs their ratios.
-        self._pools_width = worker.num_workers > 1 and not worker.config.capacity.probe
+        self._pools_width = worker.num_workers > 1 and not worker.config.capacity.purpose.needs_exact_times
         self._even_size = 0
         self._last_even_size = 0
         self._computed_s = 0.0

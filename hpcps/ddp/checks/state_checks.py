@@ -35,7 +35,7 @@ class StateChecks:
     """
 
     def __init__(self, worker: WorkerContext, notices: Notices, *, balancer: Balancer, switch: BalancingSwitch) -> None:
-        self._compares = worker.config.capacity.compare_batches > 0
+        self._compares = worker.config.capacity.purpose.records_gradients
         # A merge of groups, and hpcps compare, write the script's tensors themselves.
         is_untouched = worker.config.sync_mode == "sync" and not self._compares
         self.census = Census() if is_untouched else None

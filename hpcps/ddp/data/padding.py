@@ -77,8 +77,8 @@ def agree_on_padding(
 
 def _is_wanted(worker: WorkerContext) -> bool:
     """An emulated device takes its time per sample, and a probe or a reference run needs the sizes that it asks for."""
-    capacity = worker.config.capacity
-    is_measured = capacity.compare_even or (capacity.probe and not capacity.compare_batches)
+    purpose = worker.config.capacity.purpose
+    is_measured = purpose.is_reference or purpose.alternates_sizes
     return not (worker.metrics.emulates or is_measured or worker.config.partition.multiple > 1)
 
 

@@ -54,7 +54,9 @@ class LocalSteps:
         self._notices = notices
         self._before_regroup = before_regroup
         self._is_wanted = (
-            worker.config.wants_local_steps and worker.num_workers > 1 and not worker.config.capacity.probe
+            worker.config.wants_local_steps
+            and worker.num_workers > 1
+            and not worker.config.capacity.purpose.stops_script
         )
         self._state: ModelState | None = None
         self._pauses: Pauses | None = None

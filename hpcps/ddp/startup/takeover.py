@@ -150,7 +150,7 @@ class Takeover:
             try:
                 result = task.function(*task.args)
             except SystemExit as end:
-                if exit_code(end) or self._job.config.capacity.probe:  # a probe has closed the job
+                if exit_code(end) or self._job.config.capacity.purpose.stops_script:  # the job is closed
                     raise
         flush_files()  # the parent may read them
         if self.num_workers > 1:

@@ -74,7 +74,7 @@ class FirstGradient(StepHooks):
         config = self._worker.config
         if self._is_finished or not config.heterogeneous:
             return ()
-        period = 1 if config.capacity.compare_even else len(_UNEVEN)
+        period = 1 if config.capacity.purpose.is_reference else len(_UNEVEN)
         return tuple(_UNEVEN[index % period] for index in range(self._worker.num_workers))
 
     def before_fetch(self) -> None:
@@ -145,9 +145,8 @@ class FirstGradient(StepHooks):
             every = worker.client.gather_named("the other workers' batch sizes", size=self._sizes[-1], done=num_batches)
         self._num_uneven += bool(np.ptp(every["size"]))
         # At most half of the run, because its last third is timed.
-        return (
-            self._num_uneven >= NUM_COMPARED_STEPS or 2 * every["done"].max() >= worker.config.capacity.compare_batches
-        )
+        is_half_done = 2 * every["done"].max() >= worker.config.capacity.purpose.num_batches
+        return self._num_uneven >= NUM_COMPARED_STEPS or bool(is_half_done)
 
     @uncompiled
     def _undo_update(self, *_: object) -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hpcps.compression.limits import CodecLimits
 from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs, fit_slowdown
 from hpcps.compression.tuner import Candidate, CodecTuner
-from hpcps.core.config import CompressionConfig, EmulateConfig, RunConfig
+from hpcps.core.config import CompressionConfig, RunConfig
 from hpcps.core.units import KiB, MiB
 from hpcps.errors import ConfigError
 from hpcps.exchange.plan import ALIGN_ELEMS, Segment, assign_chunks, cut_segment
@@ -199,7 +199,7 @@ INT8 = CompressionConfig(rules=("*=int8",))
         ({"optimizer_on": "workers"}, {"has_narrow_params": True, "lacks_memory": True}, False, "one group"),
         ({"compression": INT8}, {}, False, "one group"),
         ({"compression": INT8}, {"num_optimizers": 2}, True, "several optimizers"),
-        ({"emulate": EmulateConfig(server_bytes_per_s=(1e6,))}, {}, True, "emulated"),
+        ({}, {"has_slow_servers": True}, True, "emulated"),
     ],
 )
 def test_where_the_optimizer_runs(settings: dict, facts: dict, on_servers: bool, reason: str) -> None:

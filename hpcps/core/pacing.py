@@ -1,0 +1,19 @@
+"""How long work takes on a rank's device. Workers and servers call it whether the device is real or emulated."""
+
+__all__ = ["REAL_DEVICE", "Device"]
+
+
+class Device:
+    """A real device, which needs no delay. A subclass that sets the speed itself ``is_paced``."""
+
+    is_paced = False
+
+    def pace(self, step: int, work: float, *, began_s: float) -> None:
+        """Sleep until the device would have finished the work that it began at this monotonic time."""
+
+    def seconds(self, step: int, work: float) -> float:
+        """Seconds that this amount of work takes at a step; 0: the real time."""
+        return 0.0
+
+
+REAL_DEVICE = Device()

@@ -1,0 +1,47 @@
+"""Files stay small, and emulation and the measuring commands enter a job at one point each."""
+
+from __future__ import annotations
+
+import ast
+
+import pytest
+from layers import PACKAGE
+
+MAX_LINES = 500
+SOURCE_SUFFIXES = (".py", ".pyi", ".cpp", ".h", ".inc", ".cu", ".cuh")
+OUTSIDE_A_JOB = ("core/config/", "cli/", "demo/")
+"""These define the settings, or start jobs with them."""
+
+USERS = {
+    "emulate": "core/emulation.py runtime/paths.py",  # the latter only makes the trace's path absolute
+    "hpcps.core.emulation": "runtime/assembly.py runtime/bootstrap.py runtime/host_settings.py runtime/models.py",
+    "probe": "",
+    "compare_batches": "",
+    "compare_even": "",
+    # Decisions that must know: an emulated device ignores padding and does not delay DDP's all-reduce,
+    # and an emulated link delays only hpcps's own streams. Do not let these lists grow.
+    "is_paced": "worker/step_metrics.py",
+    "emulates": "ddp/balancing/timing.py ddp/data/padding.py worker/control_flow.py worker/step_metrics.py",
+    "emulated_bytes_per_s": "runtime/assembly.py server/parts.py transport/link.py worker/exchange.py"
+    " worker/link_survey.py worker/path_trials.py",
+}
+"""The files of a job that use an attribute or import a module."""
+
+
+def uses(source: str, name: str) -> bool:
+    nodes = ast.walk(ast.parse(source)) if name in source else ()
+    return any(name in (getattr(node, "attr", ""), getattr(node, "module", "")) for node in nodes)
+
+
+def test_no_source_file_is_too_long() -> None:
+    paths = [*PACKAGE.rglob("*"), *(PACKAGE.parent / "ext").rglob("*")]
+    lengths = {path: len(path.read_bytes().splitlines()) for path in paths if path.suffix in SOURCE_SUFFIXES}
+    assert {".py", ".cpp"} <= {path.suffix for path in lengths}
+    assert {path: length for path, length in lengths.items() if length > MAX_LINES} == {}
+
+
+@pytest.mark.parametrize("name", USERS)
+def test_emulation_and_measurement_are_known_only_where_listed(name: str) -> None:
+    found = {str(path.relative_to(PACKAGE)) for path in PACKAGE.rglob("*.py") if uses(path.read_text(), name)}
+    assert found, "the name no longer exists"
+    assert {each for each in found if not each.startswith(OUTSIDE_A_JOB)} == set(USERS[name].split())
