@@ -19,7 +19,7 @@ __all__ = ["HDF5Dataset", "__version__", "init", "run"]
 
 _T = TypeVar("_T")
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _deprecated.install()
 
