@@ -23,6 +23,8 @@ CHAOS ?= yes
 STACK ?= system
 OPENMPI_VERSION := 5.0.11
 MPICH_VERSION := 5.0.2
+ACTIONLINT_VERSION := 1.7.12
+ACTIONLINT := $(or $(shell command -v actionlint),$(PROGRAMS_DIR)/actionlint/bin/actionlint)
 
 override VENV := $(abspath $(VENV))
 override MPI_DIR := $(abspath $(MPI_DIR))
@@ -69,7 +71,7 @@ export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv demo docs test test-rest coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench \
+.PHONY: help venv demo docs site actionlint test test-rest coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench \
     prepare gpu-compile gpu-check pictures lint format type build native examples clean .mock-device .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
@@ -86,6 +88,9 @@ demo: venv ## set up, then compare hpcps with torch DDP on four emulated workers
 
 docs: venv ## regenerate docs/reference and the README's picture
 	$(PY) docs/generate.py
+
+site: venv ## build the documentation site in build/site; a broken link or anchor is an error
+	$(PY) -m mkdocs build --strict
 
 bench: ## benchmarks: ONLY=race or ONLY=race,net chooses parts, ONLY=help lists them
 ifeq ($(ONLY),help)
@@ -213,6 +218,14 @@ fuzz: build # the codecs with any bytes and any numbers, for FUZZ_SECONDS; needs
 lint: venv ## ruff: rules and format
 	$(PY) -m ruff check .
 	$(PY) -m ruff format --check .
+
+actionlint: $(ACTIONLINT) ## check the GitHub workflows; needs actionlint, or micromamba to install it
+	$(ACTIONLINT) .github/workflows/*.yml
+
+$(PROGRAMS_DIR)/actionlint/bin/actionlint:
+	@command -v micromamba >/dev/null || { echo "make: cannot check the workflows: install actionlint or micromamba"; exit 1; }
+	micromamba create -q -y -p $(abspath $(PROGRAMS_DIR))/actionlint --override-channels -c conda-forge \
+	    actionlint=$(ACTIONLINT_VERSION)
 
 format: venv ## format the sources with ruff
 	$(PY) -m ruff check --fix-only --exit-zero .
