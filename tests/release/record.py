@@ -4,7 +4,9 @@
 
 TREE is a checkout of the release. --programs writes NAME.json and NAME-programs.tar.xz, with the release's examples,
 its README's program and the model that it saves, and the events of a run that adapts.
-The pins of a release are written once and never regenerated.
+
+A release pins its API reference, flags, settings and stored formats, and no other name. Pins are written once and never
+regenerated. Releases before 0.3.0 also pinned internal names, most of them in modules.json, which is frozen.
 """
 
 from __future__ import annotations
@@ -82,6 +84,7 @@ def main() -> None:
     parser.add_argument("--programs", action="store_true", help="record its programs and its interface instead")
     args = parser.parse_args()
     environment = {**os.environ, "PYTHONPATH": str(args.tree.resolve()), "OMP_NUM_THREADS": "1"}
+    reference = args.tree.resolve() / "docs" / "reference" / "api.md"
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(scratch)
 
@@ -100,7 +103,7 @@ def main() -> None:
             python("readme.py")
             python(f"-m hpcps launch {ADAPTIVE} --log-dir events train.py")
             kept += ["examples", "readme.py", "model.pt"]
-            (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py"))
+            (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py", reference))
         elif args.events_only:
             python(f"-m hpcps launch {UNEVEN} --log-dir events train.py 60")
         else:
@@ -113,7 +116,7 @@ def main() -> None:
                 for later in sorted((folder / case).iterdir())[1:]:
                     shutil.rmtree(later)
             kept += ["profile.json", "first_rows.npy", *CHECKPOINTED]
-            (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py"))
+            (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py", reference))
         with tarfile.open(HERE / f"{args.name}{'-programs' * args.programs}.tar.xz", "w:xz") as archive:
             for name in kept:
                 archive.add(folder / name, name, filter=without_owner)

@@ -1,4 +1,7 @@
-"""The public interface of the hpcps that is imported, as plain data. Run as a script, it prints that as JSON."""
+"""The public interface of the hpcps that is imported, as plain data.
+
+Run as a script with the path of docs/reference/api.md, it prints what a release pins, as JSON.
+"""
 
 from __future__ import annotations
 
@@ -7,24 +10,19 @@ import dataclasses
 import importlib
 import inspect
 import json
+import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import hpcps
+import hpcps.errors
 import hpcps.torch
 from hpcps.cli.main import COMMANDS
 from hpcps.cli.options import read_request
-from hpcps.errors import ConfigError
-
-if Path(hpcps.__file__).with_name("core").is_dir():
-    from hpcps.core.config import RunConfig
-else:  # its path in eb7048c
-    from hpcps.config import RunConfig
-if Path(hpcps.__file__).with_name("runtime").joinpath("job.py").exists():
-    from hpcps.runtime.job import Job
-else:  # its path in 8d0fb8c and 7f8bbc2
-    from hpcps.worker.job import Job
+from hpcps.core.config import RunConfig
+from hpcps.runtime.job import Job
 
 EXAMPLES = (
     "--server-num 2 --worker-num 3 --seed 7",
@@ -54,8 +52,6 @@ EARLY_EXAMPLES = (
     "--set window.quorum_frac=0.25 --set window.deadline=fixed --set guard.enabled=off",
     "--set capacity.follow=off --set partition.max_share=96 --set routing.servers=0:1 --set routing.move=off",
 )
-MODULES = ("errors", "integrations.accelerate", "integrations.lightning", "integrations.transformers")
-"""The manual's modules besides those of `public_names`. Internal modules are not pinned."""
 
 
 def parameters_of(function: Any) -> list[str]:
@@ -87,6 +83,32 @@ def public_names() -> dict[str, list[str] | None]:
             if isinstance(value, type):
                 found.update(_members(whole, value))
     return found
+
+
+def _entries(reference: str) -> Iterator[tuple[str, str]]:
+    """The entries of the API reference: the name as `public_names` has it, and the text."""
+    owner = ""
+    for level, title, text in re.findall(r"^(##+) (\S+)$(.*?)(?=^##|\Z)", reference, re.MULTILINE | re.DOTALL):
+        if level == "##":
+            owner = re.sub(r"^ht\.", "hpcps.torch.", title)
+            yield owner, text
+        else:
+            yield f"{owner}.{title.rpartition('.')[2]}", text
+
+
+def documented_names(reference: str) -> dict[str, list[str] | None]:
+    """Those of `public_names` that the API reference has, with the special methods of its classes."""
+    documented = {name for name, _ in _entries(reference)}
+    names = public_names()
+    if unknown := documented - {*names, "Job", "hpcps.errors"}:
+        raise LookupError(f"cannot pin {', '.join(sorted(unknown))}: run make docs, or add the module to public_names")
+    return {name: each for name, each in names.items() if re.sub(r"\.__\w+__$", "", name) in documented}
+
+
+def documented_attributes(reference: str) -> dict[str, list[str]]:
+    """The attributes of instances that the API reference lists, by class."""
+    lists = {name: text.partition("\nAttributes:\n\n")[2].partition("\n\n")[0] for name, text in _entries(reference)}
+    return {name: re.findall(r"^- `(\w+)`", items, re.MULTILINE) for name, items in lists.items() if items}
 
 
 def parsers() -> Iterator[tuple[str, argparse.ArgumentParser]]:
@@ -121,27 +143,15 @@ def effect_of(line: str) -> dict[str, Any]:
     return {name: values[name] for name, source in resolved.sources.items() if source == "command line"}
 
 
-def is_accepted(line: str) -> bool:
-    try:
-        effect_of(line)
-    except ConfigError:
-        return False
-    return True
-
-
-def job_attributes() -> list[str]:
-    with hpcps.init() as job:
-        return sorted(name for name in vars(job) if not name.startswith("_"))
-
-
 if __name__ == "__main__":
+    api = Path(sys.argv[1]).read_text(encoding="utf-8")
     sections = {
-        "names": public_names(),
+        "names": documented_names(api),
         "flags": flags(),
         "settings": values_of(RunConfig()),
-        "command_lines": {line: effect_of(line) for line in (*EXAMPLES, *EARLY_EXAMPLES) if is_accepted(line)},
-        "attributes": {"Job": job_attributes()},
-        "modules": {f"hpcps.{name}": importlib.import_module(f"hpcps.{name}").__all__ for name in MODULES},
+        "command_lines": {line: effect_of(line) for line in (*EXAMPLES, *EARLY_EXAMPLES)},
+        "attributes": documented_attributes(api),
+        "modules": {"hpcps.errors": hpcps.errors.__all__},
     }
     blocks = (
         f' "{title}": {{\n'

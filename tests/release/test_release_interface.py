@@ -10,13 +10,17 @@ from pathlib import Path
 import pytest
 import release_interface as now
 import torch
+from launching import ROOT
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import Layer, resolve
 
-RELEASES = ("eb7048c", "8d0fb8c", "7f8bbc2", "6333a8f")
-PINNED = {name: json.loads(Path(__file__).with_name(f"{name}.json").read_text()) for name in RELEASES}
+RELEASES = sorted({path.stem for path in Path(__file__).parent.glob("*.json")} - {"modules"})
+BEFORE_0_3 = ("eb7048c", "8d0fb8c", "7f8bbc2", "6333a8f")
+"""These pinned more than the API reference."""
+LATER = [name for name in RELEASES if name not in BEFORE_0_3]
+PINNED = {name: json.loads(Path(__file__).with_name(f"{name}.json").read_text()) for name in (*BEFORE_0_3, *LATER)}
 INTERNAL = {
     "Job": "client order stepper adopt batch_work begin_batch begin_pass end_compute end_pass end_step open_loader"
     " request_order sample_cost take_order watch_memory",
@@ -80,6 +84,28 @@ def test_attributes_of_instances_remain() -> None:
     assert ht.run(look) == (dataset, 4, False, 0, None)
 
 
+def test_instances_have_their_documented_and_pinned_attributes(tmp_path: Path) -> None:
+    documented = now.documented_attributes((ROOT / "docs" / "reference" / "api.md").read_text())
+    pins = [documented, *(PINNED[release]["attributes"] for release in LATER)]
+    wanted = [(kind, name) for each in pins for kind, names in each.items() for name in names]
+    clicks = tmp_path / "clicks.tsv"
+    clicks.write_text("\t".join("1" * 40) + "\n")
+
+    def missing(job: object) -> list[tuple[str, str]]:
+        loader = ht.DistributedLoader(TensorDataset(torch.ones(8)), 4, job, micro_batch=2)
+        instances = {
+            "Job": job,
+            "hpcps.torch.BalancedBatchSampler": ht.BalancedBatchSampler([[0, 1]], job),
+            "hpcps.torch.FileDataset": ht.FileDataset.criteo(clicks),
+            "hpcps.torch.Jagged": ht.Jagged(torch.tensor([7]), torch.tensor([0]), torch.tensor([1])),
+            "hpcps.torch.MicroBatches": next(iter(loader)),
+        }
+        return [(kind, name) for kind, name in wanted if not hasattr(instances[kind], name)]
+
+    assert ("hpcps.torch.Jagged", "offsets") in wanted
+    assert ht.run(missing) == []
+
+
 def test_a_job_has_its_first_attributes() -> None:
     names = [name for name in PINNED["eb7048c"]["attributes"]["Job"] if f"Job.{name}" not in GONE]
     assert len(names) == 6
@@ -91,7 +117,7 @@ def test_a_job_has_its_first_attributes() -> None:
     ("module", "names"),
     [
         pytest.param(module, names, marks=[pytest.mark.full] if "integrations" in module else [])  # slow imports
-        for release in ("eb7048c", "6333a8f")
+        for release in ("eb7048c", "6333a8f", *LATER)
         for module, names in PINNED[release]["modules"].items()
     ],
 )

@@ -88,7 +88,7 @@ def test_every_old_path_leads_to_its_new_one(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_every_released_module_has_its_names(tmp_path: Path) -> None:
-    """``modules.json`` has the ``__all__`` of every module of 8d0fb8c and 7f8bbc2."""
+    """``modules.json`` has the ``__all__`` of every module of 8d0fb8c and 7f8bbc2. It is frozen."""
     done = run(MISSING, tmp_path, Path(__file__).with_name("modules.json").resolve())
     assert done.returncode == 0, done.stderr
     assert set(done.stdout.split()) == set(DELETED.split())
