@@ -52,7 +52,10 @@ BY_PRIOR := $(addprefix tests/integrations/test_,frameworks.py sharded.py ddp_co
 ifeq ($(filter $(TIER),quick ci rest full),)
 $(error cannot use TIER=$(TIER): need quick, ci, rest or full)
 endif
-PYTEST := $(PY) -m pytest --tier=$(TIER)
+# Where a suite records the tests that passed. Only `make test-full` sets it; the environment cannot.
+PASSED_DIR :=
+RESUME := $(PASSED_DIR:%=--passed-dir=%)
+PYTEST := $(PY) -m pytest --tier=$(TIER) $(RESUME)
 # the unit tests that test-pure runs by itself
 UNIT := $(if $(filter yes,$(COVERAGE_GATE))$(filter rest,$(TIER)),$(JOBS),tests/unit)
 # $(call libraries,LIST...): the targets that install those of tests/programs/LIST.txt
@@ -129,12 +132,15 @@ test: ## lint, types and the quick tier of the tests, real MPI included; ONLY=mp
 test-rest: ## the coverage gate, and what CI runs of the same suites beyond the quick tier
 	@$(MAKE) --no-print-directory TIER=rest SIZES=4 $(filter test-%,$(CHECKS))
 
-test-full: ## every test and case, the programs, coverage, sanitizers, as root the labs, and chaos (CHAOS=no leaves that out)
+test-full: venv ## every test and case, sanitizers, as root the labs, and chaos (unless CHAOS=no); resumes on an unchanged tree
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
-	@$(MAKE) --no-print-directory TIER=full $(CHECKS) $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) \
-	    test-generated test-programs test-package sanitize gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
+	@exec $(PY) tests/support/full_run.py \
+	    --settings '$(VENV) $(STACK) $(SIZES) $(FUZZ_SECONDS) $(subst ',,$(ARGS))' \
+	    site $(CHECKS:test-pure=coverage test-pure) $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) \
+	    test-generated test-programs test-package asan tsan fuzz gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
 
-test-pure: build $(if $(filter yes,$(COVERAGE_GATE)),coverage) # tests without MPI
+# in test-full, the coverage gate is a suite of its own
+test-pure: build $(if $(PASSED_DIR),,$(if $(filter yes,$(COVERAGE_GATE)),coverage)) # tests without MPI
 	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) $(UNIT) $(WITHOUT_MPI) $(OWN_VERBS:%=--ignore=%) \
 	    --junitxml=$(REPORTS)/pure.xml
@@ -149,8 +155,8 @@ test-device: build .mock-device # tests on a GPU or the mock device; in the full
 	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) $(PYTEST) $(WAITING) tests/device --junitxml=$(REPORTS)/device.xml
 ifeq ($(TIER),full)
-	STANDIN_DELAY_US=0 $(ONE_THREAD) $(PY) -m pytest -q $(SIDE_BY_SIDE) tests/device
-	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PY) -m pytest -q $(WAITING) tests/device -k 'int8 or overlap'
+	STANDIN_DELAY_US=0 $(ONE_THREAD) $(PYTEST) -q $(SIDE_BY_SIDE) tests/device
+	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PYTEST) -q $(WAITING) tests/device -k 'int8 or overlap'
 endif
 
 test-scripts: build # scripts as people write them, beside plain PyTorch: one process, two workers and three, every mode
@@ -192,7 +198,7 @@ $(call libraries,$(LISTS)): $(PROGRAMS_DIR)/%/.installed: tests/programs/%.txt t
 	@touch $@
 
 chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (an hour)
-	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest tests/mpi_launch/test_chaos.py tests/mpi_launch/test_fault_tolerance.py
+	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest $(RESUME) tests/mpi_launch/test_chaos.py tests/mpi_launch/test_fault_tolerance.py
 
 test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank, on Open MPI and on MPICH
 	tests/net/suite.sh openmpi mpich

@@ -1,17 +1,25 @@
-"""The option ``--tier`` (see ``support/tiers.py``), and fixtures for all suites."""
+"""The options ``--tier`` and ``--passed-dir`` (see tiers.py and passed_tests.py), and fixtures for all suites."""
 
 from __future__ import annotations
 
 import gc
 from collections.abc import Generator
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from passed_tests import PassedTests
 from tiers import TIERS, limit_examples, select_tier
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--tier", choices=TIERS, default="full", help="run only that tier; `make test` runs quick")
+    parser.addoption("--passed-dir", help="record passed tests there and leave them out later; for `make test-full`")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if folder := config.getoption("passed_dir"):
+        config.pluginmanager.register(PassedTests(config, Path(folder).resolve()))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

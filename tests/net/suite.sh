@@ -7,6 +7,7 @@
 #
 # Environment: TIER  any but full (the default) makes a short pass: the probe on each stack, one restart and one
 #                    planted fault on the first, and the quick tier of tests/mpi on the last
+#              PASSED_DIR  set by `make test-full`: checks that pass are recorded there, and do not run again
 #
 # A check that is missing fails. The last line is `net: N passed, N failed`, counted in checks.
 set -uo pipefail
@@ -20,10 +21,16 @@ tier=full mpi_cases=(--sizes 2 4)
 check() { # check NAME COMMAND...
     local name=$1 started=$SECONDS rc=0
     shift
+    if [ -n "${PASSED_DIR:-}" ] && grep -qsxF "$name" "$PASSED_DIR/checks"; then
+        passed=$((passed + 1))
+        echo "=== $name: passed earlier"
+        return
+    fi
     echo "=== $name"
     "$@" || rc=$?
     if [ "$rc" = 0 ]; then
         passed=$((passed + 1))
+        [ -z "${PASSED_DIR:-}" ] || { mkdir -p "$PASSED_DIR" && echo "$name" >>"$PASSED_DIR/checks"; }
         echo "=== $name: passed in $((SECONDS - started)) s"
     else
         failed=$((failed + 1))
