@@ -1,5 +1,5 @@
-# `make site` builds the site in build/site. docs/site_pages.py adds README.md as index.md, CONTRIBUTING.md, and every
-# other file outside docs/ that a page links to.
+# `make site` builds the site in build/site. docs/site_pages.py adds README.md as index.md, CONTRIBUTING.md, examples/,
+# and every other file outside docs/ that a page links to.
 site_name: hpcps
 site_description: A parameter server for PyTorch on MPI, for clusters with unequal workers
 site_dir: build/site
@@ -72,10 +72,11 @@ nav:
       - concepts/gpu.md
       - concepts/mpi.md
   - Reference:
-      - reference/api.md
+      - API: reference/api.md
       - reference/commands.md
       - reference/settings.md
       - reference/patches.md
+      - Examples: examples.md
       - performance.md
       - how-to/upgrade.md
       - CONTRIBUTING.md

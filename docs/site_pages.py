@@ -24,7 +24,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     root = Path(config.docs_dir).resolve().parent
     for excluded in [each for each in files if each.inclusion.is_excluded()]:
         files.remove(excluded)  # else a link to it would not fail the build
-    pending = [root / "README.md", root / "CONTRIBUTING.md"]
+    pending = [root / "README.md", root / "CONTRIBUTING.md", root / "examples"]
     pending += [root / "docs" / file.src_uri for file in files.documentation_pages()]
     done = set()
     while pending:
