@@ -89,7 +89,7 @@ $(INSTALLED): setup.py pyproject.toml constraints.txt tests/make_venv.sh
 demo: venv ## set up, then compare hpcps with torch DDP on four emulated workers (hpcps demo)
 	$(PY) -m hpcps demo --out out/demo
 
-docs: venv ## regenerate docs/reference and the README's picture
+docs: venv ## regenerate docs/reference, the performance page and the pictures
 	$(PY) docs/generate.py
 
 site: venv ## build the documentation site in build/site; a broken link or anchor is an error

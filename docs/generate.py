@@ -206,6 +206,8 @@ def _bullet(name: re.Match[str]) -> str:
 
 
 if __name__ == "__main__":
-    for path, content in generate().items():
+    from run_pictures import picture_files
+
+    for path, content in (generate() | picture_files()).items():
         path.parent.mkdir(exist_ok=True)
         path.write_text(content, encoding="utf-8")

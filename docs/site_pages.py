@@ -22,7 +22,7 @@ _LANGUAGES = {".py": "python", ".sbatch": "bash", ".sh": "bash", ".toml": "toml"
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Point the links of all pages at the site's paths, and add the pages that they need."""
     root = Path(config.docs_dir).resolve().parent
-    for excluded in [each for each in files if each.inclusion.is_excluded()]:
+    for excluded in [each for each in files if each.inclusion is InclusionLevel.EXCLUDED]:
         files.remove(excluded)  # else a link to it would not fail the build
     pending = [root / "README.md", root / "CONTRIBUTING.md", root / "examples"]
     pending += [root / "docs" / file.src_uri for file in files.documentation_pages()]
