@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import stat
 import sys
 import time
 from collections.abc import Sequence
@@ -18,7 +19,6 @@ from hpcps.checkpoint.messages import CommitReplica, FileWritten, LoadResult, Re
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.restore import is_damaged, open_for_job, resume_responses
 from hpcps.checkpoint.state_machine import CheckpointStateMachine, SafePoint
-from hpcps.checkpoint.stop_file import StopFile
 from hpcps.coordinator.position import CheckpointHook, Position
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.layout import Route
@@ -26,7 +26,7 @@ from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.files.hdf5_file import FileInfo
 from hpcps.server.feature import Handlers
 
-__all__ = ["CheckpointCoordinator", "resume_hint"]
+__all__ = ["CheckpointCoordinator", "StopFile", "resume_hint"]
 
 logger = logging.getLogger(__name__)
 
@@ -255,3 +255,32 @@ class CheckpointCoordinator(CheckpointHook):
         else:
             number = commit.position["num_batches"]
             self._commit = self._executor.submit(self._directory.commit, Path(commit.location), number, files, about)
+
+
+class StopFile:
+    """The file ``stop`` in a checkpoint directory, by which a user asks the job to save and exit.
+
+    An empty stop file is deleted once it is seen. One with content is kept, and counts again when it is touched.
+
+    Args:
+        folder: the checkpoint directory.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / "stop"
+        self._seen_ns: int | None = None
+
+    def poll(self) -> bool:
+        """True if the file was created or touched since the last call."""
+        try:
+            found = self.path.stat()
+        except OSError:
+            return False
+        if not stat.S_ISREG(found.st_mode) or found.st_mtime_ns == self._seen_ns:
+            return False
+        self._seen_ns = found.st_mtime_ns
+        if not found.st_size:
+            with contextlib.suppress(OSError):
+                self.path.unlink()
+                self._seen_ns = None
+        return True

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from hpcps.core.opened_files import OPENED, digest_file
 
@@ -24,6 +24,13 @@ _MAX_FILES = 64
 _MAX_ENTRIES = 4096
 _NATIVE = (".parquet", ".arrow", ".feather", ".h5", ".hdf5")
 """Native code opens these unobserved, so they count as read if an argument names them."""
+
+
+class _Stamp(NamedTuple):
+    """A file's size and modification time. A checkpoint stores it as a list."""
+
+    size_bytes: int = 0
+    modified_ns: int = 0
 
 
 class Inputs:
@@ -63,7 +70,7 @@ class Inputs:
         files = {
             path: each
             for path, each in list({**earlier, **self._files}.items())[-2 * _MAX_FILES :]
-            if _stamp(path) == each["stamp"] and (each["stamp"][1] <= setup_ns[1] or each["digest"] in digests)
+            if _stamp(path) == _noted(each) and (_noted(each).modified_ns <= setup_ns[1] or each["digest"] in digests)
         }
         folders = {each: _entries(each) for each in {os.path.dirname(path) for path in files} & OPENED.listed}
         whole = {path: len(entries) for path, entries in folders.items() if entries <= self._seen}
@@ -82,10 +89,10 @@ class Inputs:
         """
         self.begin_training()
         files = self._saved.get("files", {})
-        min_bytes = max([_DATA_BYTES, *(each["stamp"][0] // 2 for each in files.values())]) if only_large else 0
-        files = {path: each for path, each in files.items() if each["stamp"][0] >= min_bytes}
+        min_bytes = max([_DATA_BYTES, *(_noted(each).size_bytes // 2 for each in files.values())]) if only_large else 0
+        files = {path: each for path, each in files.items() if _noted(each).size_bytes >= min_bytes}
         for path, each in files.items():
-            if _stamp(path) != each["stamp"] and digest_file(path) not in ("", each["digest"]):
+            if _stamp(path) != _noted(each) and digest_file(path) not in ("", each["digest"]):
                 return f"{path} has changed"
         return self._further_file(files, min_bytes) if files else ""
 
@@ -103,7 +110,7 @@ class Inputs:
             each["digest"] in reread or path in named or os.path.dirname(path) in folders
             for path, each in files.items()
         )
-        has_data = sum(each["stamp"][0] for each in files.values()) >= _DATA_BYTES
+        has_data = sum(_noted(each).size_bytes for each in files.values()) >= _DATA_BYTES
         suffixes = {os.path.splitext(path)[1] for path in files}
         added = [word for word in _values() if _hash(word) not in saved["values"]]
         others = [path for word in added for path in (word, *_entries(word)) if os.path.splitext(path)[1] in suffixes]
@@ -119,8 +126,8 @@ class Inputs:
         reread = {each["digest"] for each in self._early.values()}
         missing = [path for path in saved["early"] if path in files and files[path]["digest"] not in reread]
         for path, each in self._early.items():
-            is_cache = each["stamp"][1] in range(*saved["setup_ns"])
-            if missing and each["digest"] not in known and each["stamp"][0] >= min_bytes and not is_cache:
+            is_cache = _noted(each).modified_ns in range(*saved["setup_ns"])
+            if missing and each["digest"] not in known and _noted(each).size_bytes >= min_bytes and not is_cache:
                 return f"the script reads {path} in place of {missing[0]}"
         return ""
 
@@ -129,19 +136,23 @@ class Inputs:
         paths = (OPENED.read | {os.path.abspath(word) for word in _values() if word.endswith(_NATIVE)}) - self._seen
         self._seen |= paths
         paths -= OPENED.rewritten
-        stamps = [(_stamp(path), path) for path in paths if not f"{path}/".startswith(self._ignored)]
-        inputs = [(stamp, path) for stamp, path in stamps if stamp[0] and stamp[1] <= self._setup_ns[1]]
-        inputs.sort(key=lambda each: (-each[0][0], each[1]))
-        for stamp, path in inputs[: _MAX_FILES + len(self._early) - len(self._files)]:
-            self._files[path] = {"stamp": stamp, "digest": digest_file(path)}
+        stamps = {path: _stamp(path) for path in paths if not f"{path}/".startswith(self._ignored)}
+        inputs = [path for path, stamp in stamps.items() if stamp.size_bytes and stamp.modified_ns <= self._setup_ns[1]]
+        inputs.sort(key=lambda path: (-stamps[path].size_bytes, path))
+        for path in inputs[: _MAX_FILES + len(self._early) - len(self._files)]:
+            self._files[path] = {"stamp": list(stamps[path]), "digest": digest_file(path)}
 
 
-def _stamp(path: str) -> list[int]:
+def _noted(record: Mapping[str, Any]) -> _Stamp:
+    return _Stamp(*record["stamp"])
+
+
+def _stamp(path: str) -> _Stamp:
     """Return the size and modification time of a regular file; else zeros."""
     with suppress(OSError, ValueError):
         if stat.S_ISREG((status := os.stat(path)).st_mode):
-            return [status.st_size, status.st_mtime_ns]
-    return [0, 0]
+            return _Stamp(status.st_size, status.st_mtime_ns)
+    return _Stamp()
 
 
 def _entries(folder: str) -> set[str]:

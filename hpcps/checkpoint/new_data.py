@@ -178,17 +178,11 @@ class NewDataCheck:
         if differs or verdict is Verdict.SAME:  # `DataRecord` reports the former
             return
         if verdict >= Verdict.RANDOM:
-            self._warn(
-                f"loader {index} has other samples than before, perhaps by chance; the job resumes at the saved"
-                " position"
-            )
+            self._warn(f"loader {index} has other samples than before, perhaps by chance; resuming in mid-epoch")
         elif verdict is Verdict.SAMPLED:
             self._say(f"the data of loader {index} agrees with the checkpoint's, but only in a spot check")
         else:
-            self._say(
-                f"the data of loader {index} is not compared with the checkpoint's; the job resumes at the saved"
-                " position"
-            )
+            self._say(f"the data of loader {index} is not compared with the checkpoint's; resuming in mid-epoch")
 
     def _on_next_epoch(self, index: int, verdict: Verdict) -> None:
         if verdict >= Verdict.RANDOM and not self._differs(index):

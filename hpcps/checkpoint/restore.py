@@ -59,9 +59,9 @@ def resume_responses(path: Path, reader: CheckpointReader, *, num_workers: int) 
         ResumeResponse(
             path=str(path),
             refusal="",
-            epochs=[loader[0] for loader in about["loaders"]],
-            cursors=[loader[1] for loader in about["loaders"]],
-            num_repeated=[loader[3] for loader in about["loaders"]],
+            epochs=[epoch for epoch, *_ in about["loaders"]],
+            cursors=[cursor for _, cursor, *_ in about["loaders"]],
+            num_repeated=[num_repeated for *_, num_repeated in about["loaders"]],
             first_loader=about["first_loader"],
             script_state=arrays[f"workers/{index if about['num_workers'] == num_workers else 0}"].tobytes(),
         )

@@ -11,32 +11,144 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
+from typing import NamedTuple
 
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.messages import FileWritten, SnapshotStarted, WorkerPaused
-from hpcps.checkpoint.reader import CheckpointReader, SavedShard
+from hpcps.checkpoint.reader import CheckpointReader, SavedShard, copy_shard
 from hpcps.checkpoint.replicas import ReplicaStore, write_problem
 from hpcps.checkpoint.restore import open_checkpoint
-from hpcps.checkpoint.snapshot import Snapshot
-from hpcps.checkpoint.uploads import Uploads
 from hpcps.comm.channel import Array, BulkMessage, Channel
+from hpcps.core.layout import Shard
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import FileInfo, hdf5_version, write_file
 from hpcps.protocol.arrays import read_arrays
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.shard_upload import unpack_upload
 from hpcps.server.parts import ServerParts
+from hpcps.server.shard_store import ShardStore
 
-__all__ = ["NICE", "CheckpointWriter"]
+__all__ = ["NICE", "CheckpointWriter", "Snapshot", "Uploads"]
 
 _NUM_RECENT = 8
 """Checkpoints for which a late worker still gets an immediate response."""
 NICE = 10
 """Niceness of the threads that work for a checkpoint, so that training steps take priority."""
+
+
+class Snapshot:
+    """A copy-on-write snapshot: each shard is copied when the server is idle, or before it changes.
+
+    The next snapshot reuses the shards' buffers.
+
+    Args:
+        store: the server's shards.
+        hooks: other features whose state belongs in the snapshot.
+    """
+
+    def __init__(self, store: ShardStore, hooks: Sequence[SnapshotHook]) -> None:
+        self._store = store
+        self._hooks = hooks
+        self._copies: dict[int, dict[str, Array]] = {}
+        self._pending: set[int] = set()
+        """Shards that are not copied yet, and have not changed since `begin`."""
+        self._with_values = True
+        self._with_optimizer = True
+        store.before_change = self._copy
+
+    @property
+    def copying(self) -> bool:
+        """True until everything is copied."""
+        return bool(self._pending) or any(hook.copying for hook in self._hooks)
+
+    def begin(self, *, with_values: bool, with_optimizer: bool) -> None:
+        """Fix the current state as the one to save, without what the workers upload.
+
+        Raises:
+            OSError: a hook has no space for its copy.
+        """
+        for hook in self._hooks:
+            hook.begin_snapshot()
+        self._with_values = with_values
+        self._with_optimizer = with_optimizer
+        self._pending = set(self._store.keys)
+        self._copies = {key: self._copies.get(key, {}) for key in sorted(self._pending)}
+
+    def copy_next(self) -> None:
+        """Copy one shard, or one piece of a hook's state."""
+        if self._pending:
+            self._copy(min(self._pending))
+            return
+        for hook in self._hooks:
+            if hook.copying:
+                hook.copy_next()
+                return
+
+    def take(self) -> dict[str, Array]:
+        """The copied arrays by their names in the file; those of shards stay valid until the next `begin`."""
+        arrays = {f"shards/{key}/{name}": array for key, parts in self._copies.items() for name, array in parts.items()}
+        for hook in self._hooks:
+            arrays |= hook.take_snapshot()
+        return arrays
+
+    def preallocation(self) -> Callable[[], None]:
+        """A task for any thread that allocates the buffers: page faults would dominate the first snapshot."""
+        shards = {key: self._state(key) for key in self._store.keys}
+
+        def allocate() -> None:
+            for key, state in shards.items():
+                if key not in self._copies:
+                    self._copies.setdefault(key, copy_shard(*state))
+
+        return allocate
+
+    def _copy(self, key: int) -> None:
+        if key in self._pending:
+            self._pending.remove(key)
+            self._copies[key] = copy_shard(*self._state(key), spare=self._copies[key])
+
+    def _state(self, key: int) -> tuple[Shard, Array | None, dict[str, Array]]:
+        store = self._store
+        values = store.values(key) if self._with_values else None
+        inner = store.optimizer_state(key) if self._with_optimizer else {}
+        return store.shard(key), values, {**inner, **store.outer_state(key)}
+
+
+class Uploads:
+    """What workers that run the optimizer have uploaded for one checkpoint; see ``staging.py``.
+
+    ``arrays``, by their names in the file, are views of the messages until `release`. They never enter the server's
+    shards, which may have been updated by then.
+    """
+
+    def __init__(self) -> None:
+        self.arrays: dict[str, Array] = {}
+        self._messages: list[BulkMessage] = []
+
+    def __len__(self) -> int:
+        return len(self._messages)
+
+    def add(self, key: int, arrays: Mapping[str, Array], message: BulkMessage) -> None:
+        """Keep a shard's arrays, which are views of the message."""
+        self.arrays |= {f"shards/{key}/{name}": array for name, array in arrays.items()}
+        self._messages.append(message)
+
+    def release(self) -> None:
+        """Give the buffers back to their owners."""
+        for message in self._messages:
+            message.release()
+        self.arrays = {}
+        self._messages = []
+
+
+class _PendingFile(NamedTuple):
+    location: str
+    worker_arrays: dict[str, Array]
+    num_uploads: int
 
 
 class CheckpointWriter:
@@ -78,8 +190,8 @@ class CheckpointWriter:
         self._loaded: dict[int, SavedShard] = {}
         self._snapshot = Snapshot(parts.store, hooks)
         self._preallocates = False
-        self._pending: tuple[str, dict[str, Array], int] | None = None
-        """Until the file can be written: its location, the workers' arrays, and the number of uploads that it needs."""
+        self._pending: _PendingFile | None = None
+        """The file that waits for the snapshot and the uploads."""
         self._uploads: defaultdict[str, Uploads] = defaultdict(Uploads)
         """By checkpoint location."""
         self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (NICE,))  # affects only that thread
@@ -136,7 +248,7 @@ class CheckpointWriter:
             self.failed = True
             return self._report(message.location, problem=error.strerror or str(error))
         num_uploads = sum(key in self._store.keys for each in paused.values() for key in each.uploads)
-        self._pending = message.location, _merge_worker_arrays(paused), num_uploads
+        self._pending = _PendingFile(message.location, _merge_worker_arrays(paused), num_uploads)
         while self._snapshot.copying and self._channel.shares_memory:  # the script may modify the shared parameters
             self._snapshot.copy_next()
         return None
@@ -144,7 +256,7 @@ class CheckpointWriter:
     def on_upload(self, head: bytes, bulk: BulkMessage) -> None:
         """Keep a worker's upload for its checkpoint. No shard migrates during a save, but it may have just before."""
         _, key, location, arrays = unpack_upload(head, bulk.body)
-        is_awaited = location not in self._recent or (self._pending is not None and self._pending[0] == location)
+        is_awaited = location not in self._recent or (self._pending is not None and self._pending.location == location)
         target = None if key in self._store.keys else self._parts.migration.target(key)
         if target is not None:
             self._channel.bulk(self._channel.servers[target], bulk.head, bulk.body, then=bulk.release)

@@ -38,12 +38,9 @@ def make_parser() -> argparse.ArgumentParser:
     export = commands.add_parser("export", help="write the model and optimizer state for plain PyTorch")
     export.set_defaults(run=_export)
     listing.add_argument("path", metavar="DIR", type=user_path, help="the job's --checkpoint-dir")
-    verify.add_argument(
-        "path", metavar="DIR", type=user_path, help="one checkpoint, or the job's --checkpoint-dir for all"
-    )
-    export.add_argument(
-        "path", metavar="DIR", type=user_path, help="one checkpoint, or --checkpoint-dir for the newest"
-    )
+    for command, which in ((verify, "all of its checkpoints"), (export, "its newest checkpoint")):
+        text = f"one checkpoint, or the job's --checkpoint-dir for {which}"
+        command.add_argument("path", metavar="DIR", type=user_path, help=text)
     export.add_argument(
         "out", metavar="OUT", type=user_path, help="NAME.safetensors: the model; NAME.pt: a dict of model and optimizer"
     )

@@ -18,11 +18,10 @@ from typing import TYPE_CHECKING
 
 from hpcps.cli import launch, run
 from hpcps.cli.help import TieredParser
-from hpcps.cli.options import Request, add_flags, add_launcher_flags, read_request
+from hpcps.cli.options import Request, add_flags, add_launcher_flags, add_output_directory, read_request
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import GRADIENT_SAMPLES
 from hpcps.core.events import BY_COUNT
-from hpcps.core.paths import user_path
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, DataError, LaunchError
 
@@ -63,7 +62,6 @@ def make_parser() -> argparse.ArgumentParser:
         " --loss, also check that setting, and print the launch command if it is right. For a native script, the"
         " baseline is equal batch sizes with MPI's allreduce.",
         epilog=f"{_NOTICE.capitalize()}. A script that does not import hpcps runs with --ddp.",
-        allow_abbrev=False,
     )
     add_launcher_flags(parser)
     parser.add_argument(
@@ -72,9 +70,7 @@ def make_parser() -> argparse.ArgumentParser:
         default=str(_NUM_BATCHES),
         help=f"global batches of each run, of which the last third is timed; default: {_NUM_BATCHES}",
     )
-    parser.add_argument(
-        "--out", metavar="DIR", type=user_path, default="hpcps-compare", help="output directory; default: hpcps-compare"
-    )
+    add_output_directory(parser, "hpcps-compare")
     add_flags(parser)
     return parser
 
@@ -88,12 +84,10 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     from hpcps.launch.environment import launcher_hint
 
     hint = launcher_hint(environ)
-    with run.report_once(is_rank=hint is not None and hint.size != 1):
-        if hint is not None and hint.size != 1:
-            raise LaunchError(
-                f"cannot compare under {hint.launcher}: hpcps compare starts its own jobs; leave the launcher out"
-            )
-        request = read_request(make_parser(), arguments, environ)
+    if hint is not None and hint.size != 1:
+        with run.report_once(is_rank=True):
+            raise LaunchError(f"cannot compare under {hint.launcher}: compare starts two jobs; leave the launcher out")
+    request = read_request(make_parser(), arguments, environ)
     options = make_parser().parse_args(request.flags)
     kind = kind_of(request.program)
     if not (options.batches.isdecimal() and int(options.batches) >= 12):
@@ -131,7 +125,7 @@ def _compare(
     command: str,
 ) -> None:
     """Run the comparison. ``command`` launches the script with the ``--loss`` that is being checked; "" without one."""
-    from hpcps.telemetry.comparison import compare_throughput
+    from hpcps.telemetry.checks import compare_throughput
     from hpcps.telemetry.gradient_check import check_gradients, check_replicas, doubt, gradients_differ
 
     baseline = run_script(name, "baseline", baseline_flags)

@@ -166,16 +166,8 @@ def _table(results: Mapping[str, Result], speeds: Sequence[float]) -> str:
     else:
         note = "Real worker speeds. The model is tiny, so latency counts more here than in a real job."
     timing = "Throughput is measured after the warm-up; the total time includes it."
-    return "\n".join(
-        [
-            "",
-            *lines,
-            "",
-            note,
-            timing,
-            "Begin with sync mode: the other modes may need more steps to reach the same loss.",
-        ]
-    )
+    advice = "Begin with sync mode: the other modes may need more steps to reach the same loss."
+    return "\n".join(["", *lines, "", note, timing, advice])
 
 
 def _write_report(directory: Path) -> str:

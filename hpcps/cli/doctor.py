@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from hpcps.cli.help import TieredParser
 from hpcps.cli.options import add_flags, read_request
 from hpcps.core.paths import user_path
+from hpcps.core.units import GiB
 from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from hpcps.launch.health import RankHealth
     from hpcps.transport.world import World
 
-__all__ = ["main", "make_parser"]
+__all__ = ["main", "make_parser", "try_paths"]
 
 _TIMEOUT_S = 120.0
 """Timeout for all ranks to start and measure, which normally takes seconds."""
@@ -47,7 +48,6 @@ def make_parser() -> argparse.ArgumentParser:
         usage="hpcps doctor [flags]\n       mpirun ... hpcps doctor [flags]\n       srun ... hpcps doctor [flags]",
         description="Check that all hosts are set up to train together, and print a fix for each problem.",
         epilog="Directories given by flags are checked too. The exit code is 0 if there is no problem.",
-        allow_abbrev=False,
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object: is_well, findings, ranks, paths")
     parser.add_argument("-n", "--num-ranks", metavar="N", help="start N ranks, as hpcps launch does")
@@ -243,12 +243,50 @@ def _try_paths(world: World, config: RunConfig, ranks: list[RankHealth]) -> tupl
     """Run a job's start-up measurements if the software works on all ranks; an error is a finding. Collective."""
     if any(rank.errors or rank.versions != ranks[0].versions for rank in ranks):
         return ranks, []
-    from hpcps.cli.path_trials import try_paths
 
     try:
         return ranks, try_paths(world, config)
     except (ChannelError, ConfigError, LaunchError) as error:
         return [dataclasses.replace(ranks[0], errors=[("MPI", str(error))]), *ranks[1:]], []
+
+
+def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
+    """Return, on rank 0, the transport and reduction chosen for a large model. Collective; it closes the world.
+
+    Raises:
+        HpcpsError: these settings cannot start a job on these ranks; raised on all ranks.
+    """
+    from hpcps.comm.channel import Control
+    from hpcps.comm.start import open_channel
+    from hpcps.core.events import PathEvent
+    from hpcps.protocol.control import DecisionReport, Done
+    from hpcps.protocol.control_wire import decode_control
+    from hpcps.runtime.bootstrap import place_roles
+    from hpcps.telemetry.event_log import EventLog
+    from hpcps.worker.client import WorkerClient
+    from hpcps.worker.path_trials import choose_exchange, choose_push_transport, choose_shard_sums
+
+    roles = place_roles(world, config).roles
+    events = []
+    channel = open_channel(world, roles.workers, config.comm, fault_tolerant=config.fault_tolerant)
+    if world.rank in roles.workers:
+        client = WorkerClient(channel, config, roles=roles, events=EventLog(None, rank=world.rank))
+        if len(roles.workers) > 1:
+            events += choose_exchange(client, GiB)
+        events.append(choose_push_transport(client))
+        if len(roles.workers) > 1:
+            events.append(choose_shard_sums(client, GiB, all_members=True))
+        client.leave()
+    num_working = len(roles.workers) if world.rank in roles.servers else 0
+    while num_working:  # as in a job, the workers report each choice to the first server
+        channel.wait(lambda: channel.num_events > 0, "the workers to measure the transports")
+        messages = [decode_control(each.data) for each in channel.take() if isinstance(each, Control)]
+        events += [
+            each.event for each in messages if isinstance(each, DecisionReport) and isinstance(each.event, PathEvent)
+        ]
+        num_working -= sum(isinstance(each, Done) for each in messages)
+    channel.close()
+    return events
 
 
 @contextlib.contextmanager

@@ -29,7 +29,7 @@ class TieredParser(argparse.ArgumentParser):
     """A parser whose ``--help`` lists only the ``everyday`` flags. Other arguments are argparse's."""
 
     def __init__(self, *, everyday: Collection[str] = EVERYDAY_FLAGS, **options: Any) -> None:
-        super().__init__(**options)
+        super().__init__(allow_abbrev=False, **options)
         self._everyday = {*everyday, *HELP_FLAGS}
         self.add_argument("--help-all", action=_HelpAll, nargs=0, help="show all flags and exit")
 

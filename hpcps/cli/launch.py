@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from hpcps.cli.child import OUT_OF_MEMORY, run_child, set_mask
 from hpcps.cli.help import HELP_FLAGS, TieredParser
-from hpcps.cli.options import LAUNCHER_HELP, Request, add_flags
+from hpcps.cli.options import Request, add_flags, add_launcher_flags
 from hpcps.cli.run import check_program, print_settings, with_defaults
 from hpcps.cli.torchrun_flags import add_torchrun_flags, take_torchrun_flags
 from hpcps.core.config import REQUEUE
@@ -49,17 +49,13 @@ def make_parser() -> argparse.ArgumentParser:
         description="Start a training script on several ranks: with srun in a Slurm allocation, else with mpirun. By"
         " default, each GPU gets one worker. The script may also be a command that pip has installed.",
         epilog="Flags accept _ in place of -. Arguments after the script are passed to the script.",
-        allow_abbrev=False,
     )
-    parser.add_argument(
-        "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
-    )
+    add_launcher_flags(parser)
     parser.add_argument(
         "--restarts",
         metavar="N",
         help="restart a failed job up to N times, without lost hosts; a DDP script must load its own checkpoint",
     )
-    parser.add_argument("--launcher", choices=("srun", "mpirun"), help=LAUNCHER_HELP)
     parser.add_argument("--requeue", action="store_true", help="requeue the Slurm job after it checkpoints and stops")
     parser.add_argument("--dry-run", action="store_true", help="print the command without running it")
     add_flags(parser)

@@ -40,6 +40,7 @@ __all__ = [
     "Request",
     "add_flags",
     "add_launcher_flags",
+    "add_output_directory",
     "add_run_directory",
     "read_request",
     "split_arguments",
@@ -162,6 +163,11 @@ def add_launcher_flags(parser: argparse.ArgumentParser) -> None:
         "-n", "--num-ranks", metavar="N", help="total ranks; default: servers plus workers, or the Slurm job's tasks"
     )
     parser.add_argument("--launcher", type=str.lower, choices=("srun", "mpirun"), help=LAUNCHER_HELP)
+
+
+def add_output_directory(parser: argparse.ArgumentParser, name: str) -> None:
+    """Add ``--out``, with ``name`` as its default."""
+    parser.add_argument("--out", metavar="DIR", type=user_path, default=name, help=f"output directory; default: {name}")
 
 
 def add_run_directory(parser: argparse.ArgumentParser) -> None:

@@ -16,9 +16,8 @@ from pathlib import Path
 from hpcps.cli import run
 from hpcps.cli.help import TieredParser
 from hpcps.cli.launch import start_ranks
-from hpcps.cli.options import add_flags, add_launcher_flags, read_request
+from hpcps.cli.options import add_flags, add_launcher_flags, add_output_directory, read_request
 from hpcps.cli.output import write_private
-from hpcps.core.paths import user_path
 from hpcps.errors import DataError
 
 __all__ = ["main", "make_parser"]
@@ -42,12 +41,9 @@ def make_parser() -> argparse.ArgumentParser:
         description="Train about forty batches in sync mode, print throughput, bandwidth and memory use, and save them"
         " as profile.json in --out. The probe can start its own ranks, or run under mpirun or srun.",
         epilog=f"Checkpoints and --log-dir are not touched. {_NOTICE.capitalize()}.",
-        allow_abbrev=False,
     )
     add_launcher_flags(parser)
-    parser.add_argument(
-        "--out", metavar="DIR", type=user_path, default="hpcps-probe", help="output directory; default: hpcps-probe"
-    )
+    add_output_directory(parser, "hpcps-probe")
     add_flags(parser)
     return parser
 

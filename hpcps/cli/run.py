@@ -40,7 +40,6 @@ def make_parser() -> argparse.ArgumentParser:
         usage="hpcps run [flags] script.py [arguments]\n       hpcps run [flags] -m module [arguments]",
         description="Run a training script as one rank, directly or under mpirun or srun.",
         epilog="Flags accept _ in place of -. Arguments after the script are passed to the script.",
-        allow_abbrev=False,
     )
     add_flags(parser)
     parser.add_argument(

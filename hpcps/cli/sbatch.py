@@ -64,7 +64,6 @@ def make_parser() -> argparse.ArgumentParser:
         epilog="For several kinds of nodes, separate their flags with a colon, as for sbatch. If the first kind has no"
         " GPUs, it runs the servers. Each GPU gets one worker. Example: hpcps sbatch -p gpu --gpus=a100:4 : -p gpu"
         " --gpus=v100:8 train.py",
-        allow_abbrev=False,
     )
     slurm = parser.add_argument_group(
         "flags of Slurm's sbatch", "sbatch's other flags and its short forms are passed on too, except --wrap and -m."

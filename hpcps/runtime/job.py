@@ -95,7 +95,7 @@ class Job:
 
     @property
     def clock(self) -> int:
-        """The steps of this worker's group. Unlike ``num_steps``, it is equal on all members after a regrouping too.
+        """The step count of this worker's sync group. Unlike ``num_steps``, it is equal on all members.
 
         A regrouping advances it to the count of the fastest worker. Use it to stop at the same step on all members.
         """
@@ -117,7 +117,7 @@ class Job:
 
     @property
     def config(self) -> RunConfig:
-        """The run's settings, read-only, such as ``job.config.sync_mode``. Renamed settings have their older names."""
+        """The run's settings, read-only, such as ``job.config.sync_mode``. Renamed settings have both names."""
         return self.loop.worker.config
 
     @property
@@ -173,9 +173,9 @@ class Job:
             folder: the checkpoint directory, shared by all servers. Without one, nothing is saved.
             every: the interval: a time such as ``10min``, or a number of global batches.
             keep: how many of the latest checkpoints are kept.
-            start_from: a checkpoint, checkpoint directory or export of another job. Unless this job resumes, it loads
-                the tables and tensors whose names and shapes match, from a checkpoint with their optimizer state, and
-                starts at epoch 0 of its own data.
+            start_from: a checkpoint, checkpoint directory or export of another job. Tensors and tables whose names
+                and shapes match are loaded, and a checkpoint also supplies their optimizer state. Training starts at
+                epoch 0. Ignored if this job resumes from its own checkpoint.
             kept: further state to save, by name: objects with ``state_dict`` and ``load_state_dict``, such as a
                 scheduler, a scaler or a model average; random number generators; tensors, lists and dicts.
 
@@ -185,7 +185,7 @@ class Job:
         Raises:
             ConfigError: the latest checkpoint belongs to another model, there is no optimizer yet, or the directory or
                 ``start_from`` is not usable.
-            DataError: it was saved in the middle of an epoch, and the training data has changed.
+            DataError: the checkpoint was saved in the middle of an epoch, and the training data has changed.
         """
         if self.loop.stepper is None:
             raise ConfigError(

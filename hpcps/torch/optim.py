@@ -105,7 +105,7 @@ class RowWiseAdagrad(_RowOptimizer):
         weight_decay: L2 penalty of the rows in use, which are those with a nonzero gradient in the step.
         initial_accumulator_value: a row's accumulator before its first step.
         eps: added to the root of the accumulator.
-        decoupled_weight_decay: shrink those rows by ``lr * weight_decay`` instead, as AdamW does.
+        decoupled_weight_decay: shrink the rows in use by ``lr * weight_decay``, as AdamW does; no L2 penalty.
 
     Raises:
         ConfigError: an option is negative or not finite.
@@ -162,9 +162,9 @@ class FTRL(_RowOptimizer):
     Args:
         params: parameters or parameter groups.
         lr: a weight's rate is ``lr / (beta + sqrt(sum of its squared gradients))``.
-        l1: the L1 penalty, against the sum of the losses of all steps.
-        l2: the L2 penalty, likewise: ``l2 / 2`` times the squared weights.
-        beta: limits the first rates. Like the penalties, it has the scale of the gradients.
+        l1: the L1 penalty, relative to the sum of the losses of all steps.
+        l2: the L2 penalty, on the scale of ``l1``: ``l2 / 2`` times the squared weights.
+        beta: limits the learning rate of the first steps. Like the penalties, it has the scale of the gradients.
 
     Raises:
         ConfigError: an option is negative or not finite.

@@ -35,9 +35,9 @@ _ADD_FIRST = (
 class DistributedOptimizer(torch.optim.Optimizer):
     """Wraps a torch optimizer so that it steps with the gradient of all workers.
 
-    Construction is collective over all ranks, and needs the same model on every worker. While the workers form one
-    group, or groups make local steps, each steps the wrapped optimizer itself. With groups that push gradients,
-    sharded gradients or ``optimizer_on=servers``, the servers run it. The log says where, and why. The servers always
+    Construction is collective over all ranks, and needs the same model on every worker. With one sync group, or with
+    local steps, each worker runs the wrapped optimizer. The servers run it if several groups push every gradient, if
+    gradients are sharded, or with ``optimizer_on=servers``. The log says where it runs, and why. The servers always
     update the rows of embedding tables.
 
     A scheduler can be attached to this optimizer or to the wrapped one: they share their parameter groups. A job may
@@ -150,7 +150,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         accumulated gradients.
 
         Args:
-            weight: of the next backward pass, 0 or more.
+            weight: the weight of the next backward pass, 0 or more.
         """
         if not 0 <= weight < float("inf"):
             raise DataError(f"cannot weigh a batch by {weight}; need a finite number of 0 or more")
@@ -161,7 +161,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @uncompiled
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear the gradients. Sharded gradients, and all of a job that trains embedding tables, always become None."""
+        """Clear the gradients. They always become None if they are sharded, or if the job trains embedding tables."""
         set_to_none = set_to_none or self._model.sharded or any(hook.needs_none_grads for hook in self._steps.hooks)
         for param in self._model.all_params:
             if set_to_none:

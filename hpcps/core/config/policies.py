@@ -45,8 +45,7 @@ class CapacityConfig:
     )
     prior: tuple[Positive, ...] = setting(
         (),
-        "initial guess of the workers' relative speeds, in rank order; the flag also accepts a profile.json; empty:"
-        " unknown",
+        "initial relative worker speeds, in rank order; the flag also accepts a profile.json; empty: unknown",
         example="3:2:1:1",
     )
     follow: bool = setting(True, "adapt local batch sizes to speed changes; off: keep the sizes from the warm-up")

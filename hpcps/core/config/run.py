@@ -91,9 +91,7 @@ class DataConfig:
         "most batches that one assignment covers; 0: one for every 16 workers; 1: workers request every batch",
     )
     buffers: Literal["mean", "first", "none"] = setting(
-        "mean",
-        "how the workers' final buffers are merged; mean: weighted by samples; first: worker 0's are used; none: each"
-        " keeps its own",
+        "mean", "model buffers after training; mean: averaged by samples; first: worker 0's; none: not merged"
     )
 
     lease_steps = Alias[int]("plan_steps")
@@ -189,9 +187,8 @@ class RunConfig:
     sync_group_size: Natural = setting(0, "workers per sync group in hybrid mode; 0: chosen from the measured speeds")
     local_steps: str = setting(
         "off",
-        "optimizer steps that each sync group makes on its own before the groups merge their models; auto (default in"
-        " hybrid mode): chosen from the network's speed; off or 0: groups push every gradient to an optimizer on the"
-        " servers",
+        "steps that each sync group makes alone before the groups merge their models; auto (default in hybrid mode):"
+        " chosen from the network's speed; off or 0: groups push every gradient to an optimizer on the servers",
     )
     overlap: Literal[0, 1] = setting(0, "1: overlap the next forward pass with push and pull; 0: wait for the pull")
     optimizer_on: Literal["auto", "workers", "servers"] = setting(
