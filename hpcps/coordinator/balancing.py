@@ -9,10 +9,11 @@ from hpcps.coordinator.batch_sizes import BatchSizer, Progress, Urgency
 from hpcps.coordinator.batches import Batch, Loader
 from hpcps.coordinator.costs import Costs, CostTerms
 from hpcps.coordinator.lead_tracker import LeadTracker
-from hpcps.coordinator.links import Links
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.core.config import RunConfig
+from hpcps.core.events import LinksEvent
+from hpcps.errors import ProtocolError
 from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.partition import smallest_cap
 from hpcps.policy.policies import Policies
@@ -20,7 +21,14 @@ from hpcps.protocol.batch_messages import (
     AssignmentRequest,
 )
 
-__all__ = ["Balancing"]
+__all__ = ["Balancing", "Links"]
+
+
+FIELDS = ("push_latency_s", "push_bytes_per_s", "pull_latency_s", "pull_bytes_per_s")
+"""The values that a worker reports per server, in this order; 0: unknown."""
+
+CHANGE_RATIO = 1.5
+"""A bandwidth that differs from the last reported one by this factor, in either direction, triggers an event."""
 
 
 class Balancing:
@@ -107,3 +115,53 @@ class Balancing:
             )
             for part in batch.parts
         ]
+
+
+class Links:
+    """The worker-server links of a job.
+
+    Args:
+        report: receives a ``links`` event when a worker's links are first known, and when a bandwidth changes.
+    """
+
+    def __init__(self, *, report: Report) -> None:
+        self._report = report
+        self._reported: dict[int, Sequence[float]] = {}
+        """By world rank: the bandwidths in the last event."""
+
+    def record(self, rank: int, numbers: Sequence[float]) -> None:
+        """Record a worker's measurements.
+
+        Args:
+            rank: world rank of the worker.
+            numbers: the four ``FIELDS`` for each server; empty: nothing new.
+
+        Raises:
+            ProtocolError: their count is not a multiple of four.
+        """
+        if not numbers:
+            return
+        if len(numbers) % len(FIELDS):
+            raise ProtocolError(
+                f"cannot read the link measurements of rank {rank}: got {len(numbers)} values, need {len(FIELDS)} per"
+                " server; run the same hpcps on every rank",
+                rank=rank,
+            )
+        rates = numbers[1::2]
+        reported = self._reported.get(rank, [0.0] * len(rates))
+        if any(_has_changed(before, now) for before, now in zip(reported, rates, strict=True)):
+            self._reported[rank] = rates
+            push_s, push_rates, pull_s, pull_rates = (tuple(numbers[at :: len(FIELDS)]) for at in range(len(FIELDS)))
+            self._report(
+                LinksEvent(
+                    worker=rank,
+                    push_latency_s=push_s,
+                    push_bytes_per_s=push_rates,
+                    pull_latency_s=pull_s,
+                    pull_bytes_per_s=pull_rates,
+                )
+            )
+
+
+def _has_changed(before: float, now: float) -> bool:
+    return now > 0 and not before / CHANGE_RATIO < now < before * CHANGE_RATIO

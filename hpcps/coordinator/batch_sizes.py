@@ -25,9 +25,8 @@ from hpcps.core.events import SharesEvent
 from hpcps.core.layout import Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, even_within, smallest_cap
+from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, even_within, smallest_cap, uneven_cost_frac
 from hpcps.policy.shapes import FewShapes
-from hpcps.policy.uneven_cost import uneven_cost_frac
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 from hpcps.protocol.control import Done
 

@@ -3,6 +3,8 @@
 The fit covers compute only; link time is tracked separately. Every report of every worker passes
 through here, so a step costs only a few floating-point operations. The line is refitted every
 ``capacity.interval_steps`` steps, and sooner after a change. This module chooses no batch sizes and reads no clock.
+
+Recent steps are kept as plain numbers: as objects, those of 1,000 workers cost a garbage collection 0.1 s.
 """
 
 from __future__ import annotations
@@ -10,17 +12,16 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from hpcps.coordinator.step_history import StepHistory
 from hpcps.core.config import CapacityConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import DataError
 from hpcps.policy.capacity import EARLY_STEPS, RESHAPE_GAP_FRAC, CapacityFit, FitCapacity, TimedStep
 from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelState
 
-__all__ = ["Report", "Speeds"]
+__all__ = ["Report", "Speeds", "StepHistory"]
 
 Report = Callable[[Event], None]
 """Receives every decision, for the log and the event file."""
@@ -399,3 +400,32 @@ def _median_step(steps: Sequence[TimedStep]) -> TimedStep:
     return TimedStep(
         work=statistics.median(step.work for step in steps), seconds=statistics.median(step.seconds for step in steps)
     )
+
+
+class StepHistory:
+    """The last ``max_steps`` steps, oldest first."""
+
+    __slots__ = ("_seconds", "works")
+
+    def __init__(self, max_steps: int) -> None:
+        self.works: deque[float] = deque(maxlen=max_steps)
+        self._seconds: deque[float] = deque(maxlen=max_steps)
+
+    def __len__(self) -> int:
+        return len(self.works)
+
+    def append(self, step: TimedStep) -> None:
+        """Add the newest step."""
+        self.works.append(step.work)
+        self._seconds.append(step.seconds)
+
+    def replace(self, steps: Iterable[TimedStep]) -> None:
+        """Keep only these steps."""
+        self.works.clear()
+        self._seconds.clear()
+        for step in steps:
+            self.append(step)
+
+    def steps(self) -> list[TimedStep]:
+        """Return all steps."""
+        return [TimedStep(work=work, seconds=seconds) for work, seconds in zip(self.works, self._seconds, strict=True)]

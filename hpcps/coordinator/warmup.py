@@ -18,9 +18,8 @@ from hpcps.core.config import NUM_COMPARED_STEPS, CapacityConfig
 from hpcps.core.events import SharesEvent
 from hpcps.policy.capacity import TimedStep
 from hpcps.policy.early_speeds import KEPT_STEPS, SURE_STEPS, EarlySpeeds, estimate_early
-from hpcps.policy.partition import Partition, even_within, warmup_batch_sizes
+from hpcps.policy.partition import Partition, even_within, uneven_cost_frac, warmup_batch_sizes
 from hpcps.policy.shapes import FewShapes
-from hpcps.policy.uneven_cost import uneven_cost_frac
 
 __all__ = ["Warmup"]
 

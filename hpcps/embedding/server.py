@@ -129,7 +129,7 @@ class RowServer(TableStore):
             self._repartition = None
             self._num_senders = 0
             self._send(worker, RowResponse(number=number, changed=[]), [])
-        self._device.pace(max(self._num_steps), num_bytes, began_s=began_s)
+        self._device.pace(max(self._num_steps, default=0), num_bytes, began_s=began_s)
         self._busy_s += self._clock() - began_s
 
     def _dispatch(self, header: Any, bulk: BulkMessage) -> None:

@@ -19,9 +19,8 @@ from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS
 from hpcps.core.codecs import CodecSpec
 from hpcps.exchange.devices import PendingResponse, ResponseEncoder, ResponseShape
-from hpcps.exchange.payload import AGGREGATOR_HOP, Format, push_format, response_format
+from hpcps.exchange.payload import AGGREGATOR_HOP, Format, Traffic, push_format, response_format
 from hpcps.exchange.plan import Chunk, ExchangePlan
-from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Transport
 from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.in_order import InOrder

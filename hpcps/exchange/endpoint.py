@@ -20,9 +20,9 @@ from hpcps.errors import ProtocolError
 from hpcps.exchange.aggregator import Aggregator
 from hpcps.exchange.devices import ResponseEncoder
 from hpcps.exchange.member import Member
+from hpcps.exchange.payload import Traffic
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.relay import Relay
-from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Bytes, Message, Transport
 from hpcps.transport.engine import EngineReport
 from hpcps.transport.probe import Bandwidth, LinkProbe, flood

@@ -25,9 +25,8 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.exchange.devices import ResponseTarget
-from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, push_format, response_format
+from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, Traffic, push_format, response_format
 from hpcps.exchange.plan import ExchangePlan
-from hpcps.exchange.traffic import Traffic
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
 from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.in_order import InOrder

@@ -1,8 +1,9 @@
-"""The wire format of a chunk (codec, size, optional trailing checksum) and the streams that carry it."""
+"""The wire format of a chunk (codec, size, optional checksum), the streams that carry it, and their counters."""
 
 from __future__ import annotations
 
 import functools
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -17,7 +18,7 @@ from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.transport.base import Array, Bytes
 from hpcps.transport.tags import Stream
 
-__all__ = ["AGGREGATOR_HOP", "RELAY_HOP", "Format", "Hop", "push_format", "response_format"]
+__all__ = ["AGGREGATOR_HOP", "Format", "Hop", "RELAY_HOP", "Traffic", "push_format", "response_format"]
 
 _CHECKSUM_BYTES = 8
 
@@ -111,3 +112,32 @@ def response_format(plan: ExchangePlan, chunk: Chunk) -> Format:
     if plan.is_sharded:  # the sum crosses no link
         return _format("none", chunk.end - chunk.begin, segment.dtype, False)
     return _format(segment.response, chunk.end - chunk.begin, segment.dtype, plan.checksum)
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Counters since the channel opened.
+
+    Args:
+        sent_bytes: payloads written to other ranks, on both hops.
+        raw_bytes: their uncompressed size.
+        received_bytes: payloads read from other ranks.
+        summed_bytes: uncompressed size of the parts that this rank summed.
+        summing_s: time spent summing them.
+    """
+
+    sent_bytes: int = 0
+    raw_bytes: int = 0
+    received_bytes: int = 0
+    summed_bytes: int = 0
+    summing_s: float = 0.0
+
+    def note_sent(self, num_bytes: int, *, raw_bytes: int) -> None:
+        """Count written payloads."""
+        self.sent_bytes += num_bytes
+        self.raw_bytes += raw_bytes
+
+    def note_sum(self, num_bytes: int, seconds: float) -> None:
+        """Count a summed chunk."""
+        self.summed_bytes += num_bytes
+        self.summing_s += seconds

@@ -5,6 +5,10 @@ proportions would ignore the fixed costs and the caps, so `Partition` finds the 
 time: it bisects on that time, and assigns the last few samples greedily. The fits are noisy, so the sizes change only
 if the gain exceeds a dead band even with the fits off by `SLOPE_SIGMAS` standard errors. The result is only as good as
 these lines, whose error grows with the distance from the measured sizes.
+
+Unequal batch sizes cost a DDP script more than the compute time that the fits predict (`uneven_cost_frac`).
+Its workers then agree on weights in every step, while an even and steady job skips that. Short steps on equal devices
+would otherwise follow the noise of their host, and lose more than they gain.
 """
 
 from __future__ import annotations
@@ -25,11 +29,12 @@ from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.shapes import Multiples, finish_s
 
 __all__ = [
-    "Partition",
     "BatchSizes",
+    "Partition",
     "equal_batch_sizes",
     "even_within",
     "smallest_cap",
+    "uneven_cost_frac",
     "upper_bounds",
     "warmup_batch_sizes",
 ]
@@ -54,6 +59,10 @@ WARMUP_SHIFT_DIVISOR = 4
 
 _UNIFORM = CapacityFit(fixed_s=0.0, per_sample_s=1.0)
 """A fit under which the best split is the most even one."""
+_COST_S = 0.002
+"""Per step. Measured as uneven minus even steps in ``tests/bench/real.py --cases short-equal``."""
+_MAX_FRAC = 0.1
+"""A clear straggler is relieved however short the steps are."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -360,3 +369,9 @@ def _assign_greedily(
         else:
             heapq.heappop(heap)
     return tuple(counts)
+
+
+def uneven_cost_frac(fits: Sequence[CapacityFit], total: int) -> float:
+    """Return that cost as a fraction of a step with equal batch sizes."""
+    step_s = finish_s(fits, equal_batch_sizes(total, len(fits)))
+    return _COST_S / max(step_s, _COST_S / _MAX_FRAC)

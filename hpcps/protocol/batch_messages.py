@@ -157,7 +157,7 @@ class BatchAssignment(ControlMessage):
         exits: the job exits after that checkpoint.
         lease: the worker's slices of the following batches, which need no requests and get no assignments.
         period: the period of the grouping's local steps; 0: none.
-        group_runs: replaces ``groups`` on the wire; see `hpcps.protocol.group_runs`.
+        group_runs: replaces ``groups`` on the wire; see `hpcps.protocol.control_wire`.
     """
 
     sender = Sender.COORDINATOR

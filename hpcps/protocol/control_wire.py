@@ -1,8 +1,12 @@
-"""Encodes and decodes control messages. Every field and the sender are validated before a message is handled."""
+"""Encodes and decodes control messages. Every field and the sender are validated before a message is handled.
+
+A grouping is run-length coded: every worker gets the groups, so a plain list would cost W² bytes in all.
+"""
 
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import operator
 from collections.abc import Callable, Container, Sequence
@@ -14,9 +18,8 @@ import msgspec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.control_base import MESSAGE_TYPES, ControlMessage, Sender
-from hpcps.protocol.group_runs import pack_groups, unpack_groups
 
-__all__ = ["check_sender", "decode_control", "encode_control"]
+__all__ = ["check_sender", "decode_control", "encode_control", "pack_groups", "unpack_groups"]
 
 _ENCODER = msgspec.msgpack.Encoder(enc_hook=lambda value: value.item())  # numpy scalars
 _DECODER = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
@@ -26,6 +29,10 @@ _PARALLEL = (("logged", "sums", "weights"), ("keys", "pushes"), ("keys", "server
 """Lists that have equal lengths if a message has all of them."""
 _MAX_INT = 1 << 62
 """Large enough for any count or size, and small enough for floating-point arithmetic."""
+MAX_RANKS = 1 << 20
+
+_latest: list[list[list[int]]] = [[], []]
+"""The last groups that were packed, and the result: the coordinator passes the same list for every worker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,3 +142,31 @@ def check_sender(message: ControlMessage, source: int, *, servers: Sequence[int]
             " hpcps on every rank",
             rank=source,
         )
+
+
+def pack_groups(groups: list[list[int]]) -> list[list[int]]:
+    """Return two flat lists of pairs: (first rank, number of consecutive ranks), and (group size, repeats)."""
+    known, packed = _latest
+    if known is not groups:
+        ranks = enumerate(itertools.chain.from_iterable(groups))
+        runs = [list(run) for _, run in itertools.groupby(ranks, lambda pair: pair[1] - pair[0])]
+        packed = [
+            [number for run in runs for number in (run[0][1], len(run))],
+            [number for size, same in itertools.groupby(map(len, groups)) for number in (size, len(list(same)))],
+        ]
+        _latest[:] = groups, packed
+    return packed
+
+
+def unpack_groups(packed: list[list[int]]) -> list[list[int]]:
+    """The inverse of `pack_groups`.
+
+    Raises:
+        ValueError: the lists do not describe groups.
+    """
+    runs, sizes = (list(zip(each[::2], each[1::2], strict=True)) for each in packed)
+    num_ranks = sum(count for _, count in runs)
+    if not sum(max(1, size) * repeats for size, repeats in sizes) == num_ranks <= MAX_RANKS:
+        raise ValueError("field group_runs has sizes that do not add up to its ranks")
+    ranks = itertools.chain.from_iterable(range(first, first + count) for first, count in runs)
+    return [list(itertools.islice(ranks, size)) for size, repeats in sizes for _ in range(repeats)]

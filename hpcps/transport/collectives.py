@@ -1,4 +1,4 @@
-"""Reduces gradient buckets with MPI collectives on a communicator of the sync group. Progress thread only."""
+"""The workers' communicators, and the MPI collectives that reduce gradient buckets. Progress thread only."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from hpcps.core.units import MiB
 from hpcps.transport.base import Array, Bytes
 from hpcps.transport.chunking import pieces
 from hpcps.transport.requests import Requests
+from hpcps.transport.world import World
 
-__all__ = ["Collectives"]
+__all__ = ["Collectives", "WorkerComms"]
 
 _MAX_INFLIGHT = 4
 """Collectives in flight: enough to fill the links, few enough for the first bucket to finish first."""
@@ -22,6 +23,8 @@ _PIECE_BYTES = 8 * MiB
 _DATATYPES = {4: MPI.FLOAT, 8: MPI.DOUBLE}
 _AVOID_IN_PLACE = MPI.get_vendor()[0] == "Open MPI"
 """Avoid MPI_IN_PLACE: Open MPI then uses a binomial tree, which is 2.5 times slower on 4 hosts."""
+_REDUCTIONS = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, MPI.SUM)}
+"""Datatype and operation by item size."""
 
 
 class Collectives:
@@ -104,3 +107,37 @@ class Collectives:
             self._spare.append(scratch)
         self._start_waiting()
         done()
+
+
+class WorkerComms:
+    """Initially the group consists of all workers. On a server both communicators are null.
+
+    Collective: all ranks construct it. While the progress thread runs, only that thread may call the methods.
+    """
+
+    def __init__(self, world: World, workers: Sequence[int]) -> None:
+        is_worker = world.rank in workers
+        self._rank = world.rank
+        self._all = world.control.Split(0 if is_worker else MPI.UNDEFINED, world.rank)
+        self.group = self._all.Dup() if is_worker else MPI.COMM_NULL
+
+    def regroup(self, color: int) -> None:
+        """Form a group with the workers that pass the same ``color``. Collective over the workers."""
+        old = self.group
+        self.group = self._all.Split(color, self._rank)
+        old.Free()
+
+    def allreduce(self, buffer: Array, *, everyone: bool) -> MPI.Request:
+        """Start an in-place sum of floats, or bitwise OR of bytes, over the group or over all workers."""
+        datatype, op = _REDUCTIONS[buffer.itemsize]
+        return (self._all if everyone else self.group).Iallreduce(MPI.IN_PLACE, [buffer, datatype], op=op)
+
+    def broadcast(self, buffer: Bytes, *, root: int) -> MPI.Request:
+        """Start a broadcast to all workers from the worker with index ``root``."""
+        return self._all.Ibcast([buffer, MPI.BYTE], root=root)
+
+    def free(self) -> None:
+        """Free both communicators."""
+        for comm in (self.group, self._all):
+            if comm != MPI.COMM_NULL:
+                comm.Free()

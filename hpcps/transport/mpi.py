@@ -15,7 +15,7 @@ from hpcps.errors import ChannelError, RankLost
 from hpcps.transport.backoff import Backoff, wakeup_timeout_s
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
 from hpcps.transport.chunking import pieces
-from hpcps.transport.collectives import Collectives
+from hpcps.transport.collectives import Collectives, WorkerComms
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
 from hpcps.transport.engine_requests import EngineRequests, NoEngine, open_engine
 from hpcps.transport.envelopes import may_use_wildcards
@@ -29,7 +29,6 @@ from hpcps.transport.streams import Streams
 from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import Slots, Windows
-from hpcps.transport.worker_comms import WorkerComms
 from hpcps.transport.world import World
 
 __all__ = ["MpiError", "MpiTransport"]

@@ -31,7 +31,7 @@ from hpcps.core.events import CodecEvent
 from hpcps.core.layout import Shard
 from hpcps.policy.link_estimate import LinkFacts
 from hpcps.telemetry.event_log import EventLog
-from hpcps.worker.link_monitor import LinkMonitor
+from hpcps.worker.observer import LinkMonitor
 
 __all__ = ["AutoCodecs", "ShardState"]
 

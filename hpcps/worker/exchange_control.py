@@ -17,9 +17,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from hpcps.compression.costs import try_codec
-from hpcps.compression.limits import CodecLimits
 from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs, fit_slowdown
-from hpcps.compression.rules import AUTO, auto_candidates
+from hpcps.compression.rules import AUTO, CodecLimits, auto_candidates
 from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.codecs import CODECS, CodecSpec
 from hpcps.core.events import ExchangeEvent

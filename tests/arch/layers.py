@@ -107,13 +107,13 @@ GATED = """
     errors core.units core.config.run core.config.fields core.config.policies core.config.compression
     core.config.checkpoint core.config.log core.config.tables core.cluster core.layout core.codecs core.decay policy
     protocol.control protocol.control_base protocol.control_wire protocol.batch_messages protocol.messages
-    protocol.order_messages protocol.group_runs
-    compression.tuner compression.limits compression.rules
+    protocol.order_messages
+    compression.tuner compression.rules
     compression.link_codecs
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
-    coordinator.divergence_monitor coordinator.lead_tracker coordinator.links coordinator.orders coordinator.position
+    coordinator.divergence_monitor coordinator.lead_tracker coordinator.position
     coordinator.assignments coordinator.pauses coordinator.merge_waits
-    coordinator.backlog coordinator.balancing coordinator.leases coordinator.step_history
+    coordinator.backlog coordinator.balancing coordinator.leases
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.stalls coordinator.state_machine
     worker.epoch worker.state_machine server.actions server.arrivals server.key_state server.shard_state
     server.state_machine checkpoint.messages

@@ -9,7 +9,7 @@ import pytest
 
 from hpcps import kernels as native
 from hpcps.kernels import reference
-from hpcps.kernels.reference.row_rules import state_dim_of
+from hpcps.kernels.reference.rows import state_dim_of
 
 IDS = np.arange(30)
 ADAGRAD = {"lr": 0.1, "lr_decay": 0.01, "eps": 1e-10, "initial_accumulator_value": 0.1, "step": 3}

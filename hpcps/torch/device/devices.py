@@ -1,44 +1,57 @@
-"""Device selection, device events, memory measurement and the CPU thread count of a worker."""
+"""Device selection, device events, memory measurement and the CPU thread count of a worker.
+
+torch's counters of peak memory stay the script's own, although hpcps resets them to measure single batches.
+Each reset by hpcps saves the peaks so far, and the script reads the larger of those and the counters. The patches are
+below ``max_memory_allocated``, ``memory_stats`` and the other functions, so they hold however those were imported.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
+import threading
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
-from hpcps.torch.device.peaks import own_peaks
+from hpcps.core.patching import patch
 from hpcps.worker.observer import released_memory
 
 __all__ = [
     "DeviceClock",
     "accelerator",
     "activation_headroom",
+    "available_memory",
+    "cpu_default_device",
     "device_name",
     "gpu_identities",
     "is_capturing",
     "is_event_done",
-    "oom_counter",
     "memory_meter",
-    "cpu_default_device",
+    "oom_counter",
+    "own_peaks",
     "pin",
     "record_event",
-    "available_memory",
     "use_threads",
 ]
-
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 _USABLE_FRAC = 0.8
 """The usable fraction of the free memory; the rest is left for fragmentation."""
 _last_peaks: dict[torch.device, int] = {}
 """The peak that `memory_meter` last read before it reset torch's counter."""
+_INTERFACES = {
+    "_cuda_memoryStats": "_cuda_resetPeakMemoryStats",
+    "_accelerator_getDeviceStats": "_accelerator_resetPeakStats",
+}
+"""The functions that read and reset the same counters, for ``torch.cuda`` and ``torch.accelerator``."""
 
 
 def accelerator(device: torch.device | None = None) -> Any:
@@ -248,3 +261,58 @@ def use_threads(number: int, by_itself: Collection[int]) -> int:
     if not any(name.endswith("_NUM_THREADS") for name in os.environ):
         threadpool_limits(limits=number, user_api="blas")  # numpy's BLAS uses all cores by default
     return torch.get_num_threads()
+
+
+class _Thread(threading.local):
+    is_own = False
+
+
+_thread = _Thread()
+_saved: dict[int, Any] = {}
+"""By device index: the statistics that the script would have read at hpcps's last reset."""
+
+
+@contextmanager
+def own_peaks() -> Iterator[None]:
+    """Read the peaks since hpcps's last reset, and reset them unseen by the script."""
+    _install()
+    outer = _thread.is_own
+    _thread.is_own = True
+    try:
+        yield
+    finally:
+        _thread.is_own = outer
+
+
+@functools.cache
+def _install() -> None:
+    for reader, resetter in _INTERFACES.items():
+        if (read := getattr(torch._C, reader, None)) is not None:
+            patch(torch._C, resetter, functools.partial(_resetting, read))
+            patch(torch._C, reader, _reading)
+
+
+def _reading(original: Callable[[int], Any]) -> Callable[[int], Any]:
+    def read(index: int) -> Any:
+        stats = original(index)
+        return stats if _thread.is_own else _with_peaks(stats, _saved.get(index))
+
+    return read
+
+
+def _resetting(read: Callable[[int], Any], original: Callable[[int], None]) -> Callable[[int], None]:
+    def reset(index: int) -> None:
+        _saved[index] = _with_peaks(read(index), _saved.get(index)) if _thread.is_own else None
+        original(index)
+
+    return reset
+
+
+def _with_peaks(stats: Any, earlier: Any) -> Any:
+    """Return nested statistics in which each peak is at least the earlier one."""
+    if not (isinstance(stats, dict) and isinstance(earlier, dict)):
+        return stats
+    return {
+        name: max(value, earlier.get(name, 0)) if name == "peak" else _with_peaks(value, earlier.get(name))
+        for name, value in stats.items()
+    }

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
-from hpcps.compression.limits import LARGE_GRADIENT
+from hpcps.compression.rules import LARGE_GRADIENT
 from hpcps.errors import DataError
 from hpcps.torch.device.encoder import choose_encoder, is_encoded
 from hpcps.torch.device.host_bridge import read_together
@@ -22,8 +22,7 @@ from hpcps.torch.device.responses import DeviceResponses, choose_response_encode
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.flat import describe_tensor, shaped
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
-from hpcps.torch.reduce.device_collectives import mpi_sums_on
-from hpcps.torch.reduce.libraries import GroupLibraries
+from hpcps.torch.reduce.libraries import GroupLibraries, mpi_sums_on
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import Array, RequestHandle, WorkerClient

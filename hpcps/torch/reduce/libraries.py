@@ -1,4 +1,4 @@
-"""Decides whether NCCL or gloo sums for a group, and forms their communicators anew for each group.
+"""Decides whether NCCL, gloo or GPU-aware MPI sums for a group, and forms communicators anew for each group.
 
 NCCL over the group    its members have a GPU each, on one host, or on several if NCCL wins the trial or is forced
 NCCL within hosts      before two hops, where a host's members have GPUs of one model
@@ -15,6 +15,7 @@ import torch
 
 from hpcps.core.units import KiB
 from hpcps.exchange.planner import bucket_bytes_of
+from hpcps.torch.device.encoder import enter
 from hpcps.torch.device.stage import copy_trial
 from hpcps.torch.reduce.gloo_group import GlooGroup, open_gloo
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
@@ -22,7 +23,7 @@ from hpcps.worker.client import WorkerClient
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import Staging, TorchTrial, choose_exchange, choose_nccl, may_choose_nccl
 
-__all__ = ["GroupLibraries", "choose_native_reduction"]
+__all__ = ["GroupLibraries", "choose_native_reduction", "mpi_sums_on"]
 
 _MIN_GLOO_BYTES = 256 * KiB
 """The trial of a smaller gradient shows only noise, and the step's summary takes as long as its sum."""
@@ -108,3 +109,8 @@ class GroupLibraries:
             staging=Staging(trial=partial(copy_trial, nccl.device)),
             place=self._exchange.use.optimizer_on,
         )
+
+
+def mpi_sums_on(client: WorkerClient, device: torch.device) -> bool:
+    """Whether this worker uses GPU-aware MPI; group members may differ. The first call may take seconds."""
+    return client.config.comm.gpu_aware and client.channel.reduces_on_device(partial(enter, device))

@@ -9,8 +9,7 @@ import pytest
 
 from hpcps import kernels
 from hpcps.compression.costs import try_codec
-from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits, plain
-from hpcps.compression.error_feedback import ErrorFeedback
+from hpcps.compression.encoder import Encoded, ErrorFeedback, ShardEncoder, empty_payload, fits, plain
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.errors import ConfigError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from ranks import as_read
 
-from hpcps.coordinator.links import Links
+from hpcps.coordinator.balancing import Links
 from hpcps.errors import ProtocolError
 
 

@@ -19,8 +19,8 @@ from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import PlanError
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+from hpcps.worker.batch_times import ShapeCost
 from hpcps.worker.observer import Observer
-from hpcps.worker.shape_cost import ShapeCost
 
 UNIT_BYTES = 2**20
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpcps.compression.limits import CodecLimits
 from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs, fit_slowdown
+from hpcps.compression.rules import CodecLimits
 from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.config import CompressionConfig, RunConfig
 from hpcps.core.units import KiB, MiB

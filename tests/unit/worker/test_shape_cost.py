@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpcps.worker.shape_cost import ShapeCost
+from hpcps.worker.batch_times import ShapeCost
 
 # batches as size, seconds and whether they compiled; indices of those that do not count; the cost in the end
 CASES = {
