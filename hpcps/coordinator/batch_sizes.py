@@ -33,7 +33,7 @@ from hpcps.protocol.control import Done
 __all__ = ["Progress", "BatchSizer", "Urgency"]
 
 _SETTLING_BAND_FRAC = 0.25
-"""The part of the dead band that applies while the first uneven sizes are refined."""
+"""The part of the dead band that applies while the first unequal sizes are refined."""
 _S_STAR_CHANGE_FRAC = 0.01
 """Relative change of the predicted speedup S* that is reported even if the local batch sizes stay the same."""
 

@@ -176,7 +176,7 @@ class Loader:
     samples: str = ""
     """Digest of the samples; empty: not computed."""
     is_even: bool = False
-    """The script cuts its batches itself, so they cannot be balanced."""
+    """The script splits its batches itself, so they cannot be balanced."""
     is_script: bool = False
     """It belongs to a DDP script; see `LoaderOpen`."""
     early_sizes: tuple[int, ...] = ()

@@ -130,7 +130,7 @@ class ProgressMeter:
             display.close()
 
     def _explain_even(self, finding: Finding) -> None:
-        """Log once what even batches cost, with the reason and the remedy, for which the progress line has no room."""
+        """Log once what equal batches cost, with the reason and the remedy, for which the progress line has no room."""
         if finding.kind == "even" and finding.lost_frac >= BALANCED_FRAC and not self._has_explained_even:
             self._has_explained_even = True
             logger.info("%s", finding)

@@ -380,7 +380,7 @@ class Speeds:
             )
         for worker, speed in zip(self._workers.values(), prior, strict=False):
             worker.fit = CapacityFit(
-                fixed_s=0.0, per_sample_s=1 / speed, error_frac=1.0, num_steps=0, reason="given as prior"
+                fixed_s=0.0, per_sample_s=1 / speed, error_frac=1.0, num_steps=0, reason="given by capacity.prior"
             )
 
 

@@ -77,7 +77,7 @@ class Warmup:
         """
         high = self._limits.high(loader)
         is_costly = self._limits.has_costly_shapes(loader)
-        # hpcps compare needs uneven batches on equal devices too; a DDP script cuts them itself.
+        # hpcps compare needs unequal batches on equal devices too; a DDP script splits them itself.
         is_compared = self._config.purpose.records_gradients and step < NUM_COMPARED_STEPS and not loader.is_script
         alternates = (self.alternates or is_compared) and not is_costly
         if loader.global_batch < len(high) or alternates:  # workers take turns, to be timed

@@ -68,11 +68,11 @@ _LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
 _PEAKS = (
     "_cuda_memoryStats", "_cuda_resetPeakMemoryStats", "_accelerator_getDeviceStats", "_accelerator_resetPeakStats",
 )  # fmt: skip
-_WAITS = "Keeps waits for other ranks out of a worker's measured speed"
-_SHARD_WAITS = "Keeps the transfer of shards out of the measured speed and of the check of the loss"
-_ADDRESSES = "Ends the pipelined pull of a parameter whose address the script has; only with such a pull"
+_WAITS = "Excludes waits for other ranks from a worker's measured speed"
+_SHARD_WAITS = "Excludes the transfer of shards from the measured speed and from the initial check of the loss"
+_ADDRESSES = "Turns off the pipelined pull of a parameter once the script takes its address; only with that pull"
 _LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
-_RANKS = "Makes hpcps's workers the ranks that the script starts"
+_RANKS = "Runs the ranks that the script starts on hpcps's workers"
 
 # fmt: off
 PATCHES = (
@@ -82,7 +82,7 @@ PATCHES = (
     Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP,
           "Refuses a loop that starts one process per rank, which every worker would run"),
     Patch("mpi4py.MPI", ("COMM_WORLD",), Use.DDP | Use.NATIVE,
-          "Holds the workers only, so that no collective of the script waits for a server", is_importable=False),
+          "Has only the workers, so that no collective of the script waits for a server", is_importable=False),
     Patch("mpi4py.MPI", ("Init", "Init_thread", "Finalize", "Is_finalized"), Use.DDP | Use.NATIVE,
           "Keeps MPI running until the process exits, because hpcps uses it too", is_importable=False),
     Patch("torch.multiprocessing", ("start_processes",), Use.DDP, _RANKS),
@@ -95,8 +95,8 @@ PATCHES = (
     Patch("torch.autograd", ("backward",), Use.DDP | Use.NATIVE,
           "Weights the loss by the local batch size, and notices a loss scale"),
     Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING | Use.NATIVE,
-          "Shows the check of the loss that Python reads the local batch, and a pipelined pull that numpy has a"
-          " parameter's address"),
+          "Notices when Python reads values of the local batch (for the initial check of the loss), and when numpy"
+          " shares a parameter's memory (for the pipelined pull)"),
     Patch("torch:Tensor", ("data_ptr", "const_data_ptr"), Use.NATIVE, _ADDRESSES, optional=("const_data_ptr",)),
     Patch("torch:UntypedStorage", ("data_ptr",), Use.NATIVE, _ADDRESSES),
     *(Patch(f"torch.{graph}", ("capture_begin",), Use.NATIVE, _ADDRESSES, is_importable=False)
@@ -112,7 +112,7 @@ PATCHES = (
     Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__init__", "_reset"), Use.BALANCING,
           "Notices a new pass over an iterable dataset"),
     Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__next__",), _TIMING | Use.NATIVE,
-          "Notices each batch and the end of an epoch, and moves the rows of an iterable dataset"),
+          "Notices each batch and the end of an epoch, and reassigns the samples of an iterable dataset"),
     Patch("torch.distributed", ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather"), Use.BALANCING,
           "Gathers tensors whose lengths follow the local batch size", optional=("all_gather_single",)),
     Patch("torch.distributed:ProcessGroup", COLLECTIVES, _TIMING,

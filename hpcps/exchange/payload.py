@@ -116,7 +116,7 @@ def response_format(plan: ExchangePlan, chunk: Chunk) -> Format:
 
 @dataclass(slots=True)
 class Traffic:
-    """Counters since the channel opened.
+    """Counters since the channel opened. The progress thread writes them; any thread may read them.
 
     Args:
         sent_bytes: payloads written to other ranks, on both hops.

@@ -1,6 +1,6 @@
 """Builds an `ExchangePlan` from measured rates, codecs and the order of the backward pass. Pure.
 
-The gradient is cut into chunks, so that its transfer overlaps with backward and the two hops overlap with each other.
+The gradient is split into chunks, so that its transfer overlaps with backward and the two hops overlap with each other.
 The slowest link determines their size, and they are sent in the order in which backward completes them.
 `place_in_racks` gives each host a fraction of the summation, and the chunks are assigned to the hosts in these
 proportions. A plan is static: other rates or codecs need a new one.
@@ -219,7 +219,7 @@ def _cut(
     bound_bytes: float,
     ready_at: Callable[[int, int, int], int],
 ) -> list[Chunk]:
-    """Cut the shards, or else the segments, into chunks without aggregators, in send order."""
+    """Split the shards, or else the segments, into chunks without aggregators, in send order."""
     max_elems = [_chunk_elems(segment, wire_bytes, bound_bytes) for segment in segments]
     chunks = [
         replace(whole, begin=whole.begin + begin, end=whole.begin + end)

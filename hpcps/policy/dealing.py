@@ -1,4 +1,4 @@
-"""Deals the micro-batches of a step to workers, so that the step is short and few of them travel.
+"""Assigns the micro-batches of a step to workers, so that the step is short and few of them travel.
 
 A batch is described by its *features*: 1, the elements of its tensors, and those elements times the sequence length.
 A worker's time for a batch is a sum of them with coefficients that are not negative.

@@ -1,4 +1,4 @@
-"""Cuts a local batch into micro-batches, and finds the micro-batch size that fits in a device's memory.
+"""Splits a local batch into micro-batches, and finds the micro-batch size that fits in a device's memory.
 
 A fast worker's local batch may not fit in its memory, so it accumulates the gradients of several micro-batches. The
 search does not probe for an out-of-memory error: it starts at one sample, and extrapolates each step's peak memory to
@@ -18,7 +18,7 @@ NUM_MEASURED = 8
 
 
 def cut_micro_batches(count: int, size: int, *, min_size: int = 1) -> list[slice]:
-    """Cut ``count`` samples into micro-batches of at most ``size``.
+    """Split ``count`` samples into micro-batches of at most ``size``.
 
     The remainder comes first, so that the exchange overlaps a full backward pass. If it is below ``min_size``, it takes
     samples from the next micro-batch, provided that this one can spare them.

@@ -96,7 +96,7 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
     if reason:
         return OptimizerPlace(on_servers=True, reason=reason)
     if steps_locally:
-        return OptimizerPlace(on_servers=False, reason="each group steps its own", steps_locally=True)
+        return OptimizerPlace(on_servers=False, reason="each group runs its own optimizer", steps_locally=True)
     if may_split and config.sync_mode == "async":
         return OptimizerPlace(on_servers=True, reason="each worker is its own group", follows_groups=True)
     reason = "the workers form one group" if facts.num_workers > 1 else "the job has only one worker"

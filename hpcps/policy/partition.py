@@ -7,7 +7,7 @@ if the gain exceeds a dead band even with the fits off by `SLOPE_SIGMAS` standar
 these lines, whose error grows with the distance from the measured sizes.
 
 Unequal batch sizes cost a DDP script more than the compute time that the fits predict (`uneven_cost_frac`).
-Its workers then agree on weights in every step, while an even and steady job skips that. Short steps on equal devices
+Its workers then agree on weights in every step, while a job with equal sizes skips that. Short steps on equal devices
 would otherwise follow the noise of their host, and lose more than they gain.
 """
 
@@ -168,7 +168,7 @@ class Partition:
         legal = is_legal(current) and (multiples is None or multiples.may_halve or rounded(current) == current)
         if legal and (gain <= 0 or gain < dead_band_frac):
             # `SharesEvent` recognizes this case by the word "kept", also in stored events.
-            kept = f"sizes kept: worst-case gain of a change {max(gain, 0):.1%}, dead band {dead_band_frac:.1%}{note}"
+            kept = f"sizes kept: worst-case gain of a change {max(gain, 0):.1%}, threshold {dead_band_frac:.1%}{note}"
             return sizes(counts=current, finish_s=finish_s(fits, current), reason=kept)
         why = f"gain {gain:.1%} over the current sizes" if legal else "the current sizes are out of bounds"
         return sizes(counts=counts, finish_s=best_s, reason=f"{reason}; {why}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.endpoints import host_of, match_name
@@ -27,6 +27,7 @@ class RolesDecision:
     reason: str
 
 
+@dataclass(frozen=True)
 class PlaceRoles:
     """Choose the server ranks; all other ranks are workers.
 
@@ -45,25 +46,19 @@ class PlaceRoles:
         replicas: the number of other servers' hosts that are to hold each server's state.
     """
 
-    def __init__(
-        self,
-        server_num: int,
-        worker_num: int,
-        *,
-        server_endpoints: tuple[str, ...] = (),
-        worker_endpoints: tuple[str, ...] = (),
-        replicas: int = 0,
-    ) -> None:
-        if server_num < 1 or worker_num < 0:
+    server_num: int
+    worker_num: int
+    _: KW_ONLY
+    server_endpoints: tuple[str, ...] = ()
+    worker_endpoints: tuple[str, ...] = ()
+    replicas: int = 0
+
+    def __post_init__(self) -> None:
+        if self.server_num < 1 or self.worker_num < 0:
             raise ConfigError(
-                f"cannot accept server_num and worker_num: got {server_num} and {worker_num},"
+                f"cannot accept server_num and worker_num: got {self.server_num} and {self.worker_num},"
                 " need at least 1 and 0 or more; correct them"
             )
-        self._server_num = server_num
-        self._worker_num = worker_num
-        self._server_endpoints = server_endpoints
-        self._worker_endpoints = worker_endpoints
-        self._replicas = replicas
 
     def decide(self, cluster: Cluster, *, holders: Sequence[str] = ()) -> RolesDecision:
         """Choose the roles.
@@ -77,22 +72,20 @@ class PlaceRoles:
                 is not in the job or has no free rank.
         """
         if cluster.world_size == 1:
-            asked = (
-                f" (requested: {self._server_num} servers, {self._worker_num} workers)" if self._asks_for_more else ""
-            )
+            asked = f" (requested: {self.server_num} servers, {self.worker_num} workers)" if self._asks_for_more else ""
             return RolesDecision(
                 roles=Roles(servers=(0,), workers=(0,)), reason=f"one rank: server and worker in one process{asked}"
             )
         self._check_sum(cluster.world_size)
-        worker_hosts = Counter(_find_host(endpoint, cluster, "worker") for endpoint in self._worker_endpoints)
-        if self._server_endpoints:
+        worker_hosts = Counter(_find_host(endpoint, cluster, "worker") for endpoint in self.worker_endpoints)
+        if self.server_endpoints:
             servers = self._by_endpoints(cluster)
             how = "hosts given by server_endpoints"
         else:
-            order = _by_preference(cluster, set(worker_hosts), replicas=self._replicas, holders=holders)
+            order = _by_preference(cluster, set(worker_hosts), replicas=self.replicas, holders=holders)
             order = _named_workers_last(order, worker_hosts)
-            servers = [place.rank for place in order[: self._server_num]]
-            spread = "hosts for replicas, then " if self._replicas else ""
+            servers = [place.rank for place in order[: self.server_num]]
+            spread = "hosts for replicas, then " if self.replicas else ""
             how = f"hosts without a GPU first, then {spread}most memory, then lowest rank"
             if any(host.gpus for host in cluster.hosts) and _spare_ranks(cluster).issuperset(servers):
                 how = "ranks that no GPU needs"
@@ -105,36 +98,36 @@ class PlaceRoles:
             workers=tuple(rank for rank in range(cluster.world_size) if rank not in servers),
         )
         _check_workers(roles, cluster, worker_hosts)
-        names = ", ".join(f"{rank} on {cluster.places[rank].host}" for rank in roles.servers)
-        return RolesDecision(roles=roles, reason=f"servers: ranks {names}; {how}")
+        names = ", ".join(f"rank {rank} on {cluster.places[rank].host}" for rank in roles.servers)
+        return RolesDecision(roles=roles, reason=f"servers: {names} ({how})")
 
     @property
     def _asks_for_more(self) -> bool:
-        return self._server_num > 1 or self._worker_num > 1
+        return self.server_num > 1 or self.worker_num > 1
 
     def _check_sum(self, world_size: int) -> None:
-        if self._worker_num == 0 and world_size <= self._server_num:
+        if self.worker_num == 0 and world_size <= self.server_num:
             raise LaunchError(
-                f"cannot place roles: got {world_size} ranks for {self._server_num} servers, need at least 1 more"
-                f" to train; start {self._server_num + 1} ranks or more, or lower --server-num"
+                f"cannot place roles: got {world_size} ranks for {self.server_num} servers, need at least 1 more"
+                f" to train; start {self.server_num + 1} ranks or more, or lower --server-num"
             )
-        need = self._server_num + self._worker_num
-        if self._worker_num > 0 and world_size != need:
+        need = self.server_num + self.worker_num
+        if self.worker_num > 0 and world_size != need:
             raise LaunchError(
-                f"cannot place roles: got {world_size} ranks, need {self._worker_num} workers + {self._server_num}"
+                f"cannot place roles: got {world_size} ranks, need {self.worker_num} workers + {self.server_num}"
                 f" servers = {need}; start {need} ranks or change --worker-num or --server-num"
             )
 
     def _by_endpoints(self, cluster: Cluster) -> list[int]:
         """Return a rank for each server: the first free rank on the host of its endpoint."""
-        endpoints = self._server_endpoints
-        if len(endpoints) > self._server_num:
+        endpoints = self.server_endpoints
+        if len(endpoints) > self.server_num:
             raise LaunchError(
-                f"cannot place servers: got {len(endpoints)} server endpoints, need at most {self._server_num};"
+                f"cannot place servers: got {len(endpoints)} server endpoints, need at most {self.server_num};"
                 f" pass --server-num {len(endpoints)} or fewer endpoints"
             )
         servers: list[int] = []
-        for index in range(self._server_num):
+        for index in range(self.server_num):
             endpoint = endpoints[index % len(endpoints)]
             host = _find_host(endpoint, cluster, "server")
             free = [

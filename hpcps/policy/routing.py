@@ -1,4 +1,4 @@
-"""Cuts the model into shards and chooses their initial servers. `hpcps.policy.rebalance` migrates them later."""
+"""Splits the model into shards and chooses their initial servers. `hpcps.policy.rebalance` migrates them later."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def shard_size(model_bytes: int, *, num_workers: int, num_servers: int, link_byt
 
 
 class PlaceShards:
-    """Cut the flat space of each wire dtype, codec rule and pinned server into shards, and place them on servers.
+    """Split the flat space of each wire dtype, codec rule and pinned server into shards, and place them on servers.
 
     Small tensors share a shard and large ones are split. The shards of a space are equal to within one element. Every
     shard is pushed once per step, so its load is its size. Pinned shards are placed first, then the others from largest

@@ -52,7 +52,7 @@ class LoaderOpen(ControlMessage):
         num_features: features per sample from which costs are learned; the first is always 1, and each has a mean of
             1 over all samples. 0: costs are given, or uniform.
         samples: digest of the samples; empty: not computed.
-        is_even: the script cuts its batches itself, so they cannot be balanced.
+        is_even: the script splits its batches itself, so they cannot be balanced.
         is_script: it belongs to a DDP script, whose workers step together and were written for equal sizes.
     """
 
@@ -91,7 +91,7 @@ class AssignmentRequest(ControlMessage):
         max_samples: largest local batch size that fits in the worker's memory; 0: unknown.
         awaits_memory: its memory will be measured, so its local batch must not grow until ``max_samples`` is known.
         shape_cost_s: time that it spends on compilation or autotuning for a new local batch size; 0: negligible.
-        micro_batch: size of the micro-batches into which the worker cuts its local batch; 0: it does not cut it.
+        micro_batch: size of the micro-batches into which the worker splits its local batch; 0: it does not split it.
         done: batches of this epoch that the worker has finished; with ``leaves``, those that its script requested.
         num_prefetched: batches that its DataLoader workers prefetch before they yield the first one.
         leaves: the worker takes no more batches: its script left the epoch early, or its dataset is exhausted.

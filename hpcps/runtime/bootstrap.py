@@ -269,8 +269,10 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     process.aborter = Aborter(rank, channel.abort)
     events = _open_events(directory, config, rank=rank, role=role, hosts=hosts, began_s=world.ranks[0].began_s)
     progress = ProgressMeter(config, events, displays=displays)
-    layout = f"{world.size} ranks on {len(set(hosts))} hosts, servers {roles.servers}, workers {roles.workers}"
-    logger.info("%s (%s), %s", layout, decision.reason, world.library)
+    where = "one host" if len(set(hosts)) == 1 else f"{len(set(hosts))} hosts"
+    logger.info(
+        "%d ranks on %s; workers: %d; %s; %s", world.size, where, len(roles.workers), decision.reason, world.library
+    )
     logger.info("links to the first server: %s", "; ".join(map(str, channel.links)))
     if config.sync_mode != "sync" and not config.heterogeneous:
         logger.info("local batch sizes are equal, so the slowest worker limits throughput; see --heterogeneous")
@@ -387,9 +389,8 @@ def _set_threads(world: World) -> None:
     threads = choose_threads(os.environ, num_cores=num_cores, cpus=facts.cpus, others=others)
     kernels.set_num_threads(threads.number)
     torch_defaults = {num_cores, len(facts.cpus), os.cpu_count() or 1}  # any other count is the script's choice
-    logger.info(
-        "%d threads, torch %d (%s)", threads.number, use_threads(threads.number, torch_defaults), threads.reason
-    )
+    in_torch = use_threads(threads.number, torch_defaults)
+    logger.info("CPU threads: %d for hpcps, %d for torch (%s)", threads.number, in_torch, threads.reason)
     problem = binding_warning(os.environ, ranks=[facts.cpus, *others], num_cpus=os.cpu_count() or 1)
     if problem and world.rank == 0:
         logger.warning("on %s %s", facts.host, problem)

@@ -6,6 +6,7 @@ A request follows a migrating shard: the old server forwards it, and the new one
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 
 from hpcps.comm.channel import BulkMessage, Channel
 from hpcps.protocol.arrays import read_arrays, write_arrays
@@ -17,6 +18,7 @@ from hpcps.server.shard_store import ShardStore
 __all__ = ["OptimizerStateService"]
 
 
+@dataclass(eq=False)
 class OptimizerStateService:
     """The optimizer state requests and uploads of one server.
 
@@ -28,21 +30,13 @@ class OptimizerStateService:
         renew: called when a shard's values are replaced; returns their version.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        store: ShardStore,
-        *,
-        servers: Sequence[int],
-        target: Callable[[int], int | None],
-        renew: Callable[[int], int],
-    ) -> None:
-        self._channel = channel
-        self._store = store
-        self._servers = servers
-        self._target = target
-        self._renew = renew
-        self._waiting: list[OptimizerStateRequest | OptimizerStateMessage | BulkMessage] = []
+    channel: Channel
+    store: ShardStore
+    _: KW_ONLY
+    servers: Sequence[int]
+    target: Callable[[int], int | None]
+    renew: Callable[[int], int]
+    _waiting: list[OptimizerStateRequest | OptimizerStateMessage | BulkMessage] = field(default_factory=list)
 
     def enqueue(self, message: OptimizerStateRequest | OptimizerStateMessage | BulkMessage) -> None:
         """Queue a request or a state upload until its shard is on this server."""
@@ -58,11 +52,11 @@ class OptimizerStateService:
 
     def _serve_request(self, message: OptimizerStateRequest | OptimizerStateMessage) -> bool:
         key = message.key
-        store = self._store
-        target = self._target(message.key)
+        store = self.store
+        target = self.target(message.key)
         if key not in store.keys:
             if target is not None:
-                self._channel.send(self._servers[target], encode_control(message))
+                self.channel.send(self.servers[target], encode_control(message))
             return target is not None
         body = b""
         if isinstance(message, OptimizerStateMessage):
@@ -72,16 +66,16 @@ class OptimizerStateService:
         else:
             values = {VALUES: store.values(key)} if message.wants == VALUES else {}
             body = write_arrays({**store.optimizer_state(key), **store.restored_residual(key), **values})
-        self._channel.send(message.rank, encode_control(OptimizerStateMessage(rank=message.rank, key=key, body=body)))
+        self.channel.send(message.rank, encode_control(OptimizerStateMessage(rank=message.rank, key=key, body=body)))
         return True
 
     def _serve_upload(self, bulk: BulkMessage) -> bool:
         rank, key, _, arrays = unpack_upload(bulk.head[1:], bulk.body)
-        if key not in self._store.keys:
-            if (target := self._target(key)) is not None:
-                self._channel.bulk(self._servers[target], bulk.head, bulk.body, then=bulk.release)
+        if key not in self.store.keys:
+            if (target := self.target(key)) is not None:
+                self.channel.bulk(self.servers[target], bulk.head, bulk.body, then=bulk.release)
             return target is not None
-        self._store.resume_from(key, arrays.pop(VALUES), arrays, version=self._renew(key))
+        self.store.resume_from(key, arrays.pop(VALUES), arrays, version=self.renew(key))
         bulk.release()
-        self._channel.send(rank, encode_control(OptimizerStateMessage(rank=rank, key=key, body=b"")))
+        self.channel.send(rank, encode_control(OptimizerStateMessage(rank=rank, key=key, body=b"")))
         return True

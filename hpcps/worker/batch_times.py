@@ -47,7 +47,7 @@ class TimedBatch:
         features: the features from which costs are learned, if any.
         size: the size that determines its shapes, or 0.
         num_elems: elements of its inputs, padding included; 0: unknown.
-        is_sorted: it is cut by length, so its elements are its work, and its samples say little.
+        is_sorted: it is split by length, so its elements are its work, and its samples say little.
         discount_s: host time that hpcps itself spent in it.
         begins_step: it is the first of a step.
         is_repeat: it continues the previous batch, for another optimizer.

@@ -390,7 +390,7 @@ class ExchangeControl:
                 library=self._library,
             )
         )
-        self._reason = "other parameters are trained"
+        self._reason = "the trained parameters have changed"
 
 
 def _is_auto(rule: SegmentRule) -> bool:

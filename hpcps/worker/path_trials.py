@@ -43,7 +43,7 @@ TorchTrial = Callable[[int], Callable[[], None]]
 """Returns a function that all-reduces this many bytes by NCCL or gloo."""
 
 _KEPT = "same as before the checkpoint, to keep the rounding"
-_TRIAL = "the trial of a reduction"
+_TRIAL = "the speed test of the gradient sum"
 _NCCL_GROUP = "ranks "
 """Begins the key of a group's choice for or against NCCL in `WorkerCollectives.reductions`."""
 _OVER_UPLINK = "rma", "the uplink is the limit"
@@ -306,14 +306,14 @@ def _given_paths(client: WorkerClient, place: str, *, on_gpu: bool) -> tuple[_Ch
     transport = _given_transport(client)
     topology = find_topology(roles.workers, roles.servers, memory_of)
     if not topology.servers and (not transport.path or (transport.path == "rma" and len(topology.nodes) > 1)):
-        transport = _Choice("p2p", "no server sums gradients, so nothing is pushed into a window")
+        transport = _Choice("p2p", "no server sums gradients, so one-sided pushes have no use")
     reduction = _given_reduction(client, place)
     if client.has_racks and not reduction.path:  # a trial would take seconds over a slow uplink
         reduction = _Choice("servers", "only two hops cross each uplink once", rules_out_torch=True)
         transport = transport if transport.path else _Choice(*_OVER_UPLINK)
     may_use_nccl = len(topology.nodes) < len(roles.workers) and client.config.comm.intra_node_reduce == "auto"
     if not reduction.path and may_use_nccl and client.gather([on_gpu], "the other workers' devices").any():
-        reduction = _Choice("servers", "the GPUs of a host may sum by NCCL first, which a trial cannot measure")
+        reduction = _Choice("servers", "the GPUs of a host may sum by NCCL first, which cannot be timed at start-up")
     return transport, reduction
 
 
@@ -326,7 +326,7 @@ def _given_transport(client: WorkerClient) -> _Choice:
     if not client.spans_hosts((*client.roles.workers, *client.roles.servers)):
         return _Choice(SHARED_MEMORY, "all ranks share one host")
     if _is_emulated(client):
-        return _Choice("p2p", "the links are emulated, so a trial would show nothing")
+        return _Choice("p2p", "the links are emulated, so no speed test is run")
     return _Choice("p2p", channel.why_no_windows) if channel.why_no_windows else _Choice()
 
 
@@ -418,9 +418,9 @@ def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple
         began_s = time.monotonic()
         rates[name] = max(rates[name], client.links.receive_rate(server, senders, piece_bytes, one_sided=name == "rma"))
         put_s += (time.monotonic() - began_s) * (name == "rma")
-    client.wait_for_workers("the trial of one-sided pushes")
+    client.wait_for_workers("the test of one-sided pushes")
     row = [*rates.values(), put_s, client.channel.transport.flush_s - before_s]
-    one_sided, two_sided, put_s, flush_s = client.gather(row, "the trial of one-sided pushes").max(axis=0).tolist()
+    one_sided, two_sided, put_s, flush_s = client.gather(row, "the test of one-sided pushes").max(axis=0).tolist()
     return {"rma": one_sided, "p2p": two_sided}, flush_s / put_s
 
 

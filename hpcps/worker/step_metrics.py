@@ -33,7 +33,7 @@ class StepMetrics:
         device: sets the pace; its unit of work is a sample.
 
     Attributes:
-        micro_batch: size of the micro-batches into which this worker cuts its local batch; 0: it does not cut it.
+        micro_batch: size of the micro-batches into which this worker splits its local batch; 0: it does not split it.
         cuts_by_length: the current batch is a run of samples that are sorted by length.
     """
 

@@ -334,7 +334,7 @@ class StepState:
         is_same_loop = micro is not None and micro.shares_loop(earlier)
         if is_same_loop and gradient.is_custom != (self.custom_weight is not None):
             raise DataError(
-                f"cannot weigh this step at rank {self._rank}: set_batch_weight was called for some of its"
+                f"cannot weight this step at rank {self._rank}: set_batch_weight was called for some of its"
                 " micro-batches only; call it inside the loop over them, before every backward"
             )
         self.phase = Phase.LOCAL
@@ -476,6 +476,6 @@ class StepState:
             )
         if 0 < num_custom < num_weights:
             raise DataError(
-                f"cannot weigh this step at rank {self._rank}: {num_custom:g} of {num_weights:g} workers called"
+                f"cannot weight this step at rank {self._rank}: {num_custom:g} of {num_weights:g} workers called"
                 " set_batch_weight; call it on all of them, in every step, or on none"
             )

@@ -14,7 +14,9 @@ import hpcps
 with hpcps.init() as job:
     job.barrier()
 """
-THREADS_LINE = re.compile(r"(\d+) threads, torch (\d+) \((\d+) cores, (?:not shared|shared by (\d+) ranks)\)")
+THREADS_LINE = re.compile(
+    r"CPU threads: (\d+) for hpcps, (\d+) for torch \((\d+) cores, (?:not shared|shared by (\d+) ranks)\)"
+)
 
 
 @pytest.mark.full
@@ -27,7 +29,7 @@ def test_threads_of_servers_and_workers(run_mpi: RunMpi, given: str) -> None:
     for rank in range(3):
         log = (run_mpi.folder / "logs" / f"rank-{rank:03d}.log").read_text()
         if given:
-            assert "3 threads, torch 3 (OMP_NUM_THREADS=3)" in log
+            assert "CPU threads: 3 for hpcps, 3 for torch (OMP_NUM_THREADS=3)" in log
             continue
         found = THREADS_LINE.search(log)
         assert found is not None, log

@@ -147,7 +147,7 @@ def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script:
     assert code == 0, output
     assert "hpcps: test_a" in output and "Traceback" not in output
     if way == "hetjob":
-        assert "servers (0,), workers (1, 2, 3, 4) (servers: ranks 0 on slurm-2; the job's first component)" in output
+        assert "workers: 4; servers: rank 0 on slurm-2 (the job's first component)" in output
 
 
 @pytest.mark.full
@@ -160,7 +160,7 @@ def test_the_hybrid_job_has_six_workers_and_two_servers(slurm: Slurm) -> None:
     )
     job = slurm.submit("--cpus-per-task=1", slurm.run.script(text, "job.sbatch"), *DIGITS)
     assert slurm.wait(job, limit_s=200) == "COMPLETED", slurm.output(job)
-    assert "workers (2, 3, 4, 5, 6, 7) (servers: ranks 0 on slurm-2, 1 on slurm-3" in slurm.output(job)
+    assert "workers: 6; servers: rank 0 on slurm-2, rank 1 on slurm-3" in slurm.output(job)
     assert "hpcps: test_a" in slurm.output(job) and slurm.leaves_nothing(job)
 
 

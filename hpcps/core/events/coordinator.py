@@ -55,7 +55,7 @@ class SharesEvent(Event, frozen=True, kw_only=True):
         sizes = ", ".join(f"{count} on rank {rank}" for rank, count in zip(self.workers, self.counts, strict=True))
         if len(self.workers) > MAX_LISTED:
             sizes = f"{min(self.counts)} to {max(self.counts)} on {len(self.workers)} workers"
-        return f"local batch sizes {'stay' if 'kept' in self.reason else 'are now'} {sizes}: {self.reason}"
+        return f"local batch sizes {'remain' if 'kept' in self.reason else 'are now'} {sizes}: {self.reason}"
 
 
 class ChangeEvent(Event, frozen=True, kw_only=True):

@@ -93,7 +93,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
     Args:
         what: ``transport`` of pushes, or ``reduction`` within a group.
         chosen: a value of ``comm.mode`` or ``comm.reduce``, or ``shared memory``.
-        bytes_per_s: measured rate of each candidate; empty: there was no trial.
+        bytes_per_s: measured rate of each candidate; empty: none was timed.
         reason: why the path was chosen.
         optimizer_on: where the optimizer runs while this path is in use; with local steps, the outer one.
     """
@@ -119,8 +119,9 @@ class PathEvent(Event, frozen=True, kw_only=True):
         return f"{self.reason}; measured {rates}" if rates else self.reason
 
     def __str__(self) -> str:
-        method = "" if self.method == self.chosen else f" ({self.method})"
-        return f"{self.what}: {self.chosen}{method}: {self.evidence}"
+        what = {"reduction": "gradient sum"}.get(self.what, self.what)
+        name = f" ({self.chosen})" if self.bytes_per_s else ""  # the rates go by such names
+        return f"{what}: {self.method}{name}; {self.evidence}"
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):

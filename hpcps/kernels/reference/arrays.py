@@ -34,32 +34,25 @@ Bytes: TypeAlias = npt.NDArray[np.uint8]
 
 def check_real(array: object, what: str) -> None:
     """Require an aligned one-dimensional float32 or float64 array."""
-    if not isinstance(array, np.ndarray):
-        raise TypeError(f"cannot {what}: it is no array; pass a list of arrays")
-    if array.dtype not in (np.float32, np.float64):
-        raise TypeError(f"cannot {what}: dtype {array.dtype}, need float32 or float64; convert it first")
-    _check_layout(array, what)
+    _check_array(array, what, (np.float32, np.float64))
 
 
 def check_bytes(array: object, what: str) -> None:
     """Require a one-dimensional uint8 array."""
-    if not isinstance(array, np.ndarray):
-        raise TypeError(f"cannot {what}: it is no array; pass a list of arrays")
-    if array.dtype != np.uint8:
-        raise TypeError(f"cannot {what}: dtype {array.dtype}, need uint8; view it as uint8")
-    _check_layout(array, what)
+    _check_array(array, what, (np.uint8,), remedy="view it as uint8")
 
 
 def check_typed(array: object, what: str, dtype: type[np.generic]) -> None:
     """Require an aligned one-dimensional array of this dtype."""
+    _check_array(array, what, (dtype,))
+
+
+def _check_array(array: object, what: str, dtypes: tuple[type, ...], remedy: str = "convert it first") -> None:
     if not isinstance(array, np.ndarray):
         raise TypeError(f"cannot {what}: it is no array; pass a list of arrays")
-    if array.dtype != dtype:
-        raise TypeError(f"cannot {what}: dtype {array.dtype}, need {np.dtype(dtype)}; convert it first")
-    _check_layout(array, what)
-
-
-def _check_layout(array: npt.NDArray[Any], what: str) -> None:
+    if array.dtype not in dtypes:
+        need = " or ".join(str(np.dtype(each)) for each in dtypes)
+        raise TypeError(f"cannot {what}: dtype {array.dtype}, need {need}; {remedy}")
     if array.ndim != 1:
         raise TypeError(f"cannot {what}: {array.ndim} dimensions, need 1; flatten it first")
     if not array.flags.c_contiguous:

@@ -110,7 +110,7 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
             larger = _Trial(optimizer, scale=_GRADIENT_FACTOR).updates.norm()
     except Exception as error:  # the script's class may raise anything
         raise ConfigError(
-            f"cannot run {name} on servers: a trial step, without a closure and rebuilt from its defaults, raised"
+            f"cannot run {name} on servers: a test step, without a closure and rebuilt from its defaults, raised"
             f" {error!r}; put its settings into the defaults, and create its state in step"
         ) from error
     if why:

@@ -95,7 +95,7 @@ class GlooGroup:
             handles = [RequestHandle() for _ in buckets]
             for bucket, handle in zip(buckets, handles, strict=True):
                 channel.transport.call(partial(self.all_reduce, bucket, partial(channel.finish, handle)))
-            self._client.control.wait("the trial of gloo", handles=handles)
+            self._client.control.wait("the speed test of gloo", handles=handles)
 
         return run
 

@@ -1,6 +1,6 @@
 """Records samples of the first gradients and of the parameters for ``hpcps compare``.
 
-Dropout and BatchNorm make a sample's output depend on how the batch is cut, so both are off in the recorded steps.
+Dropout and BatchNorm make a sample's output depend on how the batch is split, so both are off in the recorded steps.
 A DDP script also begins each of them from its initial parameters. Rounding then cannot grow from step to step, and a
 model cannot diverge for lack of its BatchNorm.
 """
@@ -70,7 +70,7 @@ class FirstGradient(StepHooks):
 
     @property
     def partition(self) -> tuple[int, ...]:
-        """The proportions in which a DDP script's batches must be cut; empty once the coordinator may choose."""
+        """The proportions in which a DDP script's batches must be split; empty once the coordinator may choose."""
         config = self._worker.config
         if self._is_finished or not config.heterogeneous:
             return ()

@@ -224,7 +224,7 @@ class UpdateSite:
         elif self._returns and (not self._may_lack_memory() or self._all(self._state_fits(beside_batch=False))):
             self._worker_update().take_over()
             gradients.use_reducer(self.update.reducer)
-            self._report("they are one group again")
+            self._report("the workers are one group again")
         self._returns = False
         self._choose_reduction()
 

@@ -83,7 +83,7 @@ def test_small_gains_leave_the_partition_unchanged() -> None:
     kept = partition()(fits, 200, current=(148, 52))
     assert kept.counts == (148, 52)
     assert kept.finish_s == 52.0
-    assert "sizes kept: worst-case gain of a change 3.8%, dead band 5.0%" in kept.reason
+    assert "sizes kept: worst-case gain of a change 3.8%, threshold 5.0%" in kept.reason
     moved = partition(dead_band_frac=0.0)(fits, 200, current=(148, 52))
     assert moved.counts == (150, 50)
     assert "gain 3.8% over the current sizes" in moved.reason
