@@ -18,6 +18,7 @@ __all__ = [
     "ProtocolError",
     "RankLost",
     "StorageError",
+    "version_error",
 ]
 
 
@@ -83,3 +84,8 @@ class RankLost(BaseException):
 
 class StorageError(HpcpsError):
     """A file is damaged, missing, or of the wrong kind."""
+
+
+def version_error(problem: str, *, rank: int = -1, key: int = -1, op: str = "") -> ProtocolError:
+    """Return the error, with its remedy, for a message that no rank with the same version of hpcps would send."""
+    return ProtocolError(f"{problem}; run the same hpcps on every rank", rank=rank, key=key, op=op)

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable
 
 from hpcps.comm.inbox import Push
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.transport.base import Message
 
 __all__ = ["EarlyPayloads", "early_head"]
@@ -44,9 +44,8 @@ class EarlyPayloads:
                 payload.release()
             return
         if payload is None:
-            raise ProtocolError(
-                f"cannot accept a push of shard {key} from rank {message.source}: its gradient has not arrived; run the"
-                " same hpcps on every rank",
+            raise version_error(
+                f"cannot accept a push of shard {key} from rank {message.source}: its gradient has not arrived",
                 key=key,
                 op="push",
             )

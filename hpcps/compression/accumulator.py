@@ -21,7 +21,7 @@ import numpy as np
 from hpcps import kernels
 from hpcps.compression.dispatch import to_builtin
 from hpcps.core.codecs import Codec
-from hpcps.errors import ProtocolError
+from hpcps.errors import ProtocolError, version_error
 from hpcps.kernels import Bytes, RealArray
 from hpcps.kernels.gpu.arrays import address_of
 
@@ -150,7 +150,7 @@ class Accumulator:
             payloads, codecs = to_builtin(self._payloads, self._codecs, self._numel)
             self._place.decode_accumulate(self._sum, payloads, codecs, weights, assign=not self._has_sum)
         except ValueError as error:
-            raise ProtocolError(f"{error}; run the same hpcps on every rank", op="accumulate") from error
+            raise version_error(f"{error}", op="accumulate") from error
         self._has_sum = True
         self._clear_pending()
 

@@ -13,7 +13,7 @@ from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.core.config import RunConfig
 from hpcps.core.events import LinksEvent
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.partition import smallest_cap
 from hpcps.policy.policies import Policies
@@ -142,9 +142,9 @@ class Links:
         if not numbers:
             return
         if len(numbers) % len(FIELDS):
-            raise ProtocolError(
+            raise version_error(
                 f"cannot read the link measurements of rank {rank}: got {len(numbers)} values, need {len(FIELDS)} per"
-                " server; run the same hpcps on every rank",
+                " server",
                 rank=rank,
             )
         rates = numbers[1::2]

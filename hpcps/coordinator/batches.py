@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from hpcps.coordinator.costs import CostTerms
 from hpcps.core.layout import Grouping
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import Slice
 
 __all__ = ["Batch", "Loader", "Part", "Pass"]
@@ -141,11 +141,7 @@ class Pass:
         """
         due = self.assigned.get(rank, 0)
         if index != due:
-            raise ProtocolError(
-                f"cannot give rank {rank} batch {index}: it is out of turn, need {due}; run the same hpcps on"
-                " every rank",
-                rank=rank,
-            )
+            raise version_error(f"cannot give rank {rank} batch {index}: it is out of turn, need {due}", rank=rank)
         self.assigned[rank] = index + 1
         return self.batch_at(index)
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import CapacityConfig
 from hpcps.core.events import CostsEvent
-from hpcps.errors import DataError, ProtocolError
+from hpcps.errors import DataError, version_error
 from hpcps.policy.capacity import CapacityFit, TimedStep
 from hpcps.policy.learn_cost import CostRow, LearnCost
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
@@ -159,9 +159,9 @@ class Costs:
         if width == 0 or not request.features:
             return [TimedStep(work=work, seconds=time_s) for work, time_s in timed if work > 0], False
         if len(request.features) != width * len(timed):
-            raise ProtocolError(
+            raise version_error(
                 f"cannot learn costs from rank {request.rank}: got {len(request.features)} feature sums for"
-                f" {len(timed)} steps, need {width} per step; run the same hpcps on every rank",
+                f" {len(timed)} steps, need {width} per step",
                 rank=request.rank,
             )
         steps: list[TimedStep] = []

@@ -16,7 +16,7 @@ from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.events import MovedEvent, RouteEvent
 from hpcps.core.layout import Route
-from hpcps.errors import ProtocolError
+from hpcps.errors import ProtocolError, version_error
 from hpcps.policy.rebalance import (
     Rebalance,
     RebalanceDecision,
@@ -79,9 +79,9 @@ class Router:
         numbers = list(range(route.num_servers))
         is_valid = all(0 < fact.bytes_per_s < math.inf for fact in by_server)
         if [fact.server for fact in by_server] != numbers or not is_valid:
-            raise ProtocolError(
+            raise version_error(
                 f"cannot route {route.num_servers} servers: got facts of {[fact.server for fact in by_server]} with"
-                f" rates {[fact.bytes_per_s for fact in by_server]}; run the same hpcps on every rank"
+                f" rates {[fact.bytes_per_s for fact in by_server]}"
             )
         self._rates = [fact.bytes_per_s for fact in by_server]
         self._memory = [fact.memory_bytes for fact in by_server]
@@ -120,9 +120,9 @@ class Router:
         """
         self._check_servers([load.server], "a load")
         if len(load.keys) != len(load.pushes) or not all(0 <= key < len(self.route.shards) for key in load.keys):
-            raise ProtocolError(
+            raise version_error(
                 f"cannot accept a load of server {load.server}: {len(load.pushes)} push counts for shards"
-                f" {load.keys}, need one each of 0 to {len(self.route.shards) - 1}; run the same hpcps on every rank"
+                f" {load.keys}, need one each of 0 to {len(self.route.shards) - 1}"
             )
         self._record_load(load)
         self._fresh.add(load.server)
@@ -157,9 +157,9 @@ class Router:
         """
         pending, epoch = self._in_flight.get(message.key, (None, 0))
         if pending is None or (epoch, pending.target) != (message.epoch, message.server):
-            raise ProtocolError(
+            raise version_error(
                 f"cannot accept that shard {message.key} moved to server {message.server} in epoch {message.epoch}:"
-                f" in flight are {sorted(self._in_flight)}; run the same hpcps on every rank",
+                f" in flight are {sorted(self._in_flight)}",
                 key=message.key,
                 op="move",
             )
@@ -195,9 +195,8 @@ class Router:
 
     def _check_servers(self, servers: Sequence[int], what: str) -> None:
         if not all(0 <= server < self.route.num_servers for server in servers):
-            raise ProtocolError(
-                f"cannot accept {what}: got servers {list(servers)}, need 0 to {self.route.num_servers - 1}; run the"
-                " same hpcps on every rank"
+            raise version_error(
+                f"cannot accept {what}: got servers {list(servers)}, need 0 to {self.route.num_servers - 1}"
             )
 
     def _record_load(self, load: ServerLoad) -> None:

@@ -31,7 +31,7 @@ from hpcps.core.events import (
     TopologyEvent,
 )
 from hpcps.core.layout import Roles, Route
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
     AssignmentRequest,
@@ -237,9 +237,9 @@ class CoordinatorService:
     def _on_routing(self, message: ServerLoad | DrainTo | Moved) -> None:
         router = self._router
         if router is None:
-            raise ProtocolError(
+            raise version_error(
                 f"cannot accept {type(message).__name__}: there is no route between {len(self.roles.servers)} servers"
-                " yet; run the same hpcps on every rank",
+                " yet",
                 rank=self._channel.rank,
             )
         changes: list[RouteChange] = []
@@ -294,10 +294,7 @@ class CoordinatorService:
         elif isinstance(message, BarrierEnter):
             responses = self.state.on_barrier(message)
         else:
-            raise ProtocolError(
-                f"cannot accept {type(message).__name__} on a server; run the same hpcps on every rank",
-                rank=self._channel.rank,
-            )
+            raise version_error(f"cannot accept {type(message).__name__} on a server", rank=self._channel.rank)
         for rank, response in responses:
             self.send_to_worker(rank, response)
 

@@ -24,7 +24,7 @@ from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Grouping
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.policy.cost_model import ClusterFacts
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
@@ -172,9 +172,8 @@ class Coordinator:
         """
         loader = self._loaders.get(request.loader)
         if loader is None:
-            raise ProtocolError(
-                f"cannot give rank {request.rank} a batch of loader {request.loader}: it never opened that one; run"
-                " the same hpcps on every rank",
+            raise version_error(
+                f"cannot give rank {request.rank} a batch of loader {request.loader}: it never opened that one",
                 rank=request.rank,
             )
         if request.leaves:

@@ -16,7 +16,7 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.core.units import MiB
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.exchange.aggregator import Aggregator
 from hpcps.exchange.devices import ResponseEncoder
 from hpcps.exchange.member import Member
@@ -144,10 +144,8 @@ class Endpoint:
         try:
             number, message = _DECODER.decode(incoming.head)
         except msgspec.DecodeError as error:
-            raise ProtocolError(
-                f"cannot read a request of rank {incoming.source}: {error}; run the same hpcps on every rank",
-                rank=self._transport.rank,
-                op="exchange",
+            raise version_error(
+                f"cannot read a request of rank {incoming.source}: {error}", rank=self._transport.rank, op="exchange"
             ) from error
         body = incoming.body.copy()
         incoming.release()

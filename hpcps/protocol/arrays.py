@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.errors import ProtocolError
+from hpcps.errors import ProtocolError, version_error
 
 __all__ = [
     "Array",
@@ -56,9 +56,7 @@ def read_arrays(data: bytes) -> dict[str, Array]:
         views = unpack_arrays(*_HEADER.decode(data[:end]), np.frombuffer(data, np.uint8)[end + 1 :])
         return {name: np.array(view) for name, view in views.items()}
     except (ValueError, msgspec.DecodeError) as error:
-        raise ProtocolError(
-            f"cannot read arrays of {len(data)} bytes: {error}; run the same hpcps on every rank"
-        ) from error
+        raise version_error(f"cannot read arrays of {len(data)} bytes: {error}") from error
 
 
 def packed_bytes(arrays: Mapping[str, Array]) -> int:

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.control_base import MESSAGE_TYPES, ControlMessage, Sender
 
@@ -104,9 +104,7 @@ def decode_control(data: bytes) -> ControlMessage:
             return replace(message, groups=unpack_groups(message.group_runs), group_runs=[])
         return message
     except (ValueError, KeyError, RecursionError) as error:
-        raise ProtocolError(
-            f"cannot read a control message of {len(data)} bytes: {error}; run the same hpcps on every rank"
-        ) from error
+        raise version_error(f"cannot read a control message of {len(data)} bytes: {error}") from error
 
 
 def _in_range(value: Any) -> bool:
@@ -137,10 +135,8 @@ def check_sender(message: ControlMessage, source: int, *, servers: Sequence[int]
     else:
         allowed = getattr(message, "rank", source)
     if allowed != source or not (source in servers or source in workers):
-        raise ProtocolError(
-            f"cannot accept {type(message).__name__} from rank {source}: only rank {allowed} may send it; run the same"
-            " hpcps on every rank",
-            rank=source,
+        raise version_error(
+            f"cannot accept {type(message).__name__} from rank {source}: only rank {allowed} may send it", rank=source
         )
 
 

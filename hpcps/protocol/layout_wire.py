@@ -8,7 +8,7 @@ from typing import TypeVar
 import msgspec
 
 from hpcps.core.layout import Route, Shard, TensorSpec
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.protocol.messages import FrameShape
 from hpcps.protocol.update_rule import RuleSpec
 
@@ -49,7 +49,7 @@ def _parse(text: str, kind: type[_T], what: str) -> _T:
             raise ValueError(f"unknown fields {sorted(unknown)}")
         return value
     except (ValueError, msgspec.ValidationError) as error:
-        raise ProtocolError(f"cannot read {what}: {error}; run the same hpcps on every rank") from error
+        raise version_error(f"cannot read {what}: {error}") from error
 
 
 def _keys(node: object) -> set[str]:

@@ -20,7 +20,7 @@ import struct
 from dataclasses import dataclass
 
 from hpcps.core.codecs import Codec
-from hpcps.errors import ProtocolError
+from hpcps.errors import ProtocolError, version_error
 
 __all__ = [
     "CURRENT",
@@ -152,15 +152,15 @@ class PushHeader:
             )
         magic, version, *fields = _LAYOUT.unpack_from(data)
         if magic != MAGIC or version != PROTOCOL_VERSION:
-            raise ProtocolError(
+            raise version_error(
                 f"cannot read a push header: got magic {magic:#x} version {version}, need {MAGIC:#x} version"
-                f" {PROTOCOL_VERSION}; run the same hpcps on every rank"
+                f" {PROTOCOL_VERSION}"
             )
         values = dict(zip(_NAMES, fields, strict=True))
         try:
             values["kind"], values["codec"] = Kind(values["kind"]), Codec(values["codec"])
         except ValueError as error:
-            raise ProtocolError(f"cannot read a push header: {error}; run the same hpcps on every rank") from error
+            raise version_error(f"cannot read a push header: {error}") from error
         header = PushHeader(**values)
         header._check()
         return header
@@ -178,8 +178,8 @@ class PushHeader:
             and (1 <= self.since_clock <= self.clock if self.kind is Kind.GRADIENT else self.codec is Codec.NONE)
         )
         if not is_valid:
-            raise ProtocolError(
-                f"cannot accept a push header: {self} has a field out of range; run the same hpcps on every rank",
+            raise version_error(
+                f"cannot accept a push header: {self} has a field out of range",
                 rank=self.sender,
                 key=self.key,
                 op="push",
@@ -241,9 +241,7 @@ class ResponseHeader:
                 )
         except (struct.error, ValueError):
             pass
-        raise ProtocolError(
-            f"cannot read a response header: got {data!r}; run the same hpcps on every rank", op="response"
-        )
+        raise version_error(f"cannot read a response header: got {data!r}", op="response")
 
 
 _PREDICTED = 0x80

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.protocol.arrays import Array, Bytes, describe_arrays, unpack_arrays
 from hpcps.protocol.messages import BulkKind
 
@@ -52,4 +52,4 @@ def unpack_upload(head: bytes, body: Bytes) -> Upload:
         rank, key, location, names, dtypes, shapes = _DECODER.decode(head)
         return Upload(rank, key, location, unpack_arrays(names, dtypes, shapes, body))
     except ValueError as error:
-        raise ProtocolError(f"cannot read the state of a shard: {error}; run the same hpcps on every rank") from error
+        raise version_error(f"cannot read the state of a shard: {error}") from error

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from hpcps.comm.channel import Array, Bytes
-from hpcps.errors import ProtocolError
+from hpcps.errors import ProtocolError, version_error
 from hpcps.protocol.arrays import pack_arrays, unpack_arrays
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.key_state import KeyState
@@ -157,7 +157,4 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
 
 def unreadable_header(head: bytes, why: str) -> ProtocolError:
     """Return the error for a header that cannot be parsed."""
-    return ProtocolError(
-        f"cannot read a bulk message with a header of {len(head)} bytes: {why}; run the same hpcps on every rank",
-        op="move",
-    )
+    return version_error(f"cannot read a bulk message with a header of {len(head)} bytes: {why}", op="move")

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 
 __all__ = ["KeyState"]
 
@@ -78,7 +78,4 @@ class KeyState:
 
 def _require(is_valid: bool, field_name: str, got: object) -> None:
     if not is_valid:
-        raise ProtocolError(
-            f"cannot take over a shard: its state has {field_name} {got!r}, which is out of range; run the same"
-            " hpcps on every rank"
-        )
+        raise version_error(f"cannot take over a shard: its state has {field_name} {got!r}, which is out of range")

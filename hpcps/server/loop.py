@@ -20,7 +20,7 @@ from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import REAL_DEVICE, Device
-from hpcps.errors import ProtocolError, RankLost
+from hpcps.errors import ProtocolError, RankLost, version_error
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.control import (
@@ -261,9 +261,9 @@ class ServerLoop:
         elif self._coordinator is not None:
             self._coordinator.on_message(message)
         else:
-            raise ProtocolError(
+            raise version_error(
                 f"cannot accept {type(message).__name__} from rank {source}: rank {self._channel.rank} is not"
-                " the first server; run the same hpcps on every rank",
+                " the first server",
                 rank=self._channel.rank,
             )
 
@@ -404,9 +404,8 @@ class ServerLoop:
         handler = self._handlers.bulk.get(kind)
         if handler is None:
             lacks = "no shard layout yet" if self._parts is None else f"no handler for {kind.name}"
-            raise ProtocolError(
-                f"cannot accept a bulk message from rank {bulk.source}: rank {self._channel.rank} has {lacks};"
-                " run the same hpcps on every rank",
+            raise version_error(
+                f"cannot accept a bulk message from rank {bulk.source}: rank {self._channel.rank} has {lacks}",
                 rank=self._channel.rank,
                 op="move",
             )

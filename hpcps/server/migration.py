@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from hpcps.comm.channel import Bytes, Channel, Message
 from hpcps.core.layout import Route, Shard
-from hpcps.errors import ProtocolError
+from hpcps.errors import ProtocolError, version_error
 from hpcps.protocol.control import Move, Moved
 from hpcps.protocol.update_rule import Rule
 from hpcps.server.actions import Action
@@ -82,9 +82,9 @@ class Migration:
         key = move.key
         target = move.target
         if not self._protocol.holds(key) or target == self._server or not 0 <= target < self._num_servers:
-            raise ProtocolError(
+            raise version_error(
                 f"cannot migrate shard {key} to server {target}: server {self._server} of {self._num_servers} holds"
-                f" {sorted(self._store.keys)}; run the same hpcps on every rank",
+                f" {sorted(self._store.keys)}",
                 rank=self._channel.rank,
                 key=key,
                 op="move",

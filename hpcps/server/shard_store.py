@@ -20,7 +20,7 @@ from hpcps.compression.accumulator import Accumulator
 from hpcps.core.config import MergeConfig
 from hpcps.core.layout import Shard
 from hpcps.core.pacing import REAL_DEVICE, Device
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.protocol.update_rule import Rule
 from hpcps.server.actions import Accumulate, Close, Load, Reject, Response
@@ -373,10 +373,9 @@ class ShardStore:
         stray = [name for name in arrays if not name.startswith(_RULE)]
         fits = values is not None and (values.shape, values.dtype) == (rule.values.shape, rule.values.dtype)
         if values is None or not fits or stray or len(given.presence) != len(shard.pieces):
-            raise ProtocolError(
+            raise version_error(
                 f"cannot take over shard {shard.key}: got {sorted(given.arrays)} and {len(given.presence)} presence"
-                f" flags, need values of {shard.numel} {shard.dtype} and {len(shard.pieces)} flags; run the same"
-                " hpcps on every rank",
+                f" flags, need values of {shard.numel} {shard.dtype} and {len(shard.pieces)} flags",
                 rank=self._channel.rank,
                 key=shard.key,
                 op="move",

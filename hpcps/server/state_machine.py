@@ -13,7 +13,7 @@ from collections import Counter, deque
 from collections.abc import Container, Iterable, Sequence
 
 from hpcps.core.layout import Shard
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.policy.staleness import StalenessPolicy, usual_staleness
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import CURRENT, Kind, PushHeader
@@ -233,10 +233,9 @@ class ServerProtocol:
         ahead = given.generation > self.generation
         same = given.generation == self.generation and 0 not in (given.num_groups, self._num_groups)
         if shard.key in self._keys or (same and given.num_groups != self._num_groups):
-            raise ProtocolError(
+            raise version_error(
                 f"cannot take over shard {shard.key}: {given.num_groups} groups of generation {given.generation}, have"
-                f" {sorted(self._keys)} and {self._num_groups} groups of generation {self.generation}; run the same"
-                " hpcps on every rank",
+                f" {sorted(self._keys)} and {self._num_groups} groups of generation {self.generation}",
                 key=shard.key,
                 op="move",
             )

@@ -23,7 +23,7 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcps.core.units import GiB
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.transport.base import NO_BYTES, Bytes, Done, Message
 from hpcps.transport.chunking import body_pieces
 from hpcps.transport.envelopes import ENVELOPE_BYTES, post_receives
@@ -299,9 +299,9 @@ class Messenger:
         tag = Tag(tag_number)
         number, head_bytes, body_bytes, *where = _LAYOUT.unpack_from(envelope)
         if min(head_bytes, body_bytes) < 0 or body_bytes > _MAX_BODY_BYTES.get(tag, 1024 * GiB):
-            raise ProtocolError(
+            raise version_error(
                 f"cannot receive a message from rank {source}: got sizes of {head_bytes} and {body_bytes} bytes for"
-                f" {tag.name}; run the same hpcps on every rank",
+                f" {tag.name}",
                 rank=self._envelopes.rank,
                 op=tag.name.lower(),
             )

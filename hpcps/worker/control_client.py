@@ -15,7 +15,7 @@ from hpcps.comm.channel import BulkMessage, Channel, Control, PullResponse, Requ
 from hpcps.comm.tracing import WorkerTraces
 from hpcps.coordinator.costs import CostTermsCache
 from hpcps.core.layout import Roles
-from hpcps.errors import ProtocolError
+from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import BarrierLeave, BatchAssignment, StepDropped
 from hpcps.protocol.control import (
     ClockSync,
@@ -212,7 +212,4 @@ class ControlClient:
         elif isinstance(message, ClockSync):
             self._traces.on_tick(message, arrived_s)
         else:
-            raise ProtocolError(
-                f"cannot accept {type(message).__name__} on a worker; run the same hpcps on every rank",
-                rank=self._channel.rank,
-            )
+            raise version_error(f"cannot accept {type(message).__name__} on a worker", rank=self._channel.rank)

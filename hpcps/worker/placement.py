@@ -12,7 +12,7 @@ from hpcps.compression.rules import CodecRules
 from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import WIRE_DTYPES, Roles, Route, TensorSpec
 from hpcps.core.units import format_bytes
-from hpcps.errors import ConfigError, PlanError, ProtocolError
+from hpcps.errors import ConfigError, PlanError, version_error
 from hpcps.policy.routing import MAX_OWNERS, PlaceShards, shard_size
 from hpcps.protocol.control import RouteChange, ServerFacts
 
@@ -123,9 +123,9 @@ def rerouted(route: Route, change: RouteChange) -> Route:
     moves = list(zip(change.keys, change.servers, strict=False))
     fits = all(0 <= key < len(route.shards) and 0 <= server < route.num_servers for key, server in moves)
     if not fits or len(change.keys) != len(change.servers):
-        raise ProtocolError(
+        raise version_error(
             f"cannot apply a route change: {change}, need shards below {len(route.shards)} and servers below"
-            f" {route.num_servers}; run the same hpcps on every rank",
+            f" {route.num_servers}",
             op="move",
         )
     for key, server in moves:

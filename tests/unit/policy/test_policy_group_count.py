@@ -262,3 +262,12 @@ def test_an_explicit_pull_wait_fraction_is_bounded_only_on_request() -> None:
 def test_a_path_that_is_not_fault_tolerant_is_refused(comm: dict[str, str], name: str) -> None:
     with pytest.raises(ConfigError, match=f"{name}: .*--fault-tolerant.*auto"):
         RunConfig(survive=True, comm=CommConfig(**comm))
+
+
+@pytest.mark.parametrize("size", [0, 3])
+def test_the_reason_says_when_the_group_size_was_given(size: int) -> None:
+    by_speed = GroupWorkers("hybrid", size).decide(dict(enumerate(SIX, 1)), generation=1)
+    whole = Grouping(generation=0, groups=(Group(index=0, workers=ALL[0]),))
+    reason = ChooseLocalGroups(size, 0).decide(by_speed, workers_of(SIX), two_sites(100), present=whole).reason
+    assert "in one group" in reason
+    assert (f"--sync-group-size {size} forces this grouping" in reason) == bool(size)
