@@ -8,10 +8,10 @@ from hpcps.comm.channel import Channel
 from hpcps.core.cluster import HostLink
 from hpcps.core.config import CommConfig
 from hpcps.errors import ChannelError
-from hpcps.transport.backoff import Backoff
 from hpcps.transport.intra_node import find_intra_node, gather_memory_ids
 from hpcps.transport.mpi import MpiTransport
 from hpcps.transport.network import measure_links
+from hpcps.transport.progress_thread import Backoff
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import open_windows

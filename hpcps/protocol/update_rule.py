@@ -1,11 +1,11 @@
-"""The interface of a server-side optimizer (an update rule), and its wire description. It lists no concrete rules."""
+"""The interface of a server-side optimizer (an update rule), its wire description, and a stand-in that only stores."""
 
 from __future__ import annotations
 
 import json
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
@@ -14,11 +14,11 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.compression.accumulator import Accumulator
-from hpcps.core.layout import Piece
+from hpcps.core.layout import Piece, Shard
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
 
-__all__ = ["Flag", "Rule", "RuleSpec", "RuleState", "split_state"]
+__all__ = ["Flag", "Rule", "RuleSpec", "RuleState", "StoredRule", "make_or_store", "split_state", "stored_spec"]
 
 RuleState: TypeAlias = Mapping[str, npt.NDArray[Any]]
 """Optimizer state by ``<piece index>/<name>``: a scalar, or one value per element of the piece.
@@ -204,3 +204,50 @@ def split_state(state: RuleState, pieces: Sequence[Piece], *, whole: bool = Fals
 def _need(ok: bool, got: str, remedy: str) -> None:
     if not ok:
         raise ConfigError(f"cannot describe a rule: {got}; {remedy}")
+
+
+class StoredRule(Rule):
+    """Holds values and optimizer state, but cannot step.
+
+    Args:
+        shard: the shard to hold.
+        why_not: the error message that `step` raises.
+    """
+
+    adaptive = False
+
+    def __init__(self, shard: Shard, why_not: str) -> None:
+        self.values = np.zeros(shard.numel, shard.dtype)
+        self._why_not = why_not
+        self._state: RuleState = {}
+
+    def adopt(self, values: RealArray) -> None:
+        self.values = values
+
+    def move_to(self, values: RealArray) -> None:
+        np.copyto(values, self.values)
+        self.values = values
+
+    def step(
+        self, gradient: RealArray, *, present: Sequence[bool], hyper: Sequence[Sequence[float]], step_frac: float
+    ) -> None:
+        raise ProtocolError(self._why_not)
+
+    def state(self) -> RuleState:
+        return self._state
+
+    def restore(self, state: RuleState) -> None:
+        self._state = {name: np.array(array) for name, array in state.items()}
+
+
+def stored_spec(kind: str, num_groups: int) -> RuleSpec:
+    """Return the spec of an optimizer that servers cannot run: a name without options."""
+    return RuleSpec(kind=kind, option_names=(), options=((),) * num_groups, flags=((),) * num_groups)
+
+
+def make_or_store(make: Callable[[], Rule], shard: Shard, spec: RuleSpec) -> Rule:
+    """Return ``make()``, so that the job can still move the optimizer here, or a `StoredRule` if it is unsupported."""
+    try:
+        return make() if spec.option_names else StoredRule(shard, f"cannot run {spec.kind} on servers")
+    except ProtocolError as error:
+        return StoredRule(shard, str(error))

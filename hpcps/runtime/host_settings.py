@@ -1,4 +1,4 @@
-"""Fits settings to the hosts of a running job: endpoints, and values per rank after a restart on other hosts."""
+"""Fits settings to the hosts of a running job: paths, endpoints, and values per rank after a restart elsewhere."""
 
 from __future__ import annotations
 
@@ -11,13 +11,17 @@ from typing import TypeVar
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.endpoints import host_of, match_name
+from hpcps.core.paths import absolute_path
+from hpcps.core.settings import Resolved
 from hpcps.errors import LaunchError
 from hpcps.launch.host_identity import HOSTNAMES_VARIABLE, is_own
 from hpcps.launch.layout import Layout
 
-__all__ = ["follow_hosts", "locate_endpoints"]
+__all__ = ["SCRIPT", "follow_hosts", "locate_endpoints", "with_absolute_paths"]
 
 _T = TypeVar("_T")
+SCRIPT = "script"
+"""Source of the settings that the script passes to ``hpcps.init``."""
 
 
 def follow_hosts(config: RunConfig, *, first: Layout, now: Layout) -> RunConfig:
@@ -88,3 +92,32 @@ def locate_endpoints(
                     )
                 found[host] = hostname
     return tuple(found[host_of(endpoint)] or endpoint for endpoint in endpoints)
+
+
+def with_absolute_paths(resolved: Resolved, start_dir: str) -> RunConfig:
+    """The settings with absolute paths, and with ``checkpoint.default_dir`` applied.
+
+    Args:
+        resolved: the settings; the script's own paths are relative to the current directory.
+        start_dir: the directory that other paths are relative to; empty: the current one.
+    """
+    config = resolved.config
+
+    def path(name: str, text: str) -> str:
+        return absolute_path(text, "" if resolved.sources[name] == SCRIPT else start_dir)
+
+    board = config.log.tensorboard
+    default_dir = "" if config.ddp else path("checkpoint.default_dir", config.checkpoint.default_dir)
+    checkpoint_dir = path("checkpoint.dir", config.checkpoint.dir) or default_dir
+    start_from = path("checkpoint.start_from", config.checkpoint.start_from)
+    return replace(
+        config,
+        checkpoint=replace(config.checkpoint, dir=checkpoint_dir, default_dir=default_dir, start_from=start_from),
+        log=replace(
+            config.log,
+            dir=path("log.dir", config.log.dir),
+            tensorboard=board if "://" in board else path("log.tensorboard", board),
+        ),
+        tables=replace(config.tables, dir=path("tables.dir", config.tables.dir)),
+        emulate=replace(config.emulate, trace=path("emulate.trace", config.emulate.trace)),
+    )

@@ -16,8 +16,7 @@ from hpcps.torch.device.precision import choose_precision
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.intercept.patches import watch_clipping
 from hpcps.torch.model.portability import check_max_norm, for_servers
-from hpcps.torch.model.sharding import Sharding
-from hpcps.torch.model.trained_model import TrainedModel, describe_model
+from hpcps.torch.model.trained_model import Sharding, TrainedModel, describe_model
 from hpcps.torch.step.first_gradient import FirstGradient
 from hpcps.torch.step.steps import Steps
 from hpcps.torch.step.sync_batch_norm import SyncBatchNorms

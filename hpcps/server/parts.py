@@ -15,8 +15,7 @@ from hpcps.policy.policies import Policies
 from hpcps.protocol.control import Register
 from hpcps.protocol.layout_wire import frame_shape, route_from_json, tensors_from_json
 from hpcps.protocol.messages import FrameShape
-from hpcps.protocol.stored_rule import make_or_store
-from hpcps.protocol.update_rule import Rule, RuleSpec
+from hpcps.protocol.update_rule import Rule, RuleSpec, make_or_store
 from hpcps.server.delta_responses import ResponseStreams
 from hpcps.server.load import LoadMeter
 from hpcps.server.migration import Migration

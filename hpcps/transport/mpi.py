@@ -12,7 +12,6 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcps.errors import ChannelError, RankLost
-from hpcps.transport.backoff import Backoff, wakeup_timeout_s
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
 from hpcps.transport.chunking import pieces
 from hpcps.transport.collectives import Collectives, WorkerComms
@@ -21,7 +20,7 @@ from hpcps.transport.engine_requests import EngineRequests, NoEngine, open_engin
 from hpcps.transport.envelopes import may_use_wildcards
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
-from hpcps.transport.progress_thread import Operation, ProgressThread
+from hpcps.transport.progress_thread import Backoff, Operation, ProgressThread, wakeup_timeout_s
 from hpcps.transport.requests import Requests
 from hpcps.transport.script_world import all_ranks
 from hpcps.transport.shared_memory import SharedMemory

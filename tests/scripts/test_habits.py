@@ -22,7 +22,7 @@ import hpcps.torch as ht
 from hpcps.core.config import EmulateConfig, RunConfig, StalenessConfig
 from hpcps.runtime.job import Job
 from hpcps.torch.device.rng import WorkerRng
-from hpcps.torch.gradient.inflight import InflightGradient
+from hpcps.torch.gradient.exposed import InflightGradient
 from hpcps.worker.client import WorkerClient
 
 pytestmark = pytest.mark.usefixtures("both_places")

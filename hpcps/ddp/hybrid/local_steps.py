@@ -24,8 +24,8 @@ from hpcps.ddp.micro.collectives import num_collectives, unintercepted
 from hpcps.ddp.notices import Notices
 from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.protocol.stored_rule import stored_spec
-from hpcps.torch.model.aliasing import describe_shared_memory
+from hpcps.protocol.update_rule import stored_spec
+from hpcps.torch.model.flat import describe_shared_memory
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.update.derived_state import DerivedState

@@ -23,9 +23,8 @@ from torch.utils.hooks import unserializable_hook
 from hpcps.errors import DataError
 from hpcps.torch.device.precision import Precision
 from hpcps.torch.gradient.collector import Collector
-from hpcps.torch.gradient.exposed import Exposed, SavedGradient
+from hpcps.torch.gradient.exposed import Exposed, InflightGradient, SavedGradient
 from hpcps.torch.gradient.hooks import GradientHooks
-from hpcps.torch.gradient.inflight import InflightGradient
 from hpcps.torch.gradient.sparse import SparseGradients
 from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
 from hpcps.torch.loss.weights import LossWeights

@@ -9,11 +9,9 @@ import torch
 
 from hpcps.errors import ConfigError
 from hpcps.protocol.update_rule import RuleSpec
-from hpcps.torch.model.aliasing import describe_shared_memory
-from hpcps.torch.model.flat import describe_tensor
+from hpcps.torch.model.flat import describe_shared_memory, describe_tensor
 from hpcps.torch.model.optimizer_trial import try_on_servers
-from hpcps.torch.model.sharding import spread
-from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.torch.model.trained_model import TrainedModel, spread
 from hpcps.torch.server.rules import describe_class
 from hpcps.worker.client import WorkerClient
 

@@ -19,9 +19,9 @@ from hpcps.core.layout import TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import TensorArray
 from hpcps.torch.device.encoder import choose_encoder, is_encoded
+from hpcps.torch.gradient.exposed import InflightGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
-from hpcps.torch.gradient.inflight import InflightGradient
 from hpcps.torch.gradient.sparse import densify_
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.shard_reducer import ShardReducer

@@ -17,7 +17,7 @@ from hpcps.core.events import RowsEvent, RunEvent, SummaryEvent
 from hpcps.errors import LaunchError
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
-from hpcps.transport.backoff import Backoff
+from hpcps.transport.progress_thread import Backoff
 
 
 @pytest.fixture
