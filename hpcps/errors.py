@@ -18,7 +18,6 @@ __all__ = [
     "ProtocolError",
     "RankLost",
     "StorageError",
-    "version_error",
 ]
 
 

@@ -13,7 +13,7 @@ from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEv
 from hpcps.core.layout import Group, Grouping, Roles
 from hpcps.protocol.batch_messages import LocalStepsSupport
 from hpcps.protocol.control import DecisionReport
-from hpcps.worker.columns import Columns, to_columns, to_row
+from hpcps.worker.columns import Columns
 from hpcps.worker.control_client import ControlClient
 
 __all__ = ["WorkerCollectives"]
@@ -97,7 +97,9 @@ class WorkerCollectives:
 
     def gather_named(self, what: str, **fields: float | list[Any]) -> Columns:
         """All-gather named numbers, or lists of numbers, from all workers."""
-        return to_columns(fields, self.gather(to_row(fields), what))
+        columns = Columns(fields)
+        columns.rows = self.gather(columns.own, what)
+        return columns
 
     def gather_group(self, row: Sequence[float], what: str) -> Array:
         """All-gather one row per member. In a group of all workers this counts as a collective of all workers."""

@@ -5,27 +5,34 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
+import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["Columns", "Fields", "to_columns", "to_row"]
+__all__ = ["Columns", "Fields"]
 
 Fields: TypeAlias = Mapping[str, float | list[Any]]
 """One worker's numbers and lists of numbers."""
-Columns: TypeAlias = Mapping[str, NDArray[Any]]
-"""All workers' `Fields`: shape [workers] for a number, and [workers, length] for a list."""
 
 
-def to_row(fields: Fields) -> list[float]:
-    """Flatten the fields."""
-    return [each for value in fields.values() for each in (value if isinstance(value, list) else (value,))]
+class Columns:
+    """This worker's fields as the row ``own``. Once ``rows`` has all workers' rows, a field's name selects its column.
 
+    A column has the shape [workers] for a number, and [workers, length] for a list.
+    """
 
-def to_columns(fields: Fields, rows: NDArray[Any]) -> Columns:
-    """Return views of the workers' rows, each of which is `to_row` of fields like these."""
-    columns = {}
-    first = 0
-    for name, value in fields.items():
-        stop = first + (len(value) if isinstance(value, list) else 1)
-        columns[name] = rows[:, first:stop] if isinstance(value, list) else rows[:, first]
-        first = stop
-    return columns
+    rows: NDArray[Any] = np.empty((0, 0))
+
+    def __init__(self, fields: Fields) -> None:
+        self.own: list[float] = []
+        self._places: dict[str, int | slice] = {}
+        for name, value in fields.items():
+            first = len(self.own)
+            if isinstance(value, list):
+                self._places[name] = slice(first, first + len(value))
+                self.own += value
+            else:
+                self._places[name] = first
+                self.own.append(value)
+
+    def __getitem__(self, name: str) -> NDArray[Any]:
+        return self.rows[:, self._places[name]]

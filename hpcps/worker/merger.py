@@ -339,7 +339,7 @@ class Merger:
         clocks = self._client.protocol.clocks
         every = self._client.gather_named(_OTHERS, steps=steps, clocks=clocks, has_ended=self._has_ended)
         self._has_ended = False
-        if not (every["has_ended"].any() or any(np.ptp(each, axis=0).any() for each in every.values())):
+        if not (every["has_ended"].any() or np.ptp(every.rows, axis=0).any()):
             return
         for schedule, num_steps in zip(self._schedules, every["steps"].max(axis=0), strict=True):
             schedule.num_steps = int(num_steps)
