@@ -136,9 +136,10 @@ def _patches() -> Iterator[str]:
     ]
     yield markdown_table(("Module or class", "Attributes", "Needed by", "Purpose"), rows)
     yield (
-        "An [adapter](../how-to/ddp.md) without `--ddp` uses subclasses and hooks for loaders, models and losses."
-        " It still patches\n`os._exit`, the loaders' `__next__`, the waits and collectives, the rows of hybrid mode and"
-        " those of unequal hosts.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks."
+        "An [adapter](../how-to/ddp.md) without `--ddp` installs the same patches for DDP models, losses, collectives"
+        " and hybrid mode,\nand for the loop of its `Trainer` or Lightning. It leaves out those for launchers, sharded"
+        " models, samplers, iterable datasets\nand accelerate's loaders, so it balances only the loaders that pass"
+        " through it.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks."
     )
 
 

@@ -1,4 +1,4 @@
-"""One worker's view of a DDP script. Patches or adapters report its loaders, models, forward passes and losses.
+"""One worker's view of a DDP script. Patches report its loaders, models, forward passes and losses.
 
     forward    finds the batch, and takes the reduction over from DDP
     loss       the workers agree on weights and on the next partition (``balancer.py``)
@@ -394,8 +394,8 @@ class Session(LoopHooks):
     def _enter_backward(self, state: ModelState, reduction: Reduction | None) -> None:
         if self._balancer.is_uneven and not self._phase.is_weighted and self._place is None:
             raise DataError(
-                "cannot use this gradient: the batches are uneven, and the loss has no weight; write"
-                " weighted(loss).backward() with hpcps.integrations.ddp.weighted"
+                "cannot use this gradient: the batches are uneven, and the loss has no weight because hpcps has not"
+                " seen it; call loss.backward(), or pass --heterogeneous off"
             )
         if not self._in_backward:
             at_end_of_backward(self._end_compute)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import torch
-
 from hpcps.ddp.micro.accelerate_loop import dealt_batches, needs_equal_counts, new_steps
 from hpcps.ddp.micro.steps import WholeSteps
 from hpcps.errors import ConfigError, NotBuiltError
@@ -84,12 +82,6 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
             raise ConfigError("cannot use micro_batches=True: steps span epochs; leave out sync_with_dataloader=False")
         self._micro_batches = micro_batches
 
-    def prepare_model(self, *args: Any, **kwargs: Any) -> Any:
-        model = super().prepare_model(*args, **kwargs)
-        if any(isinstance(each, torch.nn.parallel.DistributedDataParallel) for each in model.modules()):
-            ddp.attach(model)
-        return model
-
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(data_loader, _MicroBatchLoader):
             return data_loader
@@ -103,11 +95,3 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         if not isinstance(dataloader, _MicroBatchLoader):
             return super().skip_first_batches(dataloader, num_batches)
         return _MicroBatchLoader(super().skip_first_batches(dataloader.loader, num_batches), dataloader.steps, self)
-
-    def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        super().backward(ddp.weighted(loss), **kwargs)
-
-    def gather(self, tensor: Any) -> Any:
-        if ddp.SESSION is None or self.num_processes == 1:
-            return super().gather(tensor)
-        return accelerate.utils.recursively_apply(ddp.gather, tensor, error_on_other_type=True)

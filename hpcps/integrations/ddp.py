@@ -6,22 +6,20 @@ import multiprocessing
 import os
 import sys
 import warnings
-import weakref
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar, cast
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from hpcps.ddp.micro.own_loop import run_step
 from hpcps.ddp.micro.steps import ddp_of
 from hpcps.ddp.session import Session
 from hpcps.ddp.startup.join import join
+from hpcps.ddp.startup.unchanged import watch_training
 from hpcps.errors import ConfigError
 from hpcps.launch.environment import launcher_hint
 from hpcps.runtime.process import PROCESS
-from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["balance", "gather", "micro_batches", "weighted"]
 
@@ -45,14 +43,14 @@ def _join() -> Session | None:
 
 
 SESSION = _join()
-_attached: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
+if SESSION is not None:
+    watch_training(SESSION)
 
 
 def balance(loader: _Loader, model: torch.nn.Module) -> _Loader:
-    """Return a loader whose local batch sizes follow the workers' throughput, and take over the model's all-reduce.
+    """Return a loader whose local batch sizes follow the workers' throughput.
 
-    Each global batch has the samples that it would have under torchrun. Pass every loss through `weighted`, as
-    ``examples/with_ddp.py`` does.
+    Each global batch has the samples that it would have under torchrun. See ``examples/with_ddp.py``.
 
     Args:
         loader: a training loader with a ``DistributedSampler``; it is not changed.
@@ -61,7 +59,7 @@ def balance(loader: _Loader, model: torch.nn.Module) -> _Loader:
     Raises:
         ConfigError: the model is not wrapped in ``DistributedDataParallel``.
     """
-    attach(model)
+    check_model(model)
     return balance_loader(loader)
 
 
@@ -69,7 +67,7 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
     """Yield the micro-batches that this worker runs in one optimizer step: more on a faster worker. Collective.
 
     The gradient is reduced in the backward pass of the last one, so the loop needs no ``no_sync``. Under torchrun it
-    yields the given batches. Without ``--ddp``, pass every loss through `weighted`.
+    yields the given batches.
 
     Args:
         batches: all that this worker would run in the step under torchrun.
@@ -83,7 +81,7 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
         raise ConfigError(
             f"cannot deal micro-batches for a {type(model).__name__}; write micro_batches(batches, model)"
         )
-    attach(model)
+    check_model(model)
     found = ddp_of(model)
     if found is None:
         return iter(batches)
@@ -92,25 +90,18 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
 
 
 def weighted(loss: torch.Tensor) -> torch.Tensor:
-    """Weight the gradient of a loss by this worker's part of the global batch, and return the loss, unchanged in value.
-
-    Collective. Call it once before each backward pass.
-    """
-    if SESSION is not None and loss.requires_grad:
-        uncompiled(SESSION.weigh)([loss])
+    """Return the loss. The call is optional: ``backward`` weights every loss by this worker's part of the batch."""
     return loss
 
 
 def gather(tensor: torch.Tensor) -> torch.Tensor:
     """Concatenate a tensor of every worker along the first dimension, which may differ. Collective.
 
-    Use it after backward in place of ``all_gather``, which needs equal sizes. The result must not feed the loss.
+    Use it after backward. The result must not feed the loss.
     """
     tensor = torch.atleast_1d(tensor.detach()).contiguous()  # type: ignore[no-untyped-call]
-    parts = SESSION.gather(tensor, name="gather") if SESSION is not None else None
-    if parts is None:
-        parts = [torch.empty_like(tensor) for _ in range(torch.distributed.get_world_size())]
-        torch.distributed.all_gather(parts, tensor)
+    parts = [torch.empty_like(tensor) for _ in range(torch.distributed.get_world_size())]
+    torch.distributed.all_gather(parts, tensor)  # its patch resizes the parts
     return torch.cat(parts)
 
 
@@ -130,38 +121,10 @@ def any_session() -> Session | None:
     return cast("Session | None", PROCESS.ddp_session)
 
 
-def attach(model: torch.nn.Module) -> None:
-    """Report the forward passes of the DDP modules in a model to the session.
-
-    Raises:
-        ConfigError: there are several workers, and the model has no such module.
-    """
-    if SESSION is None or model in _attached:
-        return
-    found = [each for each in model.modules() if isinstance(each, DistributedDataParallel)]
-    if not found and SESSION.job.num_workers > 1:
+def check_model(model: torch.nn.Module) -> None:
+    """Raise `ConfigError` if there are several workers, and a model has no DDP module."""
+    if SESSION is not None and SESSION.job.num_workers > 1 and ddp_of(model) is None:
         raise ConfigError(
             f"cannot balance a {type(model).__name__}: need a DistributedDataParallel model; wrap the model first, and"
             " start a script with FSDP2 or DeepSpeed by hpcps launch --ddp"
         )
-    for each in found:
-        if each not in _attached:
-            SESSION.add_model(each)
-            each.register_forward_pre_hook(_before_forward, with_kwargs=True)
-            each.register_forward_hook(_after_forward, always_call=True)
-    _attached.update([model, *found])  # type: ignore[list-item]
-
-
-def _before_forward(model: Any, args: object, kwargs: object) -> None:
-    if SESSION is not None:
-        _begin(model, (args, kwargs))
-
-
-def _after_forward(model: Any, _: object, outputs: object) -> None:
-    if SESSION is not None:
-        _end(model, outputs)
-
-
-if SESSION is not None:
-    _begin = uncompiled(SESSION.begin_forward)
-    _end = uncompiled(SESSION.end_forward)

@@ -62,8 +62,8 @@ class EvenSteps:
                 self._deferred = None
             if loader.status is Status.UNDECIDED and not loader.loaders.num_agreements:
                 self._notices.warn_even(
-                    f"nothing is balanced: the loss has no weight (forward pass at {self._site}); write"
-                    " weighted(loss).backward()"
+                    f"nothing is balanced: the loss has no weight because hpcps has not seen it (forward pass at"
+                    f" {self._site}); call loss.backward()"
                 )
             elif loader.status is Status.UNDECIDED and self._num_kept >= _NUM_KEPT:
                 text = f"the script trains on batches that it has read beforehand (at {loader.site})"

@@ -56,7 +56,7 @@ class Objection(enum.Enum):
         "{what} was equal on all workers and has begun to differ, as it does if some micro-batches update it",
         f"if so, {_ONCE}",
     )
-    NO_LOSS = "no loss was seen", "start the script with --ddp, or write weighted(loss).backward()"
+    NO_LOSS = "no loss was seen", "call loss.backward() in each micro-batch"
 
 
 class Finding(NamedTuple):

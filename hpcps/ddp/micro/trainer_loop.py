@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -37,18 +37,15 @@ def patch(module: Any, *, session: Session) -> None:
 
 
 @contextmanager
-def deferred_steps(trainer: Any, session: Session, *, attach: Callable[[Any], None] | None = None) -> Iterator[None]:
-    """Move a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it.
-
-    ``attach`` reports its model to the session, unless the patches do.
-    """
+def deferred_steps(trainer: Any, session: Session) -> Iterator[None]:
+    """Move a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it."""
     num_accumulated = trainer.args.gradient_accumulation_steps
     is_wanted = getattr(trainer, "_micro_batches", None)
     if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
         yield
         return
     own = vars(trainer).get("training_step")
-    trainer.training_step = _DeferredStep(trainer, session, attach)  # on the instance, so before every subclass
+    trainer.training_step = _DeferredStep(trainer, session)  # on the instance, so before every subclass
     try:
         yield
     finally:
@@ -60,11 +57,10 @@ def deferred_steps(trainer: Any, session: Session, *, attach: Callable[[Any], No
 class _DeferredStep:
     """Stands in for ``training_step``."""
 
-    def __init__(self, trainer: Any, session: Session, attach: Callable[[Any], None] | None) -> None:
+    def __init__(self, trainer: Any, session: Session) -> None:
         self.__wrapped__ = trainer.training_step
         self._trainer = trainer
         self._session = session
-        self._attach = attach
         self._model: Any = None
         self._steps = WholeSteps(session)
         self._is_asked = bool(getattr(trainer, "_micro_batches", None))
@@ -106,8 +102,6 @@ class _DeferredStep:
         return trainer.accelerator.reduce(loss, "mean") if self._steps.has_moved else loss
 
     def _begin(self, model: Any) -> None:
-        if self._attach is not None:
-            self._attach(model)
         state = self._trainer.state
         has_epochs = 0 < state.num_train_epochs <= state.max_steps and self._trainer.args.max_steps <= 0
         self._model = model
