@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcps.ddp.loss import weights
 from hpcps.ddp.loss.weights import Floats, Part, Weight
-from hpcps.torch.loss.proof import Count
+from hpcps.torch.loss.counts import Count
 
 __all__ = ["Prediction"]
 

@@ -33,9 +33,9 @@ from hpcps.ddp.notices import Notices
 from hpcps.errors import DataError
 from hpcps.torch.intercept.patches import watch_exports
 from hpcps.torch.intercept.sites import script_site
+from hpcps.torch.loss.counts import Count
 from hpcps.torch.loss.graph import LossTerm, TermKind, read_terms
 from hpcps.torch.loss.initial_check import LossTrial, Objection
-from hpcps.torch.loss.proof import Count
 from hpcps.torch.loss.python_numbers import local_number
 from hpcps.torch.trace.blind_spots import BlindSpot
 from hpcps.torch.trace.loss_trace import note_export

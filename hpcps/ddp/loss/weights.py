@@ -17,10 +17,8 @@ import numpy.typing as npt
 import torch
 
 from hpcps.torch.device.host_bridge import read_together
-from hpcps.torch.loss.counts import is_empty
-from hpcps.torch.loss.form import is_number
+from hpcps.torch.loss.counts import Count, is_clamped, is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
-from hpcps.torch.loss.proof import Count
 
 __all__ = [
     "FAMILY",
@@ -99,9 +97,9 @@ def facts_of(parts: Sequence[Part], *, num_samples: int, has_graph: bool) -> lis
     facts: list[float] = []
     for index, part in enumerate(parts):
         (count,), divisors, multipliers = values[3 * index : 3 * index + 3]
-        is_clamped = has_graph and _may_be_clamped(part, divisors) and is_empty(part.terms[0])
+        is_empty = has_graph and _has_clamped_count(part, divisors)
         family = 2 * part.terms[0].kind.value + part.terms[0].is_mean
-        facts += [part.key, family, count, 0.0 if is_clamped else math.prod(divisors), math.prod(multipliers)]
+        facts += [part.key, family, count, 0.0 if is_empty else math.prod(divisors), math.prod(multipliers)]
     return facts
 
 
@@ -167,11 +165,11 @@ def is_close(first: Floats, second: Floats) -> bool:
     return bool((np.abs(first - second) <= _SAME_FRAC * np.abs(second)).all())
 
 
-def _may_be_clamped(part: Part, divisors: Sequence[float]) -> bool:
-    """Whether a count is at most 1. A Python number beside a counted tensor is a constant, as of accumulation steps."""
+def _has_clamped_count(part: Part, divisors: Sequence[float]) -> bool:
+    """A Python number beside a counted tensor is a constant, as of accumulation steps."""
     pairs = zip(part.terms[0].divisors, divisors, strict=True)
     counts = [value for each, value in pairs if part.is_python_count or not is_number(each)]
-    return part.count is Count.DIVISOR and min(counts or divisors, default=2) <= 1
+    return part.count is Count.DIVISOR and is_clamped(part.terms[0], min(counts or divisors, default=0))
 
 
 def _describe(part: Part) -> str:

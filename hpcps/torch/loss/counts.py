@@ -1,22 +1,20 @@
-"""Tells a count of 1 from a count of 0 that the script has clamped, by whether any element contributes to a term.
+"""The classifier of loss terms, for native and DDP scripts: what a term is a mean over.
 
-The walk follows *which* elements get a gradient, not its values: a target whose gradient is zero still counts. It calls
-the masking nodes directly and not through the autograd engine, so no hook runs and no saved value is freed.
+That count is the term's weight when local batch sizes differ. `classify` reads it from the autograd graph. A native
+script's workers may not wait for each other, so they rely on that (``form.py``). A DDP script must equal torchrun, so
+a trace confirms the class (``proof.py``), and the workers compare their counts (``ddp/loss/weights.py``).
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterator
-from typing import Any, TypeAlias
 
 import torch
 
-from hpcps.torch.loss.graph import LossTerm
+from hpcps.torch.loss.graph import Constant, Edge, LossTerm, Node, TermKind, input_edges, operation
 
-__all__ = ["is_empty"]
-
-_Node: TypeAlias = Any
-_Edge: TypeAlias = tuple[_Node, int]
+__all__ = ["Count", "classify", "is_clamped", "is_empty", "is_number"]
 
 _MAX_NODES = 32
 """Nodes below a term within which its masks must be."""
@@ -29,11 +27,53 @@ _MODEL = frozenset(("AccumulateGrad", "Addmm", "Convolution", "Embedding", "Mm")
 """Operations that end the loss: a zero below them, such as one of dropout, is no mask of targets."""
 
 
+class Count(enum.IntEnum):
+    """What a term is a mean over."""
+
+    NOTHING = 0
+    """It is a sum, or the same on all workers."""
+    SAMPLES = enum.auto()
+    """The local samples; the graph does not show the count."""
+    ELEMENTS = enum.auto()
+    """All elements of the local batch."""
+    TARGETS = enum.auto()
+    """The elements that the data selects."""
+    DIVISOR = enum.auto()
+    """It is a sum, and one of its divisors is a local count."""
+    ITEMS = enum.auto()
+    """It is a sum that compiled code has divided by ``num_items_in_batch``, which may or may not be a local count."""
+
+
+def classify(term: LossTerm) -> Count:
+    """Return what a term is a mean over, as far as its graph shows. It reads no device value."""
+    if term.kind is TermKind.UNKNOWN:
+        return Count.SAMPLES
+    if term.is_mean:
+        return Count.ELEMENTS if term.total_weight is None else Count.TARGETS
+    return Count.NOTHING if all(map(is_number, term.divisors)) else Count.DIVISOR
+
+
+def is_number(constant: Constant) -> bool:
+    """Whether a constant was a Python number. Autograd wraps it in a tensor that takes no part in type promotion."""
+    if not isinstance(constant, torch.Tensor):
+        return True
+    if not constant.is_cpu or constant.dtype not in (torch.float64, torch.int64):
+        return False
+    narrow = torch.float16 if constant.is_floating_point() else torch.int8
+    return torch.result_type(constant, torch.empty((), dtype=narrow, device="cpu")) == narrow
+
+
+def is_clamped(term: LossTerm, count: float) -> bool:
+    """Whether the count that divides a sum is really 0, and the script has replaced it by a small number."""
+    return 0 < count <= 1 and is_empty(term)
+
+
 def is_empty(term: LossTerm) -> bool:
     """Whether a product, ``where``, ``masked_fill``, indexing or ``ignore_index`` removes all elements of a term.
 
     Call it before backward. It waits for the term's device. A mask inside a checkpoint, a compiled graph or a custom
-    function is not seen, and the result is then False.
+    function is not seen, and the result is then False. The walk follows *which* elements get a gradient, so a target
+    whose gradient is zero still counts. It bypasses the autograd engine, so no hook runs and no saved value is freed.
     """
     root = (term.node, term.output)
     stack = [(root, _everywhere(root))]
@@ -41,7 +81,7 @@ def is_empty(term: LossTerm) -> bool:
         for _ in range(_MAX_NODES):
             (node, _output), support = stack.pop()
             if support.any():
-                if _operation(node) in _MODEL or hasattr(node, "_forward_cls"):
+                if operation(node) in _MODEL or hasattr(node, "_forward_cls"):
                     return False
                 stack += _input_supports(node, support)
             if not stack:
@@ -49,10 +89,10 @@ def is_empty(term: LossTerm) -> bool:
     return False
 
 
-def _input_supports(node: _Node, support: torch.Tensor) -> Iterator[tuple[_Edge, torch.Tensor]]:
+def _input_supports(node: Node, support: torch.Tensor) -> Iterator[tuple[Edge, torch.Tensor]]:
     """Yield each input that needs a gradient, with 1 where it may affect the nonzero elements of ``support``."""
-    edges = {index: edge for index, edge in enumerate(node.next_functions) if edge[0] is not None}
-    name = _operation(node)
+    edges = dict(input_edges(node))
+    name = operation(node)
     is_by_constant = (name, list(edges)) in (("Mul", [0]), ("Mul", [1]), ("Div", [0]))
     if not (is_by_constant or name in _SELECTING) or _has_unpack_hook(node):
         yield from ((edge, _everywhere(edge)) for edge in edges.values())
@@ -64,13 +104,13 @@ def _input_supports(node: _Node, support: torch.Tensor) -> Iterator[tuple[_Edge,
         yield edge, ((gradient != 0).sum_to_size(like.shape) != 0).to(like)  # the engine would undo the broadcast
 
 
-def _everywhere(edge: _Edge) -> torch.Tensor:
+def _everywhere(edge: Edge) -> torch.Tensor:
     """Return ones like the tensor of an edge, without allocating them."""
     metadata = edge[0]._input_metadata[edge[1]]
     return torch.ones((), dtype=metadata.dtype, device=metadata.device).expand(tuple(metadata.shape))
 
 
-def _has_unpack_hook(node: _Node) -> bool:
+def _has_unpack_hook(node: Node) -> bool:
     """Whether reading what a node has saved runs other code, such as the forward pass of a checkpoint."""
     for name in dir(node):
         if name.startswith("_raw_saved_"):
@@ -78,7 +118,3 @@ def _has_unpack_hook(node: _Node) -> bool:
             if any(getattr(each, "unpack_hook", None) for each in (saved if isinstance(saved, tuple) else [saved])):
                 return True
     return False
-
-
-def _operation(node: _Node) -> str:
-    return type(node).__name__.rstrip("0123456789").removesuffix("Backward")

@@ -15,9 +15,10 @@ from collections.abc import Sequence
 
 import torch
 
+from hpcps.torch.loss.counts import Count, classify, is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 
-__all__ = ["BatchTerm", "LossForm", "LossKind", "as_multiplier", "describe_loss", "is_number"]
+__all__ = ["BatchTerm", "LossForm", "LossKind", "as_multiplier", "describe_loss"]
 
 
 class LossKind(enum.IntEnum):
@@ -121,16 +122,17 @@ def as_multiplier(gradient: torch.Tensor) -> torch.Tensor:
 
 def _as_mean(term: LossTerm, samples: int | None, factors: Sequence[float]) -> BatchTerm | None:
     """Describe a term as a mean, or return None if it may not be one. ``factors`` multiply the whole loss."""
+    over = classify(term)
     counts = _tensors(term.divisors)
     divisors = _numbers(term.divisors)
-    if term.kind is TermKind.UNKNOWN or not all(divisors):
+    if over is Count.SAMPLES or not all(divisors):  # only a trace could confirm a mean over the samples
         return None
     divisor = math.prod(divisors) / (math.prod(factors) or 1.0)
-    if term.is_mean:
+    if over in (Count.ELEMENTS, Count.TARGETS):
         mean = BatchTerm(term=term, count=term.total_weight, num_elems=term.num_elems, divisor=divisor)
         return None if counts else mean
     num_elems = math.prod(term.shape) // (max(1, term.shape[1]) if _is_nll(term) and len(term.shape) > 1 else 1)
-    if counts:
+    if over is Count.DIVISOR:
         is_innermost = len(counts) == 1 and counts[0] is term.divisors[-1]
         return BatchTerm(term=term, count=counts[0], num_elems=num_elems, divisor=divisor) if is_innermost else None
     sizes = {samples or num_elems, num_elems, *itertools.accumulate(term.shape, operator.mul)}
@@ -156,16 +158,6 @@ def _is_smoothing(term: LossTerm, before: LossTerm | None) -> bool:
 
 def _is_nll(term: LossTerm) -> bool:
     return term.name.startswith("NllLoss")
-
-
-def is_number(constant: Constant) -> bool:
-    """Whether a constant was a Python number. Autograd wraps it in a tensor that takes no part in type promotion."""
-    if not isinstance(constant, torch.Tensor):
-        return True
-    if not constant.is_cpu or constant.dtype not in (torch.float64, torch.int64):
-        return False
-    narrow = torch.float16 if constant.is_floating_point() else torch.int8
-    return torch.result_type(constant, torch.empty((), dtype=narrow, device="cpu")) == narrow
 
 
 def _numbers(constants: Sequence[Constant]) -> list[float]:

@@ -15,12 +15,12 @@ from typing import Any, TypeAlias
 import torch
 from torch.utils.hooks import RemovableHandle
 
-__all__ = ["Constant", "LossTerm", "TermKind", "reaches", "read_terms"]
+__all__ = ["Constant", "Edge", "LossTerm", "Node", "TermKind", "input_edges", "operation", "reaches", "read_terms"]
 
 Constant: TypeAlias = torch.Tensor | float
 """A number in the graph. A tensor may be on a device, and reading it then waits for that device."""
-_Node: TypeAlias = Any
-_Edge: TypeAlias = tuple[_Node, int]
+Node: TypeAlias = Any
+Edge: TypeAlias = tuple[Node, int]
 
 _MEAN = 1
 """``_saved_reduction`` of a loss function with ``reduction="mean"``."""
@@ -66,9 +66,9 @@ class LossTerm:
     """
 
     kind: TermKind
-    node: _Node
+    node: Node
     output: int = 0
-    consumer: _Edge | None = None
+    consumer: Edge | None = None
     shape: tuple[int, ...] = ()
     is_mean: bool = False
     num_elems: int = 1
@@ -81,7 +81,7 @@ class LossTerm:
     @property
     def name(self) -> str:
         """The name of its operation, such as ``NllLoss``."""
-        return _operation(self.node)
+        return operation(self.node)
 
     @property
     def is_zero(self) -> bool:
@@ -90,17 +90,13 @@ class LossTerm:
 
     def scale_gradient(self, factor: float) -> RemovableHandle:
         """Multiply the gradient of this term, but not its value. A factor of 0 also clears NaN and inf."""
-        index = 0 if self.consumer is None else self.consumer[1]
 
         def scale(gradients: Sequence[torch.Tensor | None], *_: object) -> tuple[torch.Tensor | None, ...]:
-            return tuple(
-                each
-                if each is None or (self.consumer is not None and at != index)
-                else each * factor
-                if factor
-                else torch.zeros_like(each)
-                for at, each in enumerate(gradients)
-            )
+            scaled = list(gradients)
+            for at, each in enumerate(gradients):
+                if each is not None and (self.consumer is None or at == self.consumer[1]):
+                    scaled[at] = each * factor if factor else torch.zeros_like(each)
+            return tuple(scaled)
 
         handle: RemovableHandle = (
             self.node.register_prehook(scale) if self.consumer is None else self.consumer[0].register_hook(scale)
@@ -135,17 +131,17 @@ def reaches(terms: Sequence[LossTerm], params: Sequence[torch.Tensor]) -> bool:
         # A custom function may hide its parameters, as reentrant checkpointing does.
         if hasattr(node, "_forward_cls") or id(getattr(node, "variable", None)) in wanted:
             return True
-        inputs = {edge[0] for _, edge in _edges(node)} - seen
+        inputs = {edge[0] for _, edge in input_edges(node)} - seen
         seen |= inputs
         stack += inputs
     return False
 
 
-def _walk(root: LossTerm, *, stops: set[_Edge]) -> tuple[list[LossTerm], set[_Edge]]:
+def _walk(root: LossTerm, *, stops: set[Edge]) -> tuple[list[LossTerm], set[Edge]]:
     """Return the terms below a root, and the linear values that several paths reach."""
     terms: list[LossTerm] = []
-    seen: set[_Edge] = set()
-    junctions: set[_Edge] = set()
+    seen: set[Edge] = set()
+    junctions: set[Edge] = set()
     stack = [root]
     while stack:
         path = stack.pop()
@@ -155,7 +151,7 @@ def _walk(root: LossTerm, *, stops: set[_Edge]) -> tuple[list[LossTerm], set[_Ed
         elif edge in stops:
             terms.append(path)
         elif (inputs := _linear_inputs(path)) is None:
-            terms.append(_classify(path))
+            terms.append(_read_reduction(path))
         elif edge in seen:
             junctions.add(edge)
         else:
@@ -168,11 +164,11 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
     """Extend a path to each input of its node, or return None unless the node is linear in scalar inputs."""
     node = path.node
     name = path.name
-    edges = list(_edges(path.node))
+    edges = list(input_edges(path.node))
     if name == "_DDPSink":  # with find_unused_parameters, DDP passes all outputs through it, after one other argument
         edges = edges[sum(node.needs_input_grad[: 1 + path.output]) :][: node.needs_input_grad[1 + path.output]]
     elif name in ("Mean", "Sum"):
-        is_of_scalars = _operation(edges[0][1][0]) == "Stack" and len(_shape(edges[0][1])) == 1
+        is_of_scalars = operation(edges[0][1][0]) == "Stack" and len(_shape(edges[0][1])) == 1
         if _shape(edges[0][1]) and not is_of_scalars:
             return None
     elif any(math.prod(_shape(edge)) != 1 for _, edge in edges):
@@ -186,13 +182,13 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
     return [dataclasses.replace(path, node=edge[0], output=edge[1], consumer=(node, index)) for index, edge in edges]
 
 
-def _classify(path: LossTerm) -> LossTerm:
+def _read_reduction(path: LossTerm) -> LossTerm:
     node = path.node
     name = path.name
     if _is_of_parameters(node):
         return dataclasses.replace(path, kind=TermKind.PARAMETERS)
     if hasattr(node, "_saved_reduction"):
-        shape = _shape(next(_edges(node))[1])
+        shape = _shape(next(input_edges(node))[1])
         is_mean = node._saved_reduction == _MEAN
         num_classes = shape[min(1, len(shape) - 1)] if name in _BY_ROW else 1
         return dataclasses.replace(
@@ -211,49 +207,49 @@ def _classify(path: LossTerm) -> LossTerm:
     num_outputs = 1
     is_mean = False
     while True:
-        edge = next(_edges(node))[1]
+        edge = next(input_edges(node))[1]
         shape = _shape(edge)
         path = dataclasses.replace(path, sequence_numbers=(*path.sequence_numbers, node._sequence_nr()))
-        if _operation(node) == "Mean":
+        if operation(node) == "Mean":
             num_elems = num_elems * math.prod(shape) // max(1, num_outputs)
             is_mean = True
         node = edge[0]
         num_outputs = math.prod(shape)
-        if _operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
+        if operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
             break
     path = dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
     while (constant := _constant_of(node)) is not None:  # (x / n).sum() is x.sum() / n
         if torch.is_tensor(constant) and constant.dim():
             break
         path = _with_constant(path, node, constant)
-        node = next(_edges(node))[1][0]
+        node = next(input_edges(node))[1][0]
     return path
 
 
-def _constant_of(node: _Node) -> Constant | None:
+def _constant_of(node: Node) -> Constant | None:
     """Return the constant by which a node multiplies or divides; None for any other node."""
-    inputs = [index for index, _ in _edges(node)]
-    if (_operation(node), inputs) not in (("Mul", [0]), ("Mul", [1]), ("Div", [0])) or _is_recomputed(node):
+    inputs = [index for index, _ in input_edges(node)]
+    if (operation(node), inputs) not in (("Mul", [0]), ("Mul", [1]), ("Div", [0])) or _is_recomputed(node):
         return None
     constant = node._saved_self if inputs[0] else node._saved_other
     return constant if torch.is_tensor(constant) else float(constant)
 
 
-def _with_constant(path: LossTerm, node: _Node, constant: Constant) -> LossTerm:
+def _with_constant(path: LossTerm, node: Node, constant: Constant) -> LossTerm:
     numbers = (*path.sequence_numbers, node._sequence_nr())
-    if _operation(node) == "Mul":
+    if operation(node) == "Mul":
         return dataclasses.replace(path, multipliers=(*path.multipliers, constant), sequence_numbers=numbers)
     return dataclasses.replace(path, divisors=(*path.divisors, constant), sequence_numbers=numbers)
 
 
-def _is_of_parameters(node: _Node) -> bool:
+def _is_of_parameters(node: Node) -> bool:
     """Whether a small subgraph only has scalars and tensors that are shaped like the parameters at its leaves."""
     leaf_shapes: set[tuple[int, ...]] = {()}
     shapes = set()
     stack = [(node, 0)]
     for _ in range(_MAX_PARAMETER_NODES):
         edge = stack.pop()
-        name = _operation(edge[0])
+        name = operation(edge[0])
         if hasattr(edge[0], "_saved_reduction") or name in ("Mm", "Addmm") or hasattr(edge[0], "_forward_cls"):
             return False
         if name == "AccumulateGrad":
@@ -261,29 +257,30 @@ def _is_of_parameters(node: _Node) -> bool:
                 return False
             leaf_shapes.add(_shape(edge))
         shapes.add(_shape(edge))
-        stack += [each for _, each in _edges(edge[0])]
+        stack += [each for _, each in input_edges(edge[0])]
         if not stack:
             return shapes <= leaf_shapes
     return False
 
 
-def _is_recomputed(node: _Node) -> bool:
+def _is_recomputed(node: Node) -> bool:
     """Whether reading a constant that the node has saved would run a checkpointed forward pass again."""
-    names = {"Mul": ("self", "other"), "Div": ("other",)}.get(_operation(node), ("total_weight",))
+    names = {"Mul": ("self", "other"), "Div": ("other",)}.get(operation(node), ("total_weight",))
     if getattr(node, "_saved_reduction", _MEAN) != _MEAN:
         return False
     hooks = (getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None) for name in names)
     return any(getattr(hook, "__module__", "") == "torch.utils.checkpoint" for hook in hooks)
 
 
-def _edges(node: _Node) -> Iterator[tuple[int, _Edge]]:
+def input_edges(node: Node) -> Iterator[tuple[int, Edge]]:
     """Yield the index and the producer of each input that needs a gradient."""
     return ((index, edge) for index, edge in enumerate(node.next_functions) if edge[0] is not None)
 
 
-def _shape(edge: _Edge) -> tuple[int, ...]:
+def _shape(edge: Edge) -> tuple[int, ...]:
     return tuple(edge[0]._input_metadata[edge[1]].shape)
 
 
-def _operation(node: _Node) -> str:
+def operation(node: Node) -> str:
+    """Return the name of a node's operation, such as ``NllLoss``."""
     return type(node).__name__.rstrip("0123456789").removesuffix("Backward")

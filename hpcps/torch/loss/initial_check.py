@@ -19,10 +19,11 @@ from typing import Protocol
 import torch
 
 from hpcps.torch.intercept.sites import script_site
+from hpcps.torch.loss.counts import Count
 from hpcps.torch.loss.graph import LossTerm
 from hpcps.torch.loss.number_watch import NumberWatch
 from hpcps.torch.loss.objections import BY_CAUSE, Objection
-from hpcps.torch.loss.proof import Count, Rule, assumed_rule, mixes_samples, prove, term_key
+from hpcps.torch.loss.proof import Rule, assumed_rule, mixes_samples, prove, term_key
 from hpcps.torch.loss.python_numbers import UsedNumbers
 from hpcps.torch.loss.size_watch import SizeWatch
 from hpcps.torch.loss.unverified import Unverified

@@ -6,39 +6,22 @@ one count. Its gradient on the pooled batch is then a weighted sum of the worker
 
 from __future__ import annotations
 
-import enum
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 import torch
 
+from hpcps.torch.loss.counts import Count, classify
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 from hpcps.torch.trace.op_trace import OpTrace
 from hpcps.torch.trace.sample_flow import SampleFlow
 from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label
 
-__all__ = ["Count", "Rule", "assumed_rule", "mixes_samples", "prove", "term_key"]
+__all__ = ["Rule", "assumed_rule", "mixes_samples", "prove", "term_key"]
 
 _KEY_DEPTH = 4
 """Operations below a term that tell it from other terms."""
-
-
-class Count(enum.IntEnum):
-    """What a term is a mean over."""
-
-    NOTHING = 0
-    """It is a sum, or the same on all workers."""
-    SAMPLES = enum.auto()
-    """The local samples; the graph does not show the count."""
-    ELEMENTS = enum.auto()
-    """All elements of the local batch."""
-    TARGETS = enum.auto()
-    """The elements that the data selects."""
-    DIVISOR = enum.auto()
-    """It is a sum, and one of its divisors is a local count."""
-    ITEMS = enum.auto()
-    """It is a sum that compiled code has divided by ``num_items_in_batch``, which may or may not be a local count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +45,8 @@ def term_key(term: LossTerm) -> int:
 
 def assumed_rule(term: LossTerm) -> Rule:
     """Return the rule that the graph alone suggests, for a term that no trace has seen yet."""
-    if term.kind is TermKind.UNKNOWN:
-        return Rule(Count.SAMPLES)
-    if term.total_weight is not None:
-        return Rule(Count.TARGETS)
-    return Rule(Count.ELEMENTS if term.is_mean else Count.NOTHING)
+    count = classify(term)
+    return Rule(Count.NOTHING if count is Count.DIVISOR else count)  # the divisor may be a count over all ranks
 
 
 def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float | None = None) -> Rule:
@@ -101,7 +81,7 @@ def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float 
     if label.kind is not Kind.MEAN:
         return Rule(Count.DIVISOR if counts else Count.NOTHING)
     if term.kind is not TermKind.UNKNOWN and label.node in term.sequence_numbers:
-        return Rule(Count.TARGETS if label.is_ragged or term.total_weight is not None else Count.ELEMENTS)
+        return Rule(Count.TARGETS if label.is_ragged or classify(term) is Count.TARGETS else Count.ELEMENTS)
     return Rule(cause=Cause.UNTRACKED) if label.is_ragged else Rule(Count.SAMPLES)
 
 

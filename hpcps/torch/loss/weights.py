@@ -25,7 +25,7 @@ from hpcps.torch.device.devices import record_event
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.intercept.patches import watch_backward
 from hpcps.torch.loss.audit import LossAudit
-from hpcps.torch.loss.counts import is_empty
+from hpcps.torch.loss.counts import Count, classify, is_clamped
 from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
 from hpcps.torch.loss.graph import reaches, read_terms
 from hpcps.torch.reduce.reducer import Reducer
@@ -280,7 +280,9 @@ class LossWeights:
         if not all(0 <= count < math.inf for count in counts):
             form = LossForm(kind=LossKind.UNKNOWN)
             counts = []
-        counts = [0.0 if _is_clamped(term, count) else count for term, count in zip(form.terms, counts, strict=True)]
+        for at, each in enumerate(form.terms):
+            if classify(each.term) is Count.DIVISOR and is_clamped(each.term, counts[at]):
+                counts[at] = 0.0
         findings = Finding.LATE if is_late else Finding(0)
         density = 1.0
         is_same_loss = earlier is not None and earlier.signature == form.signature
@@ -299,7 +301,7 @@ class LossWeights:
             for term, count in zip(form.terms, counts, strict=True)
         ):
             findings |= Finding.MISFIT
-        is_divided = form.kind is LossKind.COUNTED and not form.terms[0].term.is_mean
+        is_divided = form.kind is LossKind.COUNTED and classify(form.terms[0].term) is Count.DIVISOR
         report = LossReport(
             kind=form.kind,
             is_weighted=density != 1,
@@ -349,11 +351,6 @@ class _CountReader:
 def _differs(count: float, num_elems: int, dtype: torch.dtype) -> bool:
     """Whether a count is not its term's size, rounded as a tensor of this dtype would round it."""
     return count != num_elems and count != torch.tensor(float(num_elems), device="cpu").to(dtype).item()
-
-
-def _is_clamped(term: BatchTerm, count: float) -> bool:
-    """Whether the script has replaced a count of 0 by a small number."""
-    return term.count is not None and not term.term.is_mean and 0 < count <= 1 and is_empty(term.term)
 
 
 def _density(term: BatchTerm, count: float, batch: LocalBatch) -> float:
