@@ -6,42 +6,54 @@ import numpy as np
 
 from hpcps.ddp.checks.guards import NUM_SAMPLED
 from hpcps.ddp.data.loaders import Match, ScriptLoader
-from hpcps.worker.client import Array
+from hpcps.ddp.loss.weighting import NUM_COLUMNS
+from hpcps.ddp.row_format import RowFormat, Rows
 
-__all__ = ["Column", "is_unpooled", "lacks_rows", "mixes_cuts"]
+__all__ = ["ROW", "is_unpooled", "lacks_rows", "mixes_cuts"]
+
+ROW = RowFormat(
+    "state",  # of the batch's loader
+    "syncs",  # this backward pass reduces the gradient
+    "size",  # the local batch size
+    "size_ratio",  # that size over torchrun's
+    "is_new",  # this is the batch's first backward pass
+    "lengths",  # a digest of the lengths by which the global batch was split
+    "kept",  # 0 before the loader's end, and then 1 + `Match.number`
+    "loader_pass",  # the number of the pass over the loader; -1 without a loader
+    "num_drawn",  # batches drawn in that pass, including prefetched ones
+    "order",  # a digest of the sampler's order; 0 if unknown
+    "proposal",  # the coordinator's next local batch size for this worker
+    "obstacle",  # the index of a reason for equal batch sizes; 0 if there is none
+    "num_quiet",  # agreements that this worker could skip
+    "last_numbers",  # `LossWeighting.last_column`, once the script has ended
+    draw=2,  # the rows of a batch that is being drawn from a stream, and a digest of their form
+    sampled=NUM_SAMPLED,  # `DriftGuard.sample`
+    loss=NUM_COLUMNS,  # `LossWeighting.columns`
+)
 
 
-class Column:
-    """The places in a row. ``KEPT`` is 0 before the loader's end, and then 1 + `Match.number`."""
-
-    STATE, SYNCS, SIZE, IS_NEW, PASS, DRAWN, ORDER, PROPOSAL, VETO, SHARE, LENGTHS, KEPT, QUIET, SAMPLED = range(14)
-    LOSS = SAMPLED + NUM_SAMPLED
-
-
-def lacks_rows(rows: Array) -> bool:
+def lacks_rows(rows: Rows) -> bool:
     """Whether the workers' batches are not the parts of one cut."""
-    return not np.isclose(rows[:, Column.SHARE].mean(), 1.0)
+    return not np.isclose(rows["size_ratio"].mean(), 1.0)
 
 
-def mixes_cuts(loader: ScriptLoader, rows: Array) -> bool:
+def mixes_cuts(loader: ScriptLoader, rows: Rows) -> bool:
     """Whether the workers have returned to different batches after the loader's end, of which some were cut."""
-    if not rows[:, Column.KEPT].all() or (rows[:, Column.SHARE] == 1).all():
+    if not rows["kept"].all() or (rows["size_ratio"] == 1).all():
         return False
-    is_other = rows[:, Column.KEPT].min() > 1 and np.ptp(rows[:, Column.KEPT])
-    return bool(is_other or (np.ptp(rows[:, Column.SIZE]) and rows[:, Column.SIZE].sum() not in loader.kept.cut_totals))
+    is_other = rows["kept"].min() > 1 and np.ptp(rows["kept"])
+    return bool(is_other or (np.ptp(rows["size"]) and rows["size"].sum() not in loader.kept.cut_totals))
 
 
-def is_unpooled(batch: Match, rows: Array) -> bool:
+def is_unpooled(batch: Match, rows: Rows) -> bool:
     """Whether batches differ by the ends of a loader, or a stream's by a skip. They count as under torchrun then."""
     if batch.source is None:
         return False
-    has_ended = rows[:, Column.KEPT] > 0
-    if has_ended.any() and not has_ended.all() and (rows[~has_ended, Column.SHARE] == 1).all():
+    has_ended = rows["kept"] > 0
+    if has_ended.any() and not has_ended.all() and (rows["size_ratio"][~has_ended] == 1).all():
         return True
     if not batch.source.loader.is_stream:
         return False
     if has_ended.all() and batch.needs_sizes:
-        return rows[:, Column.SIZE].sum() not in batch.source.loader.kept.cut_totals or bool(
-            (rows[:, Column.SHARE] == 1).all()
-        )
-    return lacks_rows(rows) or bool(np.ptp(rows[:, Column.SIZE]) and not np.ptp(rows[:, Column.SHARE]))
+        return rows["size"].sum() not in batch.source.loader.kept.cut_totals or bool((rows["size_ratio"] == 1).all())
+    return lacks_rows(rows) or bool(np.ptp(rows["size"]) and not np.ptp(rows["size_ratio"]))

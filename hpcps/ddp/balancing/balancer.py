@@ -21,18 +21,19 @@ from typing import Any
 import numpy as np
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.ddp.balancing.agreement_rows import Column, is_unpooled, lacks_rows, mixes_cuts
+from hpcps.ddp.balancing.agreement_rows import ROW, is_unpooled, lacks_rows, mixes_cuts
 from hpcps.ddp.balancing.assignment_client import AssignmentClient, LoaderSize
 from hpcps.ddp.balancing.quiet_passes import QuietPasses
 from hpcps.ddp.balancing.reasons import EvenReason
-from hpcps.ddp.checks.guards import NUM_SAMPLED, DriftGuard, PassGuard, check_lengths
+from hpcps.ddp.checks.guards import DriftGuard, PassGuard, check_lengths
 from hpcps.ddp.data.collation import Collation, check_collation
 from hpcps.ddp.data.datasets import digest_dataset
 from hpcps.ddp.data.kept_batches import Reuse
 from hpcps.ddp.data.loaders import LoaderPass, Loaders, Match, ScriptLoader, Status
 from hpcps.ddp.data.padding import agree_on_padding
-from hpcps.ddp.loss.weighting import NUM_COLUMNS, LossReading, LossWeighting
+from hpcps.ddp.loss.weighting import LossReading, LossWeighting
 from hpcps.ddp.notices import Notices
+from hpcps.ddp.row_format import Rows
 from hpcps.errors import DataError
 from hpcps.worker.client import Array, RequestHandle
 from hpcps.worker.context import WorkerContext
@@ -144,11 +145,11 @@ class Balancer:
         is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
         if not (self.weighs or is_on_trial) or is_unpooled(batch, rows):
             return []
-        shares = rows[:, Column.SHARE]
-        if batch.needs_sizes and rows[:, Column.KEPT].all():  # each worker has only guessed how the batch was cut
-            shares = rows[:, Column.SIZE] / rows[:, Column.SIZE].mean()
+        shares = rows["size_ratio"]
+        if batch.needs_sizes and rows["kept"].all():  # each worker has only guessed how the batch was cut
+            shares = rows["size"] / rows["size"].mean()
             loss.batch = batch._replace(is_uneven=bool(np.ptp(shares)))
-        return self._weighting.apply(loss, rows[:, Column.LOSS :], samples=rows[:, Column.SIZE], shares=shares)
+        return self._weighting.apply(loss, rows["loss"], samples=rows["size"], shares=shares)
 
     def pass_quietly(self, batch: Match) -> None:
         """Count one of the `quiet` passes."""
@@ -192,15 +193,15 @@ class Balancer:
         Raises:
             DataError: another worker is not drawing one.
         """
-        return self._receive(*self._send([_State.DRAWING, 0, *row]))[:, Column.SIZE : Column.SIZE + len(row)]
+        return self._receive(*self._send(state=_State.DRAWING, draw=row))["draw"]
 
     def close(self) -> None:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
         self._check_postponed()
         if self._has_gathered and not self.quiet.num_left:
-            rows = self._receive(*self._send([_State.ENDED, *[0] * (Column.LOSS - 1), self._weighting.last_column]))
-            if (rows[:, Column.STATE] == _State.ENDED).all():
-                self._weighting.last_verdict(rows[:, Column.LOSS])
+            rows = self._receive(*self._send(state=_State.ENDED, last_numbers=self._weighting.last_column))
+            if (rows["state"] == _State.ENDED).all():
+                self._weighting.last_verdict(rows["last_numbers"])
 
     @property
     def _is_split(self) -> bool:
@@ -217,13 +218,13 @@ class Balancer:
             agreement = self._postponed.popleft()
             self._verify(agreement, self._checked_rows(agreement))
 
-    def _checked_rows(self, agreement: _Agreement) -> Array:
+    def _checked_rows(self, agreement: _Agreement) -> Rows:
         assert agreement.sent is not None
         rows = self._receive(*agreement.sent)
-        self.replicas.check_group(rows[:, Column.SAMPLED : Column.LOSS], self._worker.client)
-        check_lengths(rows[:, Column.LENGTHS])
-        if self.is_uneven and not rows[:, Column.KEPT].any():  # a worker without batches may run dummies
-            self._passes.note(rows[:, Column.IS_NEW])
+        self.replicas.check_group(rows["sampled"], self._worker.client)
+        check_lengths(rows["lengths"])
+        if self.is_uneven and not rows["kept"].any():  # a worker without batches may run dummies
+            self._passes.note(rows["is_new"])
         return rows
 
     def _count(self, batch: Match) -> None:
@@ -236,24 +237,29 @@ class Balancer:
             if self.feeds and batch.is_new:
                 self._feed.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
 
-    def _verify(self, agreement: _Agreement, rows: Array) -> None:
+    def _verify(self, agreement: _Agreement, rows: Rows) -> None:
         if self.weighs and not is_unpooled(agreement.batch, rows):
-            self._weighting.verify(
-                agreement.loss, rows[:, Column.LOSS :], samples=rows[:, Column.SIZE], shares=rows[:, Column.SHARE]
-            )
+            self._weighting.verify(agreement.loss, rows["loss"], samples=rows["size"], shares=rows["size_ratio"])
 
     def _start(self, agreement: _Agreement) -> None:
         """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the partition."""
         loss_columns = self._weighting.columns(agreement.loss)
         is_checked = self.weighs and agreement.syncs
         sampled = self.replicas.sample(is_uneven=self.is_uneven) if is_checked else []
-        sampled += [0.0] * (NUM_SAMPLED - len(sampled))
         self._loaders.lock.acquire()
         batch = agreement.batch
-        head = self._head(batch, syncs=agreement.syncs)
-        kept = 1 + batch.number if batch.reuse is Reuse.AFTER_END else 0
-        offer = self.quiet.offer(limit=self._quiet_limit(agreement))
-        agreement.sent = self._send([*head, batch.share, batch.digest, kept, offer, *sampled, *loss_columns])
+        agreement.sent = self._send(
+            **self._loader_fields(batch),
+            syncs=agreement.syncs,
+            size=batch.size,
+            size_ratio=batch.share,
+            is_new=batch.is_new,
+            lengths=batch.digest,
+            kept=1 + batch.number if batch.reuse is Reuse.AFTER_END else 0,
+            num_quiet=self.quiet.offer(limit=self._quiet_limit(agreement)),
+            sampled=sampled,
+            loss=loss_columns,
+        )
 
     def _quiet_limit(self, agreement: _Agreement) -> float:
         """Return how many of the next passes are sure to be on even batches, whose gradient is torchrun's as it is."""
@@ -268,7 +274,7 @@ class Balancer:
             return source.loader.num_batches - source.schedule.num_drawn - 1
         return math.inf
 
-    def _finish(self, agreement: _Agreement, *, rebalances: bool) -> Array:
+    def _finish(self, agreement: _Agreement, *, rebalances: bool) -> Rows:
         """Return the rows of all workers, and schedule the next partition if it ``rebalances``."""
         try:
             self._check_postponed()
@@ -278,57 +284,62 @@ class Balancer:
                 self._count(agreement.batch)
                 return rows
             self._loaders.num_agreements += 1
-            if source is not None and not np.ptp(rows[:, Column.PASS]):
+            if source is not None and not np.ptp(rows["loader_pass"]):
                 self._rebalance(source, rows, agreement.loss)
-            is_steady = (
-                (rows[:, Column.STATE] == _State.BALANCED).all()
-                and rows[:, Column.IS_NEW].all()
-                and rows[:, Column.QUIET].all()
-            )
-            is_even = not (np.ptp(rows[:, Column.PASS]) or (source is not None and source.loader.is_cut))
-            self.quiet.agree(rows[:, Column.QUIET], is_steady=bool(is_steady and is_even and self.feeds))
+            is_steady = (rows["state"] == _State.BALANCED).all() and rows["is_new"].all() and rows["num_quiet"].all()
+            is_even = not (np.ptp(rows["loader_pass"]) or (source is not None and source.loader.is_cut))
+            self.quiet.agree(rows["num_quiet"], is_steady=bool(is_steady and is_even and self.feeds))
         finally:
             self._loaders.lock.release()
         return rows
 
-    def _head(self, batch: Match, *, syncs: bool) -> list[float]:
-        """Return the columns before the share."""
+    def _loader_fields(self, batch: Match) -> dict[str, float]:
+        """Return the fields of `ROW` that describe the loader of a batch."""
         source = batch.source
         active = self._loaders.take_active()
         state = _State.OTHER
         if source is None:
-            return [state, syncs, batch.size, batch.is_new, -1, 0, 0, 0, 0]
+            return {"state": state, "loader_pass": -1}
         _note_replay(batch)
         veto = source.loader.veto
         if source.loader.status is Status.UNDECIDED:
-            self._num_shared = self._num_shared + 1 if len(active) > 1 else 0 if active else self._num_shared
+            if len(active) > 1:  # several loaders have fed this backward pass
+                self._num_shared += 1
+            elif active:
+                self._num_shared = 0
             state = _State.READY if active == {source.loader} and self.may_activate else _State.OTHER
             veto = EvenReason.LOADERS if self._num_shared >= _MAX_SHARED else veto
         elif source.loader.status is Status.BALANCED:
             state = _State.BALANCED
             veto = veto if source.loader.is_reproduced else EvenReason.SAMPLER
-        position = source.schedule.number, source.schedule.num_drawn, source.order
-        return [state, syncs, batch.size, batch.is_new, *position, self._feed.proposal, _VETOES.index(veto)]
+        return {
+            "state": state,
+            "loader_pass": source.schedule.number,
+            "num_drawn": source.schedule.num_drawn,
+            "order": source.order,
+            "proposal": self._feed.proposal,
+            "obstacle": _VETOES.index(veto),
+        }
 
-    def _rebalance(self, source: LoaderPass, rows: Array, loss: LossReading) -> None:
+    def _rebalance(self, source: LoaderPass, rows: Rows, loss: LossReading) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
         loader = source.loader
-        start = int(rows[:, Column.DRAWN].max())
-        veto = _VETOES[int(rows[:, Column.VETO].max())]
-        if len(set(rows[:, Column.ORDER]) - {0}) > 1:
+        start = int(rows["num_drawn"].max())
+        veto = _VETOES[int(rows["obstacle"].max())]
+        if len(set(rows["order"]) - {0}) > 1:
             veto = EvenReason.ORDER
-        if loader.is_stream and lacks_rows(rows) and not rows[:, Column.KEPT].any():
+        if loader.is_stream and lacks_rows(rows) and not rows["kept"].any():
             veto = EvenReason.SKIPS
         if mixes_cuts(loader, rows):
             veto = EvenReason.REPLAYED
-        source.is_ending |= loader.is_stream and bool(rows[:, Column.KEPT].any() and not rows[:, Column.KEPT].all())
-        source.num_trained += bool(rows[0, Column.IS_NEW])
-        verdict = self._weighting.verdict(rows[:, Column.LOSS :])
-        if veto is None and not verdict.reason and (rows[:, Column.STATE] == _State.READY).all():
+        source.is_ending |= loader.is_stream and bool(rows["kept"].any() and not rows["kept"].all())
+        source.num_trained += bool(rows["is_new"][0])
+        verdict = self._weighting.verdict(rows["loss"])
+        if veto is None and not verdict.reason and (rows["state"] == _State.READY).all():
             veto = None if loader.global_batch else self._check(source)
             if veto is None and verdict.is_safe:
                 veto = self._activate(source, loss)
-        if veto is None and verdict.reason and loader.status is Status.UNDECIDED and rows[:, Column.SIZE].max() == 1:
+        if veto is None and verdict.reason and loader.status is Status.UNDECIDED and rows["size"].max() == 1:
             veto = EvenReason.SMALL  # with one sample, the trace cannot tell it from a statistic of the batch
         reason = verdict.reason
         if reason and self._notices.unmoved:  # its remedy may be the easier one
@@ -343,14 +354,17 @@ class Balancer:
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
             shape = LoaderSize(loader.global_batch, loader.num_batches, True)
-            partition = tuple(map(int, rows[:, Column.PROPOSAL]))
+            partition = tuple(map(int, rows["proposal"]))
             partition = self.fixed_partition or partition
             if shape == self._feed.shape:
                 source.use(partition, start=start)
                 self.is_uneven |= loader.is_cut
-            if rows[0, Column.IS_NEW] or shape != self._feed.shape:
+            if rows["is_new"][0] or shape != self._feed.shape:
                 self._feed.advance(shape)
-        (self._cut_loaders.add if loader.is_cut else self._cut_loaders.discard)(loader)
+        if loader.is_cut:
+            self._cut_loaders.add(loader)
+        else:
+            self._cut_loaders.discard(loader)
 
     def _check(self, source: LoaderPass) -> EvenReason | None:
         """Check that all workers see the same global batch of the same data. Collective over the workers."""
@@ -422,28 +436,29 @@ class Balancer:
             self._weighting.note_hidden(f"the collate_fn of the loader at {loader.site}")
         return found is Collation.COMBINED
 
-    def _send(self, row: Sequence[float]) -> tuple[Array, RequestHandle]:
+    def _send(self, **fields: Any) -> tuple[Array, RequestHandle]:
         self._has_gathered = True
-        rows = np.zeros((self._worker.num_workers, Column.LOSS + NUM_COLUMNS))
-        rows[self._worker.worker_index, : len(row)] = row
+        rows = np.zeros((self._worker.num_workers, ROW.width))
+        rows[self._worker.worker_index] = ROW.pack(**fields)
         return rows, self._worker.client.allreduce(rows.reshape(-1), everyone=True)
 
-    def _receive(self, rows: Array, handle: RequestHandle) -> Array:
+    def _receive(self, table: Array, handle: RequestHandle) -> Rows:
         with self._worker.metrics.waiting():
             self._worker.client.control.wait("the other workers to reach backward", handles=(handle,))
-        ended = rows[:, Column.STATE] == _State.ENDED
+        rows = ROW.unpack(table)
+        ended = rows["state"] == _State.ENDED
         index = self._worker.worker_index
         if ended.any() and not ended[index]:
             raise DataError(
                 f"cannot continue training on worker {index}: the script of worker {ended.argmax()} has ended; make"
                 " the same number of steps on all workers"
             )
-        if np.ptp(np.where(rows[:, Column.STATE] == _State.DRAWING, 1, 0)) and not ended.any():
+        if np.ptp(np.where(rows["state"] == _State.DRAWING, 1, 0)) and not ended.any():
             raise DataError(
                 f"cannot move rows of the stream on worker {index}: some workers draw a batch while others train, as"
                 " when a script skips batches; filter inside the dataset, or pass --heterogeneous off"
             )
-        if np.ptp(rows[:, Column.SYNCS]) and not ended.any():
+        if np.ptp(rows["syncs"]) and not ended.any():
             raise DataError(
                 f"cannot weight the loss on worker {index}: some workers are inside no_sync() and others are not;"
                 " accumulate the same number of batches on all workers, or pass --heterogeneous off"

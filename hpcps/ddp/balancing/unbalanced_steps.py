@@ -28,8 +28,8 @@ def report_even(
     shape = feed.shape
     if shape is None:
         num_steps = -(-loader.num_batches // num_batches) if loader is not None else 0
-        rows = worker.client.gather([max(1, num_samples), num_steps], "the other workers' batch sizes")
-        shape = LoaderSize(int(rows[:, 0].sum()), int(rows[:, 1].min()))
+        sizes, steps = worker.client.gather([max(1, num_samples), num_steps], "the other workers' batch sizes").T
+        shape = LoaderSize(int(sizes.sum()), int(steps.min()))
     feed.advance(shape)
 
 

@@ -172,16 +172,16 @@ class SharedState:
             if all(self._differs(each, other) for each in self._counterparts[key]):
                 names[key in self._idle] = self._slots[self._counterparts[key][0]].name
         self._latest = {}
-        flags = self._gather([bool(names[False]), bool(names[True])])
-        if flags[:, 0].any():
+        updated_differs, idle_differs = self._gather([bool(names[False]), bool(names[True])]).T
+        if updated_differs.any():
             raise DataError(
-                f"cannot balance the batches: {self._name(names[False], flags[:, 0])} was equal on all workers, and"
+                f"cannot balance the batches: {self._name(names[False], updated_differs)} was equal on all workers, and"
                 " drifts apart since their work is uneven, so its update depends on the local batch size or on the"
                 " number of micro-batches; update it once per optimizer step and from sums over all ranks, or pass"
                 " --heterogeneous off"
             )
-        if flags[:, 1].any():
-            self.drifted = self._name(names[True], flags[:, 1])
+        if idle_differs.any():
+            self.drifted = self._name(names[True], idle_differs)
 
     def _differs(self, index: int, other: Floats) -> bool:
         found = self._latest.get(index)

@@ -24,8 +24,6 @@ from hpcps.torch.trace.op_trace import untraced
 
 __all__ = ["UpdateGuard"]
 
-_SHARE, _IS_UNEVEN, _RATE, _FACTORS = range(4)
-"""Columns of a sample."""
 _FIRST_CHECKS = 8
 _CHECK_INTERVAL = 64
 """The first uneven steps are all checked, and then one in so many."""
@@ -66,15 +64,15 @@ class UpdateGuard(DriftGuard):
             return [value if math.isfinite(value) else 0.0 for value in map(float, record)]
 
     def check(self, values: Floats) -> None:
-        shares = values[:, _SHARE]
+        shares, is_uneven, rates, *factors = values.T
         if not shares.all():
             return
-        has_unequal_rates = not np.allclose(values[:, _RATE], values[0, _RATE], rtol=1e-6, atol=0)
-        if not values[:, _IS_UNEVEN].any():
+        has_unequal_rates = not np.allclose(rates, rates[0], rtol=1e-6, atol=0)
+        if not is_uneven.any():
             self._has_own_rates = has_unequal_rates
         elif has_unequal_rates and not self._has_own_rates:
             raise _error("the workers' learning rates differ since their batches are uneven")
-        elif all(_follows(values[:, column], shares) for column in (_FACTORS, _FACTORS + 1)):
+        elif all(_follows(each, shares) for each in factors[:2]):
             raise _error("the script scales the reduced gradients by the local batch size")
 
     def close(self) -> None:

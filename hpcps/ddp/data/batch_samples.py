@@ -48,8 +48,9 @@ class BatchSamples(Generic[_Label]):
             sample = sample.float()
             is_telling = (sample != sample.median()).sum() >= _MIN_UNUSUAL
             rows = ((self._table[: len(self._entries)] == sample).all(1) & is_telling).nonzero().flatten().tolist()
-        found = [self._entries[row] for row in rows if self._entries[row][1] == tensor.shape]
-        return max(found, key=lambda entry: entry[0])[2] if found else None
+        entries = (self._entries[row] for row in rows)
+        labels = {number: label for number, shape, label in entries if shape == tensor.shape}
+        return labels[max(labels)] if labels else None
 
     def _sample(self, tensor: torch.Tensor) -> torch.Tensor | None:
         numel = tensor.numel()

@@ -55,24 +55,23 @@ def agree_on_padding(
     widths = [each.width for each in batches] or [0]
     most_elems = max((each.width * len(each.indices) for each in batches), default=0)
     rows = exchange([min(elems), max(elems), min(widths), max(widths), math.gcd(*widths), most_elems])
-    lows = rows.min(axis=0)
-    highs = rows.max(axis=0)
-    is_uniform = bool(lows[0] == highs[1])
-    if not 0 < lows[2] < highs[3] or not _is_wanted(worker):
+    min_elems, max_elems, min_widths, max_widths, multiples, batch_elems = rows.T
+    is_uniform = bool(min_elems.min() == max_elems.max())
+    if not 0 < min_widths.min() < max_widths.max() or not _is_wanted(worker):
         return Padding(is_uniform)
-    multiple = math.gcd(*map(int, rows[:, 4]))
+    multiple = math.gcd(*map(int, multiples))
     with worker.metrics.waiting():
         reason, has_evidence, read_s = _judge(loader, multiple)
     step_s = min((later.began_s - each.began_s for each, later in itertools.pairwise(batches)), default=0.0)
-    rows = exchange([_REASONS.index(reason), has_evidence, read_s, step_s])
-    reason = _REASONS[int(rows[:, 0].max())] or ("" if rows[:, 1].any() else _IN_LOSS)
-    if not reason and rows[:, 2].max() > max(_FREE_READ_S, _MAX_READ_FRAC * rows[:, 3].min()):
+    reasons, evidence, reads_s, steps_s = exchange([_REASONS.index(reason), has_evidence, read_s, step_s]).T
+    reason = _REASONS[int(reasons.max())] or ("" if evidence.any() else _IN_LOSS)
+    if not reason and reads_s.max() > max(_FREE_READ_S, _MAX_READ_FRAC * steps_s.min()):
         reason = _SLOW
     if reason:
         return Padding(is_uniform, reason=reason)
     limits = worker.config.partition
     caps = [min(each or sys.maxsize, limits.max_batch_size or sys.maxsize) for each in limits.caps or [0] * len(rows)]
-    return Padding(is_uniform, LengthCut(multiple=multiple, known_elems=int(highs[5]), caps=tuple(caps)))
+    return Padding(is_uniform, LengthCut(multiple=multiple, known_elems=int(batch_elems.max()), caps=tuple(caps)))
 
 
 def _is_wanted(worker: WorkerContext) -> bool:

@@ -183,9 +183,10 @@ class LocalSteps:
             batch_frac = statistics.fmean(self._shares or [1.0]) / self._worker.num_workers
         is_carried = self._carried.is_carried
         rows = state.reduction.finish(batch_frac=batch_frac, facts=self._merger.count_arrived(), is_divided=is_carried)
+        batch_fracs, num_arrived, *_ = rows.T
         if not is_carried:
-            self._batch_frac = float(rows[:, 0].sum())
-        self._num_arrived = int(rows[:, 1].min())
+            self._batch_frac = float(batch_fracs.sum())
+        self._num_arrived = int(num_arrived.min())
         self._carried.begin(len(rows) / self._worker.num_workers / self._batch_frac if self._batch_frac else 1.0)
 
     def end_micro_batch(self) -> None:

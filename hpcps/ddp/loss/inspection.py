@@ -38,7 +38,9 @@ def leading_length(inputs: object) -> int | None:
 
 def node_counts(batch: object) -> list[int]:
     """Return the nodes of each type in PyTorch Geometric's batches of graphs, also in a tuple or a mapping."""
-    members = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, list | tuple) else [batch]
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    members = batch if isinstance(batch, list | tuple) else [batch]
     graphs = [each for each in members if hasattr(type(each), "num_graphs")]
     return [len(store["batch"]) for each in graphs for store in getattr(each, "node_stores", ()) if "batch" in store]
 

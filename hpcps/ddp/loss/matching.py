@@ -28,18 +28,15 @@ class PartMatching:
         if (table[:, :, KEY] == table[0, :, KEY]).all():
             return table
         table = table.copy()
-        groups: list[tuple[float, float, set[int]]] = []
-        """The first key of each part, its family, and the owners of all its keys."""
+        families: defaultdict[float, dict[float, set[int]]] = defaultdict(dict)
+        """By family, and by the first key of a part: the owners of all its keys."""
         unified: dict[float, float] = {}
         for facts in table.reshape(-1, table.shape[2]):
             key = facts[KEY]
             if key and key not in unified:
                 owners = self._owners[key]
-                group = next((each for each in groups if each[1] == facts[FAMILY] and owners.isdisjoint(each[2])), None)
-                if group is None:
-                    group = key, facts[FAMILY], set()
-                    groups.append(group)
-                group[2].update(owners)
-                unified[key] = group[0]
+                parts = families[facts[FAMILY]]
+                unified[key] = next((first for first, others in parts.items() if owners.isdisjoint(others)), key)
+                parts.setdefault(unified[key], set()).update(owners)
             facts[KEY] = unified.get(key, 0.0)
         return table

@@ -30,6 +30,7 @@ from hpcps.ddp.loss.matching import PartMatching
 from hpcps.ddp.loss.prediction import Prediction
 from hpcps.ddp.loss.weights import KEY, NUM_FACTS, Floats, Part, Weight
 from hpcps.ddp.notices import Notices
+from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.errors import DataError
 from hpcps.torch.intercept.patches import watch_exports
 from hpcps.torch.intercept.sites import script_site
@@ -47,9 +48,20 @@ __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
 
 _NUM_INLINE = 4
 """Parts whose facts fit into the agreement; more need a second collective."""
-_HAS_PASSED, _IN_DOUBT, _OBJECTION, _IS_LATE, _HAS_PINNED, _HAS_READ, _NUMBERS = range(7)
-_CHANGED, _HAS_NOTICES, _NUM_PARTS, _FACTS = range(7, 11)
-NUM_COLUMNS = _FACTS + _NUM_INLINE * NUM_FACTS
+_ROW = RowFormat(
+    "has_passed",
+    "in_doubt",
+    "objection",
+    "is_late",
+    "has_pinned",
+    "has_read",
+    "numbers",
+    "late_numbers",
+    "has_notices",
+    "num_parts",
+    facts=_NUM_INLINE * NUM_FACTS,
+)
+NUM_COLUMNS = _ROW.width
 _OBJECTIONS = (None, *Objection)
 
 
@@ -195,37 +207,38 @@ class LossWeighting:
         return reading
 
     def columns(self, loss: LossReading) -> list[float]:
-        """Return at most `NUM_COLUMNS` numbers."""
+        """Return this worker's `NUM_COLUMNS` numbers for the agreement."""
         trial = self._trial
         if loss.parts and not loss.facts:  # after backward
             with untraced():
                 loss.facts = weights.facts_of(loss.parts, num_samples=loss.batch.size, has_graph=False)
-        head = [
-            trial.has_passed,
-            trial.is_in_doubt,
-            _OBJECTIONS.index(trial.objection),
-            trial.has_cut_wrongly,
-            trial.has_pinned,
-            trial.has_read_statistic,
-            trial.numbers_digest,
-            self.late.numbers_digest,
-            bool(self._notices.unshared),
-            len(loss.parts),
-        ]
-        return [*head, *loss.facts[: _NUM_INLINE * NUM_FACTS]]
+        return _ROW.pack(
+            has_passed=trial.has_passed,
+            in_doubt=trial.is_in_doubt,
+            objection=_OBJECTIONS.index(trial.objection),
+            is_late=trial.has_cut_wrongly,
+            has_pinned=trial.has_pinned,
+            has_read=trial.has_read_statistic,
+            numbers=trial.numbers_digest,
+            late_numbers=self.late.numbers_digest,
+            has_notices=bool(self._notices.unshared),
+            num_parts=len(loss.parts),
+            facts=loss.facts[: _NUM_INLINE * NUM_FACTS],
+        )
 
     def verdict(self, columns: Floats) -> Verdict:
         """Judge all workers' `columns`. Collective over the workers."""
-        objection = _OBJECTIONS[int(columns[:, _OBJECTION].max())]
-        digests = columns[:, _NUMBERS]
-        if columns[:, _HAS_NOTICES].any():
+        rows = _ROW.unpack(columns)
+        objection = _OBJECTIONS[int(rows["objection"].max())]
+        digests = rows["numbers"]
+        if rows["has_notices"].any():
             self._notices.share()
-        if objection is None and self.late.compare_numbers(columns[:, _CHANGED], self._rows):
+        if objection is None and self.late.compare_numbers(rows["late_numbers"], self._rows):
             objection = Objection.LATE_NUMBER
         self._has_objected = objection is not None
         if objection is not None:
             return Verdict(False, objection.describe(self._site(objection)))
-        may_be_local = columns[:, _HAS_READ].any() and digests.all()
+        may_be_local = rows["has_read"].any() and digests.all()
         if (may_be_local or (digests.all() and np.ptp(digests))) and (place := self._local_number()) is not None:
             site = self._trial.used_numbers.sites.get(place, self._backward_site)
             if may_be_local:
@@ -237,7 +250,7 @@ class LossWeighting:
         if equal and not self._trial.compare_further():
             self._trial.doubt_statistics(equal)
             self.late.watch_numbers()
-        return Verdict(bool(columns[:, _HAS_PASSED].all()), "")
+        return Verdict(bool(rows["has_passed"].all()), "")
 
     def apply(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> list[RemovableHandle]:
         """Weight the coming backward pass, and return the hooks that do it. Collective over the workers.
@@ -245,7 +258,7 @@ class LossWeighting:
         Raises:
             DataError: the batch is uneven, and its loss does not allow that.
         """
-        found = self._weigh(loss, columns, samples=samples, shares=shares)
+        found = self._weigh(loss, _ROW.unpack(columns), samples=samples, shares=shares)
         return _scale([(part, float(weight.factors[self._worker.worker_index])) for part, weight in found])
 
     def apply_predicted(self, loss: LossReading) -> list[RemovableHandle]:
@@ -258,11 +271,12 @@ class LossWeighting:
         Raises:
             DataError: as for `apply`.
         """
+        rows = _ROW.unpack(columns)
         inputs = samples.tobytes() + shares.tobytes() + columns.tobytes()
-        if not loss.batch.is_uneven or (inputs == self._verified and columns[:, _NUM_PARTS].max() <= _NUM_INLINE):
+        if not loss.batch.is_uneven or (inputs == self._verified and rows["num_parts"].max() <= _NUM_INLINE):
             return
         self._verified = inputs
-        found = self._weigh(loss, columns, samples=samples, shares=shares)
+        found = self._weigh(loss, rows, samples=samples, shares=shares)
         used = [(self._prediction.factor(part, share=loss.batch.share), weight) for part, weight in found]
         index = self._worker.worker_index
         if any(not weights.is_close(np.array(factor), weight.factors[index]) for factor, weight in used):
@@ -313,13 +327,11 @@ class LossWeighting:
             replace(each, count=Count.DIVISOR, is_python_count=True) if each.key in counted else each for each in parts
         ]
 
-    def _weigh(
-        self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats
-    ) -> list[tuple[Part, Weight]]:
-        self._check(columns, shares=shares)
-        if columns[:, _IN_DOUBT : _OBJECTION + 1].any() and not loss.batch.is_uneven:
+    def _weigh(self, loss: LossReading, rows: Rows, *, samples: Floats, shares: Floats) -> list[tuple[Part, Weight]]:
+        self._check(rows, shares=shares)
+        if (rows["in_doubt"].any() or rows["objection"].any()) and not loss.batch.is_uneven:
             return []  # as under torchrun
-        table = self._matching.unify(self._all_facts(loss, columns))
+        table = self._matching.unify(self._all_facts(loss, rows))
         found = []
         for part, key in zip(loss.parts, table[self._worker.worker_index, :, KEY], strict=False):
             is_part = table[:, :, KEY] == key
@@ -339,7 +351,7 @@ class LossWeighting:
         else:
             self._prediction.note(found, samples=samples, shares=shares, is_uneven=loss.batch.is_uneven)
         # Workers that reduce the same loss in different ways would weight it as two losses.
-        is_matched = columns[:, _HAS_PASSED].all() or weights.have_common_part(table)
+        is_matched = rows["has_passed"].all() or weights.have_common_part(table)
         if not (is_matched and all(weight.is_known for _, weight in found)):
             if loss.batch.is_uneven:
                 raise self._too_late(Objection.UNKNOWN)
@@ -364,15 +376,15 @@ class LossWeighting:
             width = max(1, int(gather([len(row)]).max()))
             return gather([*row, *[0.0] * (width - len(row))])
 
-    def _check(self, columns: Floats, *, shares: Floats) -> None:
-        is_late = columns[:, _IS_LATE] > 0
-        objection = _OBJECTIONS[int(columns[is_late, _OBJECTION].max(initial=0))]
+    def _check(self, rows: Rows, *, shares: Floats) -> None:
+        is_late = rows["is_late"] > 0
+        objection = _OBJECTIONS[int(rows["objection"][is_late].max(initial=0))]
         if objection is Objection.GATHER:
             reason = f"a loss that is computed from them assumes equal sizes (at {self._site(objection)})"
             raise refusal(self._gather_name or "all_gather", reason)
         if objection is not None:
             raise self._too_late(objection)
-        has_pinned = columns[:, _HAS_PINNED] > 0
+        has_pinned = rows["has_pinned"] > 0
         if has_pinned.any() and not has_pinned[shares != 1].all():  # some worker has used the number as it was
             raise self._too_late(Objection.FOLLOWS)
 
@@ -386,15 +398,15 @@ class LossWeighting:
             f"{objection.describe(self._site(objection))}. Pass --heterogeneous off to keep the batches even"
         )
 
-    def _all_facts(self, loss: LossReading, columns: Floats) -> Floats:
+    def _all_facts(self, loss: LossReading, rows: Rows) -> Floats:
         """Return the facts of all parts, shape [workers, parts, NUM_FACTS]. Collective if there are many parts."""
-        width = int(columns[:, _NUM_PARTS].max()) * NUM_FACTS
-        table = columns[:, _FACTS:][:, :width]
+        width = int(rows["num_parts"].max()) * NUM_FACTS
+        table = rows["facts"][:, :width]
         if width > _NUM_INLINE * NUM_FACTS:
             row = [*loss.facts, *[0.0] * (width - len(loss.facts))]
             with self._worker.metrics.waiting():
                 table = self._worker.client.gather(row, "the other workers to reach backward")
-        return table.reshape(len(columns), width // NUM_FACTS, NUM_FACTS)
+        return table.reshape(len(rows), width // NUM_FACTS, NUM_FACTS)
 
     def _explain(self, found: Sequence[tuple[Part, Weight]]) -> None:
         if self._trial.reorders_inputs:

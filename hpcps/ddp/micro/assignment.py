@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hpcps.ddp.data.packing import Packed, Packer, Unsendable
 from hpcps.ddp.data.transfer import transfer
 from hpcps.ddp.loss.inspection import leading_length
+from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
 from hpcps.torch.device.devices import accelerator, activation_headroom
 from hpcps.torch.trace.nested import tensors_in
@@ -29,12 +30,9 @@ from hpcps.worker.context import WorkerContext
 
 __all__ = ["Dealer", "Hand", "Offers", "features_of"]
 
-_COUNT, _CLASSES, _S_PER_BYTE, _COEFFICIENTS = range(4)
-_LIMITS = _COEFFICIENTS + NUM_FEATURES
-_HEAD = _LIMITS + NUM_FEATURES
-"""Columns of the row. The caller's numbers and those of each batch follow."""
-_BYTES, _SAMPLES, _FEATURES = range(3)
-_PER_BATCH = _FEATURES + NUM_FEATURES
+_HEAD = RowFormat("count", "classes", "s_per_byte", coefficients=NUM_FEATURES, limits=NUM_FEATURES)
+"""The start of a worker's row. The caller's numbers follow, and then a `_BATCH` for each batch."""
+_BATCH = RowFormat("bytes", "samples", features=NUM_FEATURES)
 _UNLIMITED = 1e30
 _TIMED_BYTES = 1 << 18
 """A smaller transfer shows the latency, and not the bandwidth."""
@@ -63,20 +61,20 @@ class Offers:
 
     own: Sequence[Any]
     packed: list[Packed | None]
-    heads: Floats
+    heads: Rows
     extras: Floats
-    table: Floats
+    table: Rows
     owners: Ints
 
     @property
     def num_samples(self) -> int:
         """The number of samples of all workers."""
-        return int(self.table[:, _SAMPLES].sum())
+        return int(self.table["samples"].sum())
 
     @property
     def can_be_sent(self) -> bool:
         """Whether any batch can."""
-        return bool(self.table[:, _BYTES].any())
+        return bool(self.table["bytes"].any())
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,21 +127,28 @@ class Dealer:
             with self._worker.metrics.waiting():
                 accelerator(device).current_stream(device).synchronize()
         packed = [self._pack(batch) for batch in batches]
-        entries = [
-            number
-            for batch, each in zip(batches, packed, strict=True)
-            for number in (each.num_bytes if each else 0, leading_length(batch) or 1, *features_of(batch))
-        ]
-        head = [len(batches), self._packer.digest, self._s_per_byte, *self._fit.coefficients, *self._limits, *extras]
+        entries: list[float] = []
+        for batch, each in zip(batches, packed, strict=True):
+            num_bytes = each.num_bytes if each else 0
+            entries += _BATCH.pack(bytes=num_bytes, samples=leading_length(batch) or 1, features=features_of(batch))
+        head = _HEAD.pack(
+            count=len(batches),
+            classes=self._packer.digest,
+            s_per_byte=self._s_per_byte,
+            coefficients=self._fit.coefficients,
+            limits=self._limits,
+        )
+        head += extras
         rows = self._gather(head, entries)
-        counts = rows[:, _COUNT].astype(np.int64)
+        heads = _HEAD.unpack(rows[:, : _HEAD.width])
+        counts = heads["count"].astype(np.int64)
         if counts.max() > self._num_slots:
             self._num_slots = int(counts.max())
             rows = self._gather(head, entries)
-        slots = rows[:, len(head) :].reshape(len(rows), self._num_slots, _PER_BATCH)
-        table = slots[np.arange(self._num_slots) < counts[:, None]]
+        slots = rows[:, len(head) :].reshape(len(rows), self._num_slots, _BATCH.width)
+        table = _BATCH.unpack(slots[np.arange(self._num_slots) < counts[:, None]])
         owners = np.repeat(np.arange(len(rows)), counts)
-        return Offers(batches, packed, rows[:, :_HEAD], rows[:, _HEAD : len(head)], table, owners)
+        return Offers(batches, packed, heads, rows[:, _HEAD.width : len(head)], table, owners)
 
     def hand(self, offers: Offers, model: DistributedDataParallel, *, speeds: Sequence[float] = ()) -> Hand:
         """Deal the batches, and send those that move. Collective over the workers.
@@ -171,7 +176,7 @@ class Dealer:
         rows = np.concatenate([own_rows[:-1], np.flatnonzero(is_received), own_rows[-1:]])
         places = rows - np.searchsorted(offers.owners, offers.owners[rows])
         origins = list(zip(offers.owners[rows].tolist(), places.tolist(), strict=True))
-        return Hand(batches(), offers.table[rows, _SAMPLES].astype(int).tolist(), has_moved, origins)
+        return Hand(batches(), offers.table["samples"][rows].astype(int).tolist(), has_moved, origins)
 
     def send_back(self, hand: Hand, results: Sequence[list[Any]], model: DistributedDataParallel) -> dict[int, Any]:
         """Return the results of the batches that this worker has drawn, by their place. Collective over the workers.
@@ -210,7 +215,7 @@ class Dealer:
             return None
 
     def _gather(self, head: Sequence[float], entries: Sequence[float]) -> Floats:
-        width = self._num_slots * _PER_BATCH
+        width = self._num_slots * _BATCH.width
         row = [*head, *entries[:width], *[0.0] * (width - len(entries))]
         with self._worker.metrics.waiting():
             return self._worker.client.gather(row, "the other workers' micro-batches")
@@ -218,9 +223,9 @@ class Dealer:
     def _runners(self, offers: Offers, speeds: Sequence[float]) -> Ints:
         config = self._worker.config
         heads = offers.heads
-        features = offers.table[:, _FEATURES:]
-        coefficients = heads[:, _COEFFICIENTS:_LIMITS]
-        transfer_s = offers.table[:, _BYTES] * heads[:, _S_PER_BYTE].max()
+        features = offers.table["features"]
+        coefficients = heads["coefficients"]
+        transfer_s = offers.table["bytes"] * heads["s_per_byte"].max()
         is_measured = bool(coefficients.any(axis=1).all())
         if not speeds and (self._num_steps < config.capacity.settle_steps or not is_measured):
             speeds = config.capacity.prior
@@ -228,9 +233,9 @@ class Dealer:
             coefficients = np.outer(1 / np.array(speeds), [0.0, 1.0, 0.0])
             transfer_s = np.zeros(len(features))
         # With unequal counts, the workers' losses may be divided by different numbers.
-        if np.ptp(heads[:, [_COUNT, _CLASSES]], axis=0).any() or not (speeds or is_measured):
+        if np.ptp(heads["count"]) or np.ptp(heads["classes"]) or not (speeds or is_measured):
             return offers.owners
-        fits = (features[None] <= heads[:, None, _LIMITS:]).all(axis=2) & (offers.table[:, _BYTES] > 0)
+        fits = (features[None] <= heads["limits"][:, None]).all(axis=2) & (offers.table["bytes"] > 0)
         fits[:, np.cumsum(np.bincount(offers.owners)) - 1] = False
         seconds = predict(coefficients, features)
         is_own = offers.owners == np.arange(len(heads))[:, None]
@@ -245,7 +250,7 @@ class Dealer:
         """Return the bytes of the batches that this worker receives, in the order of the table."""
         index = self._worker.worker_index
         workers = range(len(offers.heads))
-        num_bytes = np.where(runners != offers.owners, offers.table[:, _BYTES], 0).astype(np.int64)
+        num_bytes = np.where(runners != offers.owners, offers.table["bytes"], 0).astype(np.int64)
         is_own = offers.owners == index
         own = [(runner, packed) for runner, packed in zip(runners[is_own], offers.packed, strict=True) if packed]
         outgoing = [[packed for runner, packed in own if runner == each != index] for each in workers]

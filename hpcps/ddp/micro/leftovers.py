@@ -161,7 +161,9 @@ class Leftovers:
             self.findings.append(Finding(Objection.GRADIENT, op.site or self._site))
 
     def _follow(self, op: Op, inputs: Sequence[View], *, index: int) -> None:
-        outputs = op.outputs if op.name in (BATCH, MODEL) else [] if op.name.startswith("<") else produced(op)
+        outputs = op.outputs
+        if op.name not in (BATCH, MODEL):
+            outputs = [] if op.name.startswith("<") else produced(op)
         is_copy = op.name == "copy" and any(view.storage in self._broadcast for view in inputs)
         if is_copy or (op.is_collective and op.name == "broadcast"):
             self._broadcast.update(view.storage for view in outputs)

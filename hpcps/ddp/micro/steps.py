@@ -28,6 +28,7 @@ from hpcps.ddp.micro.initial_check import Trial
 from hpcps.ddp.micro.late_effects import LATE, LateEffects
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.running import MicroBatch, Step
+from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.policy.dealing import Floats
@@ -41,7 +42,7 @@ _FINE_STEPS = 4
 """Accumulation steps from which whole batches balance about as well as batch sizes do."""
 _TRIAL_INTERVAL = 512
 """Steps after which the trial is repeated."""
-_OBJECTION, _IS_COMPLETE, _WANTS_TRIAL, _HAS_NOTICES, _NUM_STEPS, _SAMPLED = range(6)
+_EXTRAS = RowFormat("objection", "is_complete", "wants_trial", "has_notices", "num_steps", sampled=NUM_SAMPLED)
 _OBJECTIONS = (None, *Objection)
 
 
@@ -187,16 +188,17 @@ class WholeSteps:
         if self._session.loaders.cuts_active():
             self.object(Objection.UNEVEN)
         offers = self._dealer.offer(batches, self._extras(), device=model.device)
-        self._check_replicas(offers)
-        if offers.extras[:, _HAS_NOTICES].any():
+        extras = _EXTRAS.unpack(offers.extras)
+        self._check_replicas(extras)
+        if extras["has_notices"].any():
             self._session.notices.share()
-        self._num_steps = self._num_steps or int(offers.extras[:, _NUM_STEPS].min())
+        self._num_steps = self._num_steps or int(extras["num_steps"].min())
         state = self._session.checks.shared_state
         if self._may_move and self.has_moved and state is not None and state.drifted:
             self._stop(Finding(Objection.DRIFTS, state.drifted), offers)
         elif self._trial is not None:
-            self._judge(self._trial, offers)
-        elif self._may_move and (not self._num_dealt % _TRIAL_INTERVAL or offers.extras[:, _WANTS_TRIAL].any()):
+            self._judge(self._trial, offers, extras)
+        elif self._may_move and (not self._num_dealt % _TRIAL_INTERVAL or extras["wants_trial"].any()):
             self._effects.wants_trial = False
             self._trial = Trial(self._worker.num_workers)
         if self._shape is not None:
@@ -222,11 +224,14 @@ class WholeSteps:
             return bool(self._worker.client.gather([calls], "the other workers to end their micro-batches").all())
 
     def _extras(self) -> list[float]:
-        trial = self._trial
-        head = [0, 0] if trial is None else [_OBJECTIONS.index(trial.objection), trial.is_complete]
-        sampled = self._replicas.sample(is_uneven=self.has_moved)
-        head += [self._effects.wants_trial, bool(self._session.notices.unshared), self._steps_per_epoch()]
-        return [*head, *sampled, *[0.0] * (NUM_SAMPLED - len(sampled))]
+        return _EXTRAS.pack(
+            objection=0 if self._trial is None else _OBJECTIONS.index(self._trial.objection),
+            is_complete=self._trial is not None and self._trial.is_complete,
+            wants_trial=self._effects.wants_trial,
+            has_notices=bool(self._session.notices.unshared),
+            num_steps=self._steps_per_epoch(),
+            sampled=self._replicas.sample(is_uneven=self.has_moved),
+        )
 
     def _steps_per_epoch(self) -> int:
         """Estimate them, for the progress line, from the batches drawn since the previous step; 0 if unknown."""
@@ -234,9 +239,9 @@ class WholeSteps:
         self._num_draws += num_drawn
         return -(-self._session.loader_length // num_drawn) if num_drawn else 0
 
-    def _check_replicas(self, offers: Offers) -> None:
+    def _check_replicas(self, extras: Rows) -> None:
         try:
-            self._replicas.check_group(offers.extras[:, _SAMPLED:], self._worker.client)
+            self._replicas.check_group(extras["sampled"], self._worker.client)
         except DataError:
             raise DataError(
                 "cannot move micro-batches any longer: the workers' parameters drift apart, so the update depends on"
@@ -244,12 +249,12 @@ class WholeSteps:
                 " partition.micro_batches=off"
             ) from None
 
-    def _judge(self, trial: Trial, offers: Offers) -> None:
+    def _judge(self, trial: Trial, offers: Offers, extras: Rows) -> None:
         """End the trial if the workers' evidence allows that."""
-        finding = self._agree(trial, offers.extras[:, _OBJECTION])
+        finding = self._agree(trial, extras["objection"])
         if finding is None and not offers.can_be_sent:
             finding = Finding(Objection.UNSENDABLE, self._dealer.unsendable)
-        if finding is None and not offers.extras[:, _IS_COMPLETE].all():
+        if finding is None and not extras["is_complete"].all():
             return
         finding = finding or self._compare_constants(trial)
         self._trial = None

@@ -41,10 +41,10 @@ def join(process: ProcessState) -> Session:
         hosts = [process.hosts[rank] for rank in client.roles.workers]
         given = os.environ.get("MASTER_ADDR", "")
         is_usable = index == 0 and _is_own_address(given, is_for_others=len(set(hosts)) > 1)
-        row = [reserve_port() if index == 0 else 0, is_usable, zlib.crc32(given.encode())]
-        rows = client.gather(row, "the first worker's port")
-        port = int(rows[0, 0])
-        address = given if rows[0, 1] and rows[0, 2] == row[2] else ""
+        digest = zlib.crc32(given.encode())
+        rows = client.gather([reserve_port() if index == 0 else 0, is_usable, digest], "the first worker's port")
+        port, is_first_usable, first_digest = map(int, rows[0])
+        address = given if is_first_usable and first_digest == digest else ""
         if given and index == 0 and not is_usable:
             logger.warning("MASTER_ADDR=%s is ignored: the other workers cannot reach %s by it", given, hosts[0])
         gpus = None if job.device == "cpu" else (int(job.device.rpartition(":")[2]), len(gpu_identities()))

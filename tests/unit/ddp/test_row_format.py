@@ -1,0 +1,22 @@
+"""The named fields of the rows that workers exchange."""
+
+import numpy as np
+import pytest
+
+from hpcps.ddp.row_format import RowFormat
+
+ROW = RowFormat("size", "is_new", facts=3)
+
+
+def test_fields_are_read_by_name_from_a_part_of_a_table():
+    table = np.array([[9, *ROW.pack(facts=[2**52 + 1], size=4)], [9, *ROW.pack(is_new=True, facts=[])]])
+    rows = ROW.unpack(table[:, 1:])
+    assert rows["size"].tolist() == [4, 0]
+    assert rows["is_new"].tolist() == [0, 1]
+    assert rows["facts"].tolist() == [[2**52 + 1, 0, 0], [0, 0, 0]]
+
+
+@pytest.mark.parametrize(("fields", "said"), [({"sizes": 1}, "sizes"), ({"facts": [1, 2, 3, 4]}, "shape")])
+def test_an_unknown_field_or_a_long_vector_is_refused(fields, said):
+    with pytest.raises(ValueError, match=said):
+        ROW.pack(**fields)
