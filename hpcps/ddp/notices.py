@@ -28,14 +28,14 @@ class Notices:
 
     Attributes:
         warnings: the warnings so far.
-        unmoved: the latest notice on why whole micro-batches stay, or "".
+        not_reassigned: the latest notice on why micro-batches are not reassigned, or "".
         at_close: a warning about what this worker has found, if the script ends before all workers have checked it.
-        unshared: notices that wait for `share`.
+        unshared: notices that wait for `exchange`.
     """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.warnings: list[str] = []
-        self.unmoved = ""
+        self.not_reassigned = ""
         self.at_close = ""
         self.unshared: list[str] = []
         self._worker = worker
@@ -48,17 +48,17 @@ class Notices:
         if self._is_new(text):
             self._worker.client.report(ScriptEvent(text=text))
 
-    def say_unmoved(self, reason: str, *, may_cut: bool = True) -> None:
-        """Log why whole micro-batches stay. It is a warning only if they will not be cut instead."""
-        text = f"whole micro-batches are not moved: {reason}"
-        if may_cut:
-            self.unmoved = text
+    def say_not_reassigned(self, reason: str, *, may_split: bool = True) -> None:
+        """Log why micro-batches are not reassigned. It is a warning only if they will not be split instead."""
+        text = f"micro-batches are not reassigned to faster workers: {reason}"
+        if may_split:
+            self.not_reassigned = text
             self.say(text)
         else:
-            self.warn_even(text)
+            self.warn_unbalanced(text)
 
     def say_differs(self, layers: str) -> None:
-        """Name what makes a result depend on the cut, once batches are uneven, unless an earlier notice has."""
+        """Name what makes a result depend on the split, once batches are uneven, unless an earlier notice has."""
         start = "results are not identical to torchrun's: the model has "
         if self._withheld is not None:
             self._withheld[layers] = None
@@ -73,7 +73,7 @@ class Notices:
         elif self._is_new(text):
             self.unshared.append(text)
 
-    def share(self) -> None:
+    def exchange(self) -> None:
         """Let the first worker say what only others have found. Collective over the workers."""
         with self._worker.metrics.waiting():
             found = self._worker.client.gather_bytes(json.dumps(self.unshared).encode(), "the other workers' notices")
@@ -98,7 +98,7 @@ class Notices:
         if config.checkpoint.time_limit:
             self.say("--time-limit does not stop a DDP script, which keeps its own checkpoints; it only ends restarts")
 
-    def say_tied(self, cause: str) -> None:
+    def say_groups_wait(self, cause: str) -> None:
         """Log why the groups of hybrid mode wait for each other."""
         self.say(f"the groups wait for each other in every step, because {cause}; local steps still save their traffic")
 
@@ -110,8 +110,8 @@ class Notices:
             if is_local or self._worker.worker_index == 0:
                 logger.warning("%s", text)
 
-    def warn_even(self, text: str) -> None:
-        """Log why batches stay even. The progress line and the diagnosis repeat it."""
+    def warn_unbalanced(self, text: str) -> None:
+        """Log why batch sizes stay equal. The progress line and the diagnosis repeat it."""
         self.warn(text, key=f"even: {text}")
 
     def check_frameworks(self) -> None:

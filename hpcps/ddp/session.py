@@ -25,7 +25,7 @@ from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.balancing.balancer import Balancer
 from hpcps.ddp.balancing.switch import DATA_PARALLEL, BalancingSwitch
 from hpcps.ddp.balancing.timing import Timing
-from hpcps.ddp.balancing.unbalanced_steps import EvenSteps, report_even
+from hpcps.ddp.balancing.unbalanced_steps import UnbalancedSteps, report_unbalanced
 from hpcps.ddp.checks.state_checks import StateChecks
 from hpcps.ddp.data.kept_batches import Reuse
 from hpcps.ddp.data.loaders import Loaders, Match, Status, is_replay
@@ -62,24 +62,24 @@ class Session(LoopHooks):
     Attributes:
         job: the worker's job.
         notices: what the user is told.
-        has_moved_batches: the workers have run different numbers of micro-batches.
+        has_reassigned: the workers have run different numbers of micro-batches.
         checks: the checks of the script's state.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.has_moved_batches = False
+        self.has_reassigned = False
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
         self.notices.say_unused_settings()
         self.loaders = Loaders(worker.worker_index, min_batch_size=worker.config.partition.min_batch_size)
         self._timing = Timing(worker)
-        self._even_steps = EvenSteps(self.notices)
-        self._feed = AssignmentClient(job.loop)
+        self._unbalanced = UnbalancedSteps(self.notices)
+        self._assignments = AssignmentClient(job.loop)
         self._weighting = LossWeighting(worker, notices=self.notices, discount=self._timing.discount)
         self.loaders.on_uneven = self._weighting.expect
         self._balancer = Balancer(
-            worker, self.loaders, feed=self._feed, notices=self.notices, weighting=self._weighting
+            worker, self.loaders, assignments=self._assignments, notices=self.notices, weighting=self._weighting
         )
         self.streams = Streams(worker, self.loaders, agree=self._balancer.agree_on_draw)
         self._switch = BalancingSwitch(worker, self.notices, is_uneven=lambda: self._balancer.is_uneven)
@@ -126,7 +126,7 @@ class Session(LoopHooks):
             self.loaders.min_batch_size = max(2, self.loaders.min_batch_size)
 
     def compare_state(self, find: Callable[[], Iterable[Any]]) -> None:
-        """Check that the tensors among some objects stay equal on all workers, if they are in the even steps."""
+        """Check that the tensors among some objects stay equal on all workers, if they are in the first steps."""
         self.checks.compare_state(find)
 
     # --- a batch ---------------------------------------------------------------------------------------
@@ -142,16 +142,16 @@ class Session(LoopHooks):
         return self._balancer.fixed_partition
 
     @property
-    def has_refused_to_cut(self) -> bool:
-        """Whether the workers have agreed not to cut the loader of the latest batch."""
-        return self._batch.source is not None and self._batch.source.loader.status is Status.EVEN
+    def has_refused_to_split(self) -> bool:
+        """Whether the workers have agreed not to split the loader of the latest batch."""
+        return self._batch.source is not None and self._batch.source.loader.status is Status.UNBALANCED
 
     @property
     def loader_length(self) -> int:
         """The batches per epoch of the loader of the latest batch; 0 if unknown."""
         return 0 if self._batch.source is None else self._batch.source.loader.num_batches
 
-    def may_move_batches(self, model: DistributedDataParallel) -> bool:
+    def may_reassign(self, model: DistributedDataParallel) -> bool:
         """Return whether a step of whole micro-batches may begin for a model (``micro/``)."""
         is_wanted = self._balances and self._worker.config.partition.micro_batches and not self._is_closed
         is_possible = model in self._models.states and not (model._join_config.enable or self._models.has_sharded)
@@ -250,7 +250,6 @@ class Session(LoopHooks):
             loss = self._weighting.read(losses, gradients, self._batch)
             self._weights += self._balancer.weigh(loss, self._batch, syncs=any(state.syncs for state in waiting))
             self._batch = self._batch._replace(is_new=False)
-            self._weighting.late.before_backward()
         else:
             self.loaders.take_active()
 
@@ -291,12 +290,12 @@ class Session(LoopHooks):
         if self.loaders.has_stopped_at_uneven:  # a limit on the number of steps may explain it too
             site = self._batch.source.loader.site if self._batch.source is not None else "its loader"
             self.notices.warn(
-                f"the script has left its loop at the first uneven batch (at {site}); if it tests"
+                f"the script has left its loop at the first batch that hpcps has resized (at {site}); if it tests"
                 " the batch size, as with `if len(x) != batch_size: break`, training is incomplete: use drop_last=True,"
                 " or pass --heterogeneous off"
             )
         self.notices.close()
-        self._even_steps.close(is_balanced=self._balancer.weighs or self.has_moved_batches)
+        self._unbalanced.close(is_balanced=self._balancer.weighs or self.has_reassigned)
         self._local.close()
         self._timing.close()
         self._weighting.close()
@@ -317,19 +316,19 @@ class Session(LoopHooks):
 
     @property
     def _is_uneven(self) -> bool:
-        return self._balancer.is_uneven or self.has_moved_batches
+        return self._balancer.is_uneven or self.has_reassigned
 
     @property
     def _is_quiet(self) -> bool:
         """Whether the current batch needs neither an agreement nor a weight."""
-        return self._balancer.quiet.num_left > 0 and self._batch.share == 1
+        return self._balancer.quiet.num_left > 0 and self._batch.size_ratio == 1
 
     def _start(self, model: Model, state: ModelState, reason: str) -> None:
         """Run at a model's first training forward pass. Collective over the workers."""
         state.is_started = True
         self._local.start(model, state, needs_torch=reason)
         self._weighting.note_new_model()
-        self._balancer.may_move = self._worker.config.partition.micro_batches and not self._models.has_sharded
+        self._balancer.may_reassign = self._worker.config.partition.micro_batches and not self._models.has_sharded
         if not self._timing.num_batches:
             self.notices.check_frameworks()
             model_bytes = sum(param.nbytes for param in state.params.values())
@@ -366,13 +365,13 @@ class Session(LoopHooks):
         place = self._place
         if place is None:
             self._batch = self.loaders.match(leading_length(inputs), first_tensor(inputs))
-            self._even_steps.note_batch(self._batch)
+            self._unbalanced.note_batch(self._batch)
         else:  # the step is timed as one batch
             source = self.loaders.match(leading_length(inputs)).source if place.shape is None else None
             self._batch = Match(source, place.step_samples, self._step is not place.step)
             self._step = place.step
         self._phase = self._phase.after(Event.BATCH_BEGINS)
-        self._local.note_batch(self._batch.share)
+        self._local.note_batch(self._batch.size_ratio)
         if self._batch.is_uneven or (place is not None and place.shape is not None):
             self.notices.note_uneven()
         self._draws_at_begin = self.loaders.num_draws
@@ -394,7 +393,7 @@ class Session(LoopHooks):
     def _enter_backward(self, state: ModelState, reduction: Reduction | None) -> None:
         if self._balancer.is_uneven and not self._phase.is_weighted and self._place is None:
             raise DataError(
-                "cannot use this gradient: the batches are uneven, and the loss has no weight because hpcps has not"
+                "cannot use this gradient: batch sizes differ, and the loss has no weight because hpcps has not"
                 " seen it; call loss.backward(), or pass --heterogeneous off"
             )
         if not self._in_backward:
@@ -406,7 +405,7 @@ class Session(LoopHooks):
     def _end_compute(self) -> None:
         """Run at the end of backward, before DDP waits for its own all-reduce."""
         synced = [state for state in self._in_backward if state.syncs]
-        if self._balances and (self._place is None or self.has_moved_batches) and not synced:
+        if self._balances and (self._place is None or self.has_reassigned) and not synced:
             replicated = (state for state in self._in_backward if not self._models.has_sharded)
             params = (param for state in replicated for param in state.params.values())
             is_uneven = self._batch.is_uneven or self._place is not None
@@ -441,14 +440,16 @@ class Session(LoopHooks):
     def _end_step(self) -> None:
         num_samples = self._timing.end_step()
         self._balancer.finish_deferred()
-        self.checks.end_step(self._batch, is_uneven=self._is_uneven, has_moved=self.has_moved_batches)
+        self.checks.end_step(self._batch, is_uneven=self._is_uneven, has_reassigned=self.has_reassigned)
         loader = self._batch.source.loader if self._batch.source is not None else None
         if self._place is not None and self._place.shape is not None:
-            self._feed.advance(self._place.shape)
+            self._assignments.advance(self._place.shape)
         elif self._place is not None or not (self._uses_join or self._balancer.feeds):
             num_batches = self._timing.num_batches
-            report_even(self._worker, self._feed, loader=loader, num_samples=num_samples, num_batches=num_batches)
+            report_unbalanced(
+                self._worker, self._assignments, loader=loader, num_samples=num_samples, num_batches=num_batches
+            )
             if self._balances and self._place is None:
-                self._even_steps.explain(loader, may_move=self._balancer.may_move)
+                self._unbalanced.explain(loader, may_reassign=self._balancer.may_reassign)
         self.checks.save_gradient()
         self._local.end_step()

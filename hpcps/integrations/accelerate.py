@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from hpcps.ddp.micro.accelerate_loop import dealt_batches, needs_equal_counts, new_steps
+from hpcps.ddp.micro.accelerate_loop import assigned_batches, needs_equal_counts, new_steps
 from hpcps.ddp.micro.steps import WholeSteps
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.integrations import ddp
@@ -35,7 +35,7 @@ def check_data_parallel(accelerator: Any) -> None:
 
 
 class _MicroBatchLoader:
-    """Yields the batches of a prepared loader that are dealt to this worker. Its other attributes are that loader's."""
+    """Yields this worker's assigned batches of a prepared loader. Its other attributes are that loader's."""
 
     def __init__(self, loader: Any, steps: WholeSteps, accelerator: Accelerator) -> None:
         self.loader = loader
@@ -57,7 +57,7 @@ class _MicroBatchLoader:
         return len(self.loader)
 
     def __iter__(self) -> Iterator[Any]:
-        return dealt_batches(iter(self.loader), self.loader, self._accelerator, steps=self.steps)
+        return assigned_batches(iter(self.loader), self.loader, self._accelerator, steps=self.steps)
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
@@ -89,7 +89,7 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         session = ddp.any_session()
         if session is None or not self._micro_batches:
             return loader
-        return _MicroBatchLoader(loader, new_steps(session, loader, self, may_cut=False), self)
+        return _MicroBatchLoader(loader, new_steps(session, loader, self, may_split=False), self)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if not isinstance(dataloader, _MicroBatchLoader):

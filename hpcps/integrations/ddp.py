@@ -38,7 +38,8 @@ def _join() -> Session | None:
         and not hint.rank
         and multiprocessing.current_process().name == "MainProcess"
     ):
-        warnings.warn(f"nothing is balanced: write {hint.launcher.split()[0]} hpcps run, or hpcps launch", stacklevel=2)
+        remedy = f"start it with hpcps launch, or with {hint.launcher.split()[0]} hpcps run"
+        warnings.warn(f"hpcps does not speed this up: {remedy}", stacklevel=2)
     return None
 
 
@@ -79,7 +80,7 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
     """
     if not isinstance(model, torch.nn.Module):
         raise ConfigError(
-            f"cannot deal micro-batches for a {type(model).__name__}; write micro_batches(batches, model)"
+            f"cannot assign micro-batches for a {type(model).__name__}; write micro_batches(batches, model)"
         )
     check_model(model)
     found = ddp_of(model)

@@ -50,7 +50,7 @@ def test_fsdp_without_a_loader_runs_and_is_told_that_nothing_is_balanced(run_mpi
         "fully_shard(layers, mesh=mesh)(data[:8][0]).mean().backward()\n"
     )
     job = run_mpi.launch(3, "--ddp", run_mpi.script(text), timeout_s=120)
-    assert job.rc == 0 and "nothing is balanced: the batches do not come from a DataLoader" in job.output
+    assert job.rc == 0 and "hpcps does not speed this up: the batches do not come from a DataLoader" in job.output
 
 
 @pytest.mark.slow
@@ -72,7 +72,7 @@ def test_join_lets_ranks_make_different_numbers_of_steps(run_mpi):
         "        model(x).mean().backward()\n"
     )
     job = run_mpi.launch(3, "--ddp", run_mpi.script(text), timeout_s=120)
-    assert job.rc == 0 and "nothing is balanced: the script uses Join" in job.output
+    assert job.rc == 0 and "hpcps does not speed this up: the script uses Join" in job.output
 
 
 @pytest.mark.slow

@@ -64,5 +64,5 @@ def test_zero_stages_1_and_2(tmp_path):
 @needs_deepspeed
 def test_zero_stage_3_stays_even(tmp_path):
     output, sizes = compare(tmp_path, "train_deepspeed.py", "3")
-    assert "nothing is balanced: DeepSpeed uses ZeRO stage 3" in output
+    assert "hpcps does not speed this up: DeepSpeed uses ZeRO stage 3" in output
     assert all(first == second for first, second in sizes["stage_3"])

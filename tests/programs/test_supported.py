@@ -36,7 +36,7 @@ def test_program(program: Program, libraries: Path, verdicts: dict[str, str]) ->
     fast, slow = ours.num_samples
     is_balanced = fast >= MIN_RATIO * slow
     verdicts[program.name] = "balanced" if is_balanced else "even"
-    if program.how == "even":
+    if program.how == "nothing":
         assert ours.num_samples == theirs.num_samples, ours.output
     else:
         assert is_balanced, f"{fast} and {slow} samples\n{ours.output}"

@@ -8,7 +8,7 @@ import torch
 
 from hpcps.ddp.data.loaders import Match
 from hpcps.torch.loss.graph import read_terms
-from hpcps.torch.loss.initial_check import LossTrial
+from hpcps.torch.loss.initial_check import LossCheck
 from hpcps.torch.trace.op_trace import untraced
 
 Tensor = torch.Tensor
@@ -20,9 +20,9 @@ def try_loss(
     draw: Callable[[], tuple[Tensor, Tensor]],
     *,
     update: Callable[[], object] = lambda: None,
-) -> tuple[LossTrial, int]:
+) -> tuple[LossCheck, int]:
     """Return the ended trial, and the digest of its numbers that the workers would compare; 0 if they would not."""
-    trial = LossTrial(2, checks_terms=True, discount=lambda _: None)
+    trial = LossCheck(2, checks_terms=True, discount=lambda _: None)
     device = next(model.parameters()).device
     digest = 0
     try:

@@ -9,7 +9,7 @@ from hpcps.ddp.data.loaders import Match, ScriptLoader
 from hpcps.ddp.loss.weighting import NUM_COLUMNS
 from hpcps.ddp.row_format import RowFormat, Rows
 
-__all__ = ["ROW", "is_unpooled", "lacks_rows", "mixes_cuts"]
+__all__ = ["ROW", "is_unpooled", "lacks_rows", "mixes_splits"]
 
 ROW = RowFormat(
     "state",  # of the batch's loader
@@ -33,16 +33,16 @@ ROW = RowFormat(
 
 
 def lacks_rows(rows: Rows) -> bool:
-    """Whether the workers' batches are not the parts of one cut."""
+    """Whether the workers' batches are not the parts of one split."""
     return not np.isclose(rows["size_ratio"].mean(), 1.0)
 
 
-def mixes_cuts(loader: ScriptLoader, rows: Rows) -> bool:
-    """Whether the workers have returned to different batches after the loader's end, of which some were cut."""
+def mixes_splits(loader: ScriptLoader, rows: Rows) -> bool:
+    """Whether the workers have returned to different batches after the loader's end, of which some were split."""
     if not rows["kept"].all() or (rows["size_ratio"] == 1).all():
         return False
     is_other = rows["kept"].min() > 1 and np.ptp(rows["kept"])
-    return bool(is_other or (np.ptp(rows["size"]) and rows["size"].sum() not in loader.kept.cut_totals))
+    return bool(is_other or (np.ptp(rows["size"]) and rows["size"].sum() not in loader.kept.split_totals))
 
 
 def is_unpooled(batch: Match, rows: Rows) -> bool:
@@ -55,5 +55,5 @@ def is_unpooled(batch: Match, rows: Rows) -> bool:
     if not batch.source.loader.is_stream:
         return False
     if has_ended.all() and batch.needs_sizes:
-        return rows["size"].sum() not in batch.source.loader.kept.cut_totals or bool((rows["size_ratio"] == 1).all())
+        return rows["size"].sum() not in batch.source.loader.kept.split_totals or bool((rows["size_ratio"] == 1).all())
     return lacks_rows(rows) or bool(np.ptp(rows["size"]) and not np.ptp(rows["size_ratio"]))

@@ -4,7 +4,7 @@ Each worker contributes one row of numbers. Every decision follows from the rows
 
 Several groups must not wait for each other, so they rebalance only now and then. The rows of the backward passes
 between two partitions are *postponed*: sent at once, and checked at the next partition. That needs predicted weights.
-An even and steady job skips most agreements (``quiet_passes.py``).
+A steady job with equal batch sizes skips most agreements (``quiet_passes.py``).
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from typing import Any
 import numpy as np
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.ddp.balancing.agreement_rows import ROW, is_unpooled, lacks_rows, mixes_cuts
+from hpcps.ddp.balancing.agreement_rows import ROW, is_unpooled, lacks_rows, mixes_splits
 from hpcps.ddp.balancing.assignment_client import AssignmentClient, LoaderSize
 from hpcps.ddp.balancing.quiet_passes import QuietPasses
-from hpcps.ddp.balancing.reasons import EvenReason
+from hpcps.ddp.balancing.reasons import Obstacle
 from hpcps.ddp.checks.guards import DriftGuard, PassGuard, check_lengths
 from hpcps.ddp.data.collation import Collation, check_collation
 from hpcps.ddp.data.datasets import digest_dataset
@@ -56,7 +56,7 @@ class _State(enum.IntEnum):
     DRAWING = 4
 
 
-_VETOES = (None, *EvenReason)
+_OBSTACLES = (None, *Obstacle)
 
 
 @dataclass(slots=True)
@@ -76,10 +76,10 @@ class Balancer:
         weighs: a loader has been balanced, so every backward pass needs weights.
         is_uneven: an uneven partition has been scheduled.
         feeds: the latest batch was from a balanced loader, and has advanced the `AssignmentClient`.
-        may_activate: False while the steps must stay even for another reason than the loss.
+        may_activate: False while batch sizes must stay equal for another reason than the loss.
         replicas: notices parameters that drift apart.
         fixed_partition: proportions that replace the coordinator's proposals, for ``hpcps compare``.
-        may_move: the script's model allows whole micro-batches to run on other workers.
+        may_reassign: the script's model allows whole micro-batches to run on other workers.
         quiet: the passes without an agreement.
     """
 
@@ -88,7 +88,7 @@ class Balancer:
         worker: WorkerContext,
         loaders: Loaders,
         *,
-        feed: AssignmentClient,
+        assignments: AssignmentClient,
         notices: Notices,
         weighting: LossWeighting,
     ) -> None:
@@ -98,18 +98,18 @@ class Balancer:
         self.may_activate = True
         self.replicas = DriftGuard()
         self.fixed_partition: tuple[int, ...] = ()
-        self.may_move = True
+        self.may_reassign = True
         self.quiet = QuietPasses()
-        self._cut_loaders: weakref.WeakSet[ScriptLoader] = weakref.WeakSet()
+        self._uneven_loaders: weakref.WeakSet[ScriptLoader] = weakref.WeakSet()
         self._passes = PassGuard()
         self._worker = worker
         self._loaders = loaders
-        self._feed = feed
+        self._assignments = assignments
         self._notices = notices
         self._weighting = weighting
         self._deferred: _Agreement | None = None
         self._postponed: deque[_Agreement] = deque()
-        self._num_split = 0
+        self._num_since_regroup = 0
         """Backward passes with a balanced loader since the workers last regrouped."""
         self._num_shared = 0
         self._has_gathered = False
@@ -138,29 +138,31 @@ class Balancer:
             self._deferred = agreement
             return self._weighting.apply_predicted(loss)
         self._start(agreement)
-        if self._is_split and self._weighting.never_predicts:
-            self._notices.say_tied("the weights of its loss depend on all workers' batches, as those of tokens do")
+        if self._has_several_groups and self._weighting.never_predicts:
+            self._notices.say_groups_wait(
+                "the weights of its loss depend on all workers' batches, as those of tokens do"
+            )
         rows = self._finish(agreement, rebalances=self._is_rebalance_due(batch))
         # A mean over a count is weighted from the first batch on, so that it has one meaning in the whole run.
-        is_on_trial = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
-        if not (self.weighs or is_on_trial) or is_unpooled(batch, rows):
+        is_being_checked = batch.source is not None and _is_undecided(batch) and batch.source.loader.global_batch > 0
+        if not (self.weighs or is_being_checked) or is_unpooled(batch, rows):
             return []
-        shares = rows["size_ratio"]
-        if batch.needs_sizes and rows["kept"].all():  # each worker has only guessed how the batch was cut
-            shares = rows["size"] / rows["size"].mean()
-            loss.batch = batch._replace(is_uneven=bool(np.ptp(shares)))
-        return self._weighting.apply(loss, rows["loss"], samples=rows["size"], shares=shares)
+        size_ratios = rows["size_ratio"]
+        if batch.needs_sizes and rows["kept"].all():  # each worker has only guessed how the batch was split
+            size_ratios = rows["size"] / rows["size"].mean()
+            loss.batch = batch._replace(is_uneven=bool(np.ptp(size_ratios)))
+        return self._weighting.apply(loss, rows["loss"], samples=rows["size"], size_ratios=size_ratios)
 
     def pass_quietly(self, batch: Match) -> None:
         """Count one of the `quiet` passes."""
-        assert self._feed.shape is not None
+        assert self._assignments.shape is not None
         self.quiet.take()
         self._loaders.take_active()
         self._loaders.num_agreements += 1
         if batch.source is not None:
             batch.source.num_trained += batch.is_new
             _note_replay(batch)
-        self._feed.advance(self._feed.shape)
+        self._assignments.advance(self._assignments.shape)
 
     def start_deferred(self) -> None:
         """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
@@ -185,7 +187,7 @@ class Balancer:
     def before_regroup(self) -> None:
         """Check the postponed agreements. Collective over the workers."""
         self._check_postponed()
-        self._num_split = 0
+        self._num_since_regroup = 0
 
     def agree_on_draw(self, row: Sequence[float]) -> Array:
         """Return all workers' rows about the batch that they are drawing from a stream. Collective over the workers.
@@ -204,14 +206,14 @@ class Balancer:
                 self._weighting.last_verdict(rows["last_numbers"])
 
     @property
-    def _is_split(self) -> bool:
+    def _has_several_groups(self) -> bool:
         return len(self._worker.client.grouping.groups) > 1
 
     def _is_rebalance_due(self, batch: Match) -> bool:
-        if not self._is_split or _is_undecided(batch):
+        if not self._has_several_groups or _is_undecided(batch):
             return True
-        self._num_split += 1
-        return self._num_split % _REBALANCE_INTERVAL == 0 or self._num_split.bit_count() == 1
+        self._num_since_regroup += 1
+        return self._num_since_regroup % _REBALANCE_INTERVAL == 0 or self._num_since_regroup.bit_count() == 1
 
     def _check_postponed(self) -> None:
         while self._postponed:
@@ -235,11 +237,11 @@ class Balancer:
             batch.source.num_trained += batch.is_new
             self.feeds = loader.status is Status.BALANCED
             if self.feeds and batch.is_new:
-                self._feed.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
+                self._assignments.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
 
     def _verify(self, agreement: _Agreement, rows: Rows) -> None:
         if self.weighs and not is_unpooled(agreement.batch, rows):
-            self._weighting.verify(agreement.loss, rows["loss"], samples=rows["size"], shares=rows["size_ratio"])
+            self._weighting.verify(agreement.loss, rows["loss"], samples=rows["size"], size_ratios=rows["size_ratio"])
 
     def _start(self, agreement: _Agreement) -> None:
         """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the partition."""
@@ -252,7 +254,7 @@ class Balancer:
             **self._loader_fields(batch),
             syncs=agreement.syncs,
             size=batch.size,
-            size_ratio=batch.share,
+            size_ratio=batch.size_ratio,
             is_new=batch.is_new,
             lengths=batch.digest,
             kept=1 + batch.number if batch.reuse is Reuse.AFTER_END else 0,
@@ -262,15 +264,15 @@ class Balancer:
         )
 
     def _quiet_limit(self, agreement: _Agreement) -> float:
-        """Return how many of the next passes are sure to be on even batches, whose gradient is torchrun's as it is."""
+        """Return how many of the next passes are sure to be on equal batches, whose gradient is torchrun's as it is."""
         source = agreement.batch.source
         if source is None or not agreement.loss.is_predicted or agreement.batch.is_uneven:
             return 0
-        if self._cut_loaders or any(part.total for part in source.parts) or self._worker.config.wants_local_steps:
+        if self._uneven_loaders or any(part.total for part in source.parts) or self._worker.config.wants_local_steps:
             return 0
         if self._weighting.late.follows_rows:
             return 0
-        if source.loader.kept.cut_totals:  # after its end the script may return to those batches
+        if source.loader.kept.split_totals:  # after its end the script may return to those batches
             return source.loader.num_batches - source.schedule.num_drawn - 1
         return math.inf
 
@@ -287,8 +289,8 @@ class Balancer:
             if source is not None and not np.ptp(rows["loader_pass"]):
                 self._rebalance(source, rows, agreement.loss)
             is_steady = (rows["state"] == _State.BALANCED).all() and rows["is_new"].all() and rows["num_quiet"].all()
-            is_even = not (np.ptp(rows["loader_pass"]) or (source is not None and source.loader.is_cut))
-            self.quiet.agree(rows["num_quiet"], is_steady=bool(is_steady and is_even and self.feeds))
+            is_equal = not (np.ptp(rows["loader_pass"]) or (source is not None and source.loader.is_uneven))
+            self.quiet.agree(rows["num_quiet"], is_steady=bool(is_steady and is_equal and self.feeds))
         finally:
             self._loaders.lock.release()
         return rows
@@ -301,72 +303,73 @@ class Balancer:
         if source is None:
             return {"state": state, "loader_pass": -1}
         _note_replay(batch)
-        veto = source.loader.veto
+        obstacle = source.loader.obstacle
         if source.loader.status is Status.UNDECIDED:
             if len(active) > 1:  # several loaders have fed this backward pass
                 self._num_shared += 1
             elif active:
                 self._num_shared = 0
             state = _State.READY if active == {source.loader} and self.may_activate else _State.OTHER
-            veto = EvenReason.LOADERS if self._num_shared >= _MAX_SHARED else veto
+            obstacle = Obstacle.LOADERS if self._num_shared >= _MAX_SHARED else obstacle
         elif source.loader.status is Status.BALANCED:
             state = _State.BALANCED
-            veto = veto if source.loader.is_reproduced else EvenReason.SAMPLER
+            obstacle = obstacle if source.loader.is_reproduced else Obstacle.SAMPLER
         return {
             "state": state,
             "loader_pass": source.schedule.number,
             "num_drawn": source.schedule.num_drawn,
             "order": source.order,
-            "proposal": self._feed.proposal,
-            "obstacle": _VETOES.index(veto),
+            "proposal": self._assignments.proposal,
+            "obstacle": _OBSTACLES.index(obstacle),
         }
 
     def _rebalance(self, source: LoaderPass, rows: Rows, loss: LossReading) -> None:
         """Decide whether a loader is balanced, and schedule the proposed sizes."""
         loader = source.loader
         start = int(rows["num_drawn"].max())
-        veto = _VETOES[int(rows["obstacle"].max())]
+        obstacle = _OBSTACLES[int(rows["obstacle"].max())]
         if len(set(rows["order"]) - {0}) > 1:
-            veto = EvenReason.ORDER
+            obstacle = Obstacle.ORDER
         if loader.is_stream and lacks_rows(rows) and not rows["kept"].any():
-            veto = EvenReason.SKIPS
-        if mixes_cuts(loader, rows):
-            veto = EvenReason.REPLAYED
+            obstacle = Obstacle.SKIPS
+        if mixes_splits(loader, rows):
+            obstacle = Obstacle.REPLAYED
         source.is_ending |= loader.is_stream and bool(rows["kept"].any() and not rows["kept"].all())
         source.num_trained += bool(rows["is_new"][0])
         verdict = self._weighting.verdict(rows["loss"])
-        if veto is None and not verdict.reason and (rows["state"] == _State.READY).all():
-            veto = None if loader.global_batch else self._check(source)
-            if veto is None and verdict.is_safe:
-                veto = self._activate(source, loss)
-        if veto is None and verdict.reason and loader.status is Status.UNDECIDED and rows["size"].max() == 1:
-            veto = EvenReason.SMALL  # with one sample, the trace cannot tell it from a statistic of the batch
+        if obstacle is None and not verdict.reason and (rows["state"] == _State.READY).all():
+            obstacle = None if loader.global_batch else self._check(source)
+            if obstacle is None and verdict.is_safe:
+                obstacle = self._activate(source, loss)
+        if obstacle is None and verdict.reason and loader.status is Status.UNDECIDED and rows["size"].max() == 1:
+            obstacle = Obstacle.SMALL  # with one sample, the trace cannot tell it from a statistic of the batch
         reason = verdict.reason
-        if reason and self._notices.unmoved:  # its remedy may be the easier one
-            reason = f"{reason}. Also, {self._notices.unmoved}"
-        if veto is not None:
-            reason = f"at {loader.site}, {veto.explain(may_move=self.may_move, unmoved=self._notices.unmoved)}"
-        if reason and loader.status is not Status.EVEN:
-            loader.status = Status.EVEN
+        if reason and self._notices.not_reassigned:  # its remedy may be the easier one
+            reason = f"{reason}. Also, {self._notices.not_reassigned}"
+        if obstacle is not None:
+            cause = obstacle.explain(may_reassign=self.may_reassign, not_reassigned=self._notices.not_reassigned)
+            reason = f"at {loader.site}, {cause}"
+        if reason and loader.status is not Status.UNBALANCED:
+            loader.status = Status.UNBALANCED
             source.use((), start=start)
-            text = f"the loader of {_name(loader)} is not balanced: {reason}"
-            self._notices.warn_even(text)
+            text = f"the loader of {_name(loader)} keeps equal batch sizes: {reason}"
+            self._notices.warn_unbalanced(text)
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
             shape = LoaderSize(loader.global_batch, loader.num_batches, True)
             partition = tuple(map(int, rows["proposal"]))
             partition = self.fixed_partition or partition
-            if shape == self._feed.shape:
+            if shape == self._assignments.shape:
                 source.use(partition, start=start)
-                self.is_uneven |= loader.is_cut
-            if rows["is_new"][0] or shape != self._feed.shape:
-                self._feed.advance(shape)
-        if loader.is_cut:
-            self._cut_loaders.add(loader)
+                self.is_uneven |= loader.is_uneven
+            if rows["is_new"][0] or shape != self._assignments.shape:
+                self._assignments.advance(shape)
+        if loader.is_uneven:
+            self._uneven_loaders.add(loader)
         else:
-            self._cut_loaders.discard(loader)
+            self._uneven_loaders.discard(loader)
 
-    def _check(self, source: LoaderPass) -> EvenReason | None:
+    def _check(self, source: LoaderPass) -> Obstacle | None:
         """Check that all workers see the same global batch of the same data. Collective over the workers."""
         assert source.first is not None
         if (row_form := getattr(source.first, "row_form", None)) is not None:
@@ -374,11 +377,11 @@ class Balancer:
             source.loader.global_batch = int(counts.sum())
             is_small = counts.max() <= self._loaders.min_batch_size
             found = {
-                EvenReason.NO_ROWS: not forms.all(),
-                EvenReason.SMALL: is_small,
-                EvenReason.SHAPES: np.ptp(forms) or np.ptp(counts),
+                Obstacle.NO_ROWS: not forms.all(),
+                Obstacle.SMALL: is_small,
+                Obstacle.SHAPES: np.ptp(forms) or np.ptp(counts),
             }
-            return next((veto for veto, holds in found.items() if holds), None)
+            return next((obstacle for obstacle, holds in found.items() if holds), None)
         loader = source.loader
         pooled = [index for part in source.first.parts or () for index in part]
         if self._digest[0] is not loader.dataset:
@@ -393,34 +396,34 @@ class Balancer:
         loader.num_batches = int(num_batches.min())
         loader.ends_unequally = bool(np.ptp(num_batches))
         ignores_rank = len(set(map(repr, source.first.parts or ()))) == 1  # it has chosen its samples in __init__
-        vetoes = {
-            EvenReason.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
-            EvenReason.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
-            EvenReason.ORDER: np.ptp(orders),
-            EvenReason.SMALL: len(pooled) <= self._loaders.min_batch_size * self._worker.num_workers,
+        obstacles = {
+            Obstacle.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
+            Obstacle.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
+            Obstacle.ORDER: np.ptp(orders),
+            Obstacle.SMALL: len(pooled) <= self._loaders.min_batch_size * self._worker.num_workers,
         }
-        return next((veto for veto, holds in vetoes.items() if holds), None)
+        return next((obstacle for obstacle, holds in obstacles.items() if holds), None)
 
-    def _activate(self, source: LoaderPass, loss: LossReading) -> EvenReason | None:
+    def _activate(self, source: LoaderPass, loss: LossReading) -> Obstacle | None:
         """Begin to balance a loader, or return the reason against it. Collective over the workers."""
         assert source.first is not None
         loader = source.loader
         padding = agree_on_padding(self._worker, loader, exchange=self._exchange)
         loader.observed.clear()
         loader.is_uniform = padding.is_uniform
-        loader.by_length = padding.cut
-        if not (padding.is_uniform or padding.cut) and len(set(map(len, source.first.parts or ()))) > 1:
-            return EvenReason.VARIES
+        loader.by_length = padding.split
+        if not (padding.is_uniform or padding.split) and len(set(map(len, source.first.parts or ()))) > 1:
+            return Obstacle.VARIES
         if self._combines_samples(loader, source.first.parts or []):
-            return EvenReason.COLLATES
+            return Obstacle.COLLATES
         loader.status = Status.BALANCED
         self.weighs = True
         self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
         self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
-        if padding.cut is not None:
-            self._notices.say("the batches are padded, and are cut by length as well as speed")
+        if padding.split is not None:
+            self._notices.say("the batches are padded, and are split by length as well as speed")
         elif padding.reason:
-            self._notices.say(f"the batches are padded, but are not cut by length: {padding.reason}")
+            self._notices.say(f"the batches are padded, but are not split by length: {padding.reason}")
         return None
 
     def _combines_samples(self, loader: ScriptLoader, parts: list[list[Any]]) -> bool:
@@ -455,8 +458,8 @@ class Balancer:
             )
         if np.ptp(np.where(rows["state"] == _State.DRAWING, 1, 0)) and not ended.any():
             raise DataError(
-                f"cannot move rows of the stream on worker {index}: some workers draw a batch while others train, as"
-                " when a script skips batches; filter inside the dataset, or pass --heterogeneous off"
+                f"cannot balance the iterable dataset on worker {index}: some workers draw a batch while others train,"
+                " as when a script skips batches; filter inside the dataset, or pass --heterogeneous off"
             )
         if np.ptp(rows["syncs"]) and not ended.any():
             raise DataError(
@@ -477,7 +480,7 @@ def _is_undecided(batch: Match) -> bool:
 def _note_replay(batch: Match) -> None:
     if batch.source is not None and batch.reuse is Reuse.REPLAY:
         loader = batch.source.loader
-        loader.veto = loader.veto or (EvenReason.REPLAYED if loader.kept.cut_totals else EvenReason.REPLAYS)
+        loader.obstacle = loader.obstacle or (Obstacle.REPLAYED if loader.kept.split_totals else Obstacle.REPLAYS)
 
 
 def _name(loader: ScriptLoader) -> str:

@@ -1,4 +1,4 @@
-"""Lets the workers of an even and steady job skip most agreements, which cost short steps several percent.
+"""Lets the workers of a steady, equally split job skip most agreements, which cost short steps several percent.
 
 Timing and the reports to the coordinator continue, so a worker that becomes slow is found as soon as ever. Its relief
 waits for the next agreement. The workers fix the number of quiet passes together, and none ends them alone.

@@ -50,7 +50,7 @@ class BalancingSwitch:
             raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
         if self.is_on:
             self.is_on = False
-            self._notices.warn_even(f"nothing is balanced: {reason} (at {script_site()}); {remedy}")
+            self._notices.warn_unbalanced(f"hpcps does not speed this up: {reason} (at {script_site()}); {remedy}")
 
     def note_backward(self) -> None:
         """Run before a backward pass. One without a model stops nothing: it may be a memory probe on one rank."""
@@ -58,7 +58,9 @@ class BalancingSwitch:
             return
         reason = "the script trains without DistributedDataParallel, fully_shard or ZeRO, as with FSDP1 or a pipeline"
         if self.is_on and not self._num_unwrapped:
-            self._notices.warn_even(f"nothing is balanced while {reason} (at {script_site()}); {DATA_PARALLEL}")
+            self._notices.warn_unbalanced(
+                f"hpcps does not speed this up while {reason} (at {script_site()}); {DATA_PARALLEL}"
+            )
         self._num_unwrapped += 1
         capacity = self._worker.config.capacity
         if capacity.purpose.stops_script and self._num_unwrapped > capacity.settle_steps:
@@ -67,4 +69,6 @@ class BalancingSwitch:
     def close(self) -> None:
         """Run when the script has ended."""
         if not self.has_model and self._worker.num_workers > 1 and not (self._notices.warnings or self._num_unwrapped):
-            self._notices.warn_even("nothing was balanced: the script made no DDP, FSDP2 or ZeRO model in this process")
+            self._notices.warn_unbalanced(
+                "hpcps did not speed this up: the script made no DDP, FSDP2 or ZeRO model in this process"
+            )

@@ -47,8 +47,8 @@ class Timing:
         self._num_elems = 0
         # A probe needs absolute times, and training needs their ratios.
         self._pools_width = worker.num_workers > 1 and not worker.config.capacity.purpose.needs_exact_times
-        self._even_size = 0
-        self._last_even_size = 0
+        self._equal_size = 0
+        self._last_equal_size = 0
         self._computed_s = 0.0
         self._clock: DeviceClock | None = None
         self._stream: object = None
@@ -89,14 +89,14 @@ class Timing:
             return
         self.num_batches += 1
         self._step_samples += size
-        even_size = (self._even_size or size) if micro_batch else round(size / batch.share)
-        self._even_size = max(even_size, self._last_even_size)  # the last batch of an epoch may be short
-        self._last_even_size = even_size
+        equal_size = (self._equal_size or size) if micro_batch else round(size / batch.size_ratio)
+        self._equal_size = max(equal_size, self._last_equal_size)  # the last batch of an epoch may be short
+        self._last_equal_size = equal_size
         self._metrics.micro_batch = micro_batch
         self._metrics.record_batch()
         self._metrics.cuts_by_length = batch.source is not None and batch.source.loader.by_length is not None
         self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
-        self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._even_size)
+        self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._equal_size)
 
     def begin_forward(self, *, uses_join: bool) -> None:
         """Run last before a training forward pass."""

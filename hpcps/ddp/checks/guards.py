@@ -2,7 +2,7 @@
 
 Balancing is correct only if the script does the same with a batch of any size. Each guard watches for one symptom of
 the contrary: skipped batches, unequal numbers of backward passes, or replicas that drift apart. The guards sample, so
-they find a symptom only some steps later. By then steps differ from torchrun's, so a return to even batches would hide
+they find a symptom only some steps later. By then steps differ from torchrun's, so a return to equal sizes would hide
 a wrong result.
 """
 
@@ -21,7 +21,7 @@ __all__ = ["NUM_SAMPLED", "DriftGuard", "PassGuard", "SkipGuard", "check_lengths
 
 NUM_SAMPLED = 8
 """Parameter elements that the workers compare."""
-_REMEDY = "pass --heterogeneous off to keep the batches even"
+_REMEDY = "pass --heterogeneous off to keep equal batch sizes"
 _SKIP_SLACK = 4
 """Uneven batches that a script may skip for reasons of its own before it has trained on one."""
 _MAX_LEAD = 3
@@ -37,12 +37,12 @@ def check_lengths(digests: Floats) -> None:
     """Compare all workers' ``Match.digest``.
 
     Raises:
-        DataError: they have cut the same global batch by different lengths, so their parts do not fit together.
+        DataError: they have split the same global batch by different lengths, so their parts do not fit together.
     """
     distinct = set(map(int, digests))
     if len({each >> 32 for each in distinct}) < len(distinct):
         raise DataError(
-            "cannot cut the batches by length any longer: the workers have read different lengths for the same global"
+            "cannot split the batches by length any longer: the workers have read different lengths for the same global"
             f" batch; give them the same dataset and the same shuffle, or {_REMEDY}"
         )
 
@@ -62,45 +62,45 @@ class SkipGuard:
         """Whether a forward pass has taken an uneven batch."""
         return any(self._has_used.values())
 
-    def note_draw(self, share: float) -> None:
-        """Count an uneven batch, of ``share`` times the even size.
+    def note_draw(self, size_ratio: float) -> None:
+        """Count an uneven batch, of ``size_ratio`` times the equal size.
 
         Raises:
             DataError: more such batches were drawn without a forward pass than the script prefetches.
         """
-        self._num_unused += self._is_untried(share)
+        self._num_unused += self._is_untried(size_ratio)
         self._check(self._num_unused, limit=2 * self._lookahead + _SKIP_SLACK)
 
-    def note_drop(self, share: float) -> None:
+    def note_drop(self, size_ratio: float) -> None:
         """Count an uneven batch that the script has passed over.
 
         Raises:
-            DataError: it has trained only on even batches between several such batches.
+            DataError: it has trained only on equal batches between several such batches.
         """
-        self._num_dropped += self._is_untried(share)
+        self._num_dropped += self._is_untried(size_ratio)
         self._check(self._num_dropped, limit=_SKIP_SLACK)
 
-    def note_forward(self, share: float = 1.0, *, num_prefetched: int = 0) -> None:
+    def note_forward(self, size_ratio: float = 1.0, *, num_prefetched: int = 0) -> None:
         """Record a forward pass, with or without gradients."""
         self._num_unused = 0
         self._lookahead = max(self._lookahead, num_prefetched + 1)
-        if share != 1:
-            self._has_used[share > 1] = True
+        if size_ratio != 1:
+            self._has_used[size_ratio > 1] = True
 
     def close(self) -> None:
         """Raise `DataError` if the script has ended after it skipped such batches."""
         self._check(self._num_unused, limit=self._lookahead + 1)
 
-    def _is_untried(self, share: float) -> bool:
-        return share != 1 and not self._has_used[share > 1]
+    def _is_untried(self, size_ratio: float) -> bool:
+        return size_ratio != 1 and not self._has_used[size_ratio > 1]
 
     def _check(self, num_skipped: int, *, limit: int) -> None:
         if num_skipped > limit:
             self._num_unused = 0
             self._num_dropped = 0
             raise DataError(
-                f"cannot balance the batches: the script has drawn {num_skipped} uneven batches and trained on none, as"
-                f" with `if len(x) != batch_size: continue`; use drop_last=True instead, or {_REMEDY}"
+                f"cannot balance the batches: the script has drawn {num_skipped} resized batches and trained on none,"
+                f" as with `if len(x) != batch_size: continue`; use drop_last=True instead, or {_REMEDY}"
             )
 
 
@@ -171,7 +171,7 @@ class DriftGuard:
         """Compare all workers' `sample`, shape [workers, NUM_SAMPLED].
 
         Raises:
-            DataError: they were equal on even batches, and have moved apart.
+            DataError: they were equal on equal batches, and have moved apart.
         """
         if not values.any() or not np.isfinite(values).all():
             return
@@ -182,7 +182,7 @@ class DriftGuard:
             self._were_equal = bool(np.ptp(values, axis=0).max() <= rounding)
         elif np.ptp(values - last, axis=0).max() > rounding + _DRIFT_FRAC * np.abs(values - last).max():
             raise DataError(
-                "cannot balance the batches: the workers' parameters drift apart since their batches are uneven, so the"
+                "cannot balance the batches: the workers' parameters drift apart since their batch sizes differ, so the"
                 " update depends on the local batch size, as with a learning rate that counts len(batch); count the"
                 f" loader's batch_size instead, or {_REMEDY}"
             )

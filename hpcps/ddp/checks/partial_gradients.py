@@ -1,6 +1,7 @@
 """Notices a script that changes its gradient between the backward passes of a step, as by clipping after each.
 
-Until the reduction, a worker's gradient is that of its own samples. With another cut the script would clip another sum.
+Until the reduction, a worker's gradient is that of its own samples. With another split the script would clip another
+sum.
 """
 
 from __future__ import annotations

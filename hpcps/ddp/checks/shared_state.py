@@ -1,15 +1,15 @@
 """The backstop of balancing: state that is equal on all ranks under torchrun must stay equal.
 
-It does not matter whether batches are cut or moved, nor what the analyses of the script have concluded. The state is
-every tensor of the process that is the same on all workers after the even steps, up to rounding: parameters, buffers,
-optimizer state, averages and teachers. Workers find their counterparts by value.
+It does not matter whether batches are split or reassigned, nor what the analyses of the script have concluded. The
+state is every tensor of the process that is the same on all workers after the first steps, up to rounding: parameters,
+buffers, optimizer state, averages and teachers. Workers find their counterparts by value.
 
     first update    makes the optimizer's state; then the tensors are collected (``tensor_slots.py``)
     second update   shows which of them change; then the workers agree on those that are equal
     uneven steps    they compare them after 1, 2, 4, 8 and then every 16 steps
 
 A tensor that changed alike on all workers is certainly replicated, so its drift ends the job. One that was *idle* may
-be updated only now and then, or may be meant to differ later. Its drift therefore only stops micro-batches from moving.
+be updated only now and then, or may be meant to differ later. Its drift therefore only stops the reassignment.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _LAST_CHECK = 64
 _DRIFT_FRAC = 0.05
 """The difference between workers, beyond rounding and as a fraction of a tensor's own change, that is a drift."""
 _MAX_DELAY_STEPS = 24
-"""Steps for which cutting waits for two updates. A loss scaler may skip the first 16."""
+"""Steps for which splitting waits for two updates. A loss scaler may skip the first 16."""
 _MAX_SEARCH_STEPS = 256
 _NUM_PROBES = 4
 """Trained parameters that show an update."""
@@ -50,7 +50,7 @@ class SharedState:
         find: returns the tensors, modules and optimizers to look at.
 
     Attributes:
-        drifted: the name of an idle tensor that has begun to differ since micro-batches move, or "". All workers agree.
+        drifted: the name of an idle tensor that has begun to differ since a reassignment, or "". All workers agree.
     """
 
     def __init__(self, worker: WorkerContext, find: Callable[[], Iterable[Any]]) -> None:
@@ -61,7 +61,7 @@ class SharedState:
         self._counterparts: dict[int, list[int]] | None = None
         """By each of the first worker's slots that is equal everywhere: this worker's slots with the same values."""
         self._idle: set[int] = set()
-        """Those of its keys that have not changed in the even steps."""
+        """Those of its keys that have not changed in the first steps."""
         self._due: list[int] = []
         """Those that the current step compares."""
         self._latest: dict[int, Fingerprint | None] = {}
@@ -75,8 +75,8 @@ class SharedState:
         self._has_begun = False
 
     @property
-    def may_cut(self) -> bool:
-        """Whether the even steps that this worker needs are over."""
+    def may_split(self) -> bool:
+        """Whether the first steps that this worker needs are over."""
         return self._num_updates >= 2 or self._num_steps >= _MAX_DELAY_STEPS or not self._may_update
 
     def begin_forward(self, trained: Iterable[torch.Tensor]) -> None:
@@ -101,7 +101,7 @@ class SharedState:
             self._before_backward = [slot.read() for slot in self._slots]
             self._is_in_backward = True
 
-    def end_step(self, *, is_uneven: bool, has_moved: bool) -> None:
+    def end_step(self, *, is_uneven: bool, has_reassigned: bool) -> None:
         """Run after that pass. Collective over the workers.
 
         Raises:
@@ -121,7 +121,7 @@ class SharedState:
         self._due = []
         count = self._num_uneven
         if count and (count.bit_count() == 1 or not count % _CHECK_INTERVAL):
-            is_due = {False: count <= _LAST_CHECK, True: has_moved and not self.drifted}
+            is_due = {False: count <= _LAST_CHECK, True: has_reassigned and not self.drifted}
             self._due = [key for key in self._counterparts or () if is_due[key in self._idle]]
 
     def _is_updated(self, trained: Iterable[torch.Tensor]) -> bool:
@@ -176,8 +176,8 @@ class SharedState:
         if updated_differs.any():
             raise DataError(
                 f"cannot balance the batches: {self._name(names[False], updated_differs)} was equal on all workers, and"
-                " drifts apart since their work is uneven, so its update depends on the local batch size or on the"
-                " number of micro-batches; update it once per optimizer step and from sums over all ranks, or pass"
+                " drifts apart since faster workers get more work, so its update depends on the local batch size or on"
+                " the number of micro-batches; update it once per optimizer step and from sums over all ranks, or pass"
                 " --heterogeneous off"
             )
         if idle_differs.any():

@@ -8,7 +8,7 @@ from typing import Any
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.ddp.balancing.balancer import Balancer
-from hpcps.ddp.balancing.reasons import EvenReason
+from hpcps.ddp.balancing.reasons import Obstacle
 from hpcps.ddp.balancing.switch import BalancingSwitch
 from hpcps.ddp.checks.guards import DriftGuard
 from hpcps.ddp.checks.partial_gradients import PartialGradients
@@ -103,17 +103,17 @@ class StateChecks:
         if self.shared_state is not None and syncs:
             self.shared_state.begin_backward()
         if self.partial_gradients.is_changed and batch.source is not None:
-            batch.source.loader.veto = EvenReason.PARTIAL
-        # hpcps compare undoes the updates that `may_cut` waits for, and compares the replicas itself.
-        self._balancer.may_activate = self._compares or self.shared_state is None or self.shared_state.may_cut
+            batch.source.loader.obstacle = Obstacle.PARTIAL
+        # hpcps compare undoes the updates that `may_split` waits for, and compares the replicas itself.
+        self._balancer.may_activate = self._compares or self.shared_state is None or self.shared_state.may_split
 
-    def end_step(self, batch: Match, *, is_uneven: bool, has_moved: bool) -> None:
+    def end_step(self, batch: Match, *, is_uneven: bool, has_reassigned: bool) -> None:
         """Run when the gradient has been reduced. Collective over the workers."""
-        if self.partial_gradients.end_step() and not has_moved:  # the script may end before the next agreement
-            text = f"the latest gradient may differ from torchrun's: {EvenReason.PARTIAL.value}"
+        if self.partial_gradients.end_step() and not has_reassigned:  # the script may end before the next agreement
+            text = f"the latest gradient may differ from torchrun's: {Obstacle.PARTIAL.value}"
             self._notices.warn(text, is_local=True)
         if self.shared_state is not None:
-            self.shared_state.end_step(is_uneven=is_uneven, has_moved=has_moved)
+            self.shared_state.end_step(is_uneven=is_uneven, has_reassigned=has_reassigned)
         if self._update_guard is not None:
             self._update_guard.note_gradients(batch)
 

@@ -64,15 +64,15 @@ class UpdateGuard(DriftGuard):
             return [value if math.isfinite(value) else 0.0 for value in map(float, record)]
 
     def check(self, values: Floats) -> None:
-        shares, is_uneven, rates, *factors = values.T
-        if not shares.all():
+        size_ratios, is_uneven, rates, *factors = values.T
+        if not size_ratios.all():
             return
         has_unequal_rates = not np.allclose(rates, rates[0], rtol=1e-6, atol=0)
         if not is_uneven.any():
             self._has_own_rates = has_unequal_rates
         elif has_unequal_rates and not self._has_own_rates:
-            raise _error("the workers' learning rates differ since their batches are uneven")
-        elif all(_follows(each, shares) for each in factors[:2]):
+            raise _error("the workers' learning rates differ since their batch sizes do")
+        elif all(_follows(each, size_ratios) for each in factors[:2]):
             raise _error("the script scales the reduced gradients by the local batch size")
 
     def close(self) -> None:
@@ -92,7 +92,7 @@ class UpdateGuard(DriftGuard):
             with untraced():
                 rate = sum(group.get("lr") or 0.0 for group in optimizer.param_groups[:1])
                 factors = [now / before for now, before in zip(_magnitudes(model), reduced, strict=False)]
-            self._record = [batch.share, batch.is_uneven, rate, *factors]
+            self._record = [batch.size_ratio, batch.is_uneven, rate, *factors]
 
 
 def _magnitudes(model: ShardedModel) -> list[torch.Tensor]:
@@ -101,17 +101,17 @@ def _magnitudes(model: ShardedModel) -> list[torch.Tensor]:
         return [each.detach().flatten()[:_NUM_ELEMS].abs().float().sum() for each in model.gradient_shards()]
 
 
-def _follows(factors: Floats, shares: Floats) -> bool:
+def _follows(factors: Floats, size_ratios: Floats) -> bool:
     """Whether the known factors are proportional to the batch sizes, or to their inverses."""
-    shares = shares[factors > 0]
+    size_ratios = size_ratios[factors > 0]
     factors = factors[factors > 0]
-    if not len(shares) or np.ptp(shares) < _MIN_SPREAD_FRAC * shares.max():
+    if not len(size_ratios) or np.ptp(size_ratios) < _MIN_SPREAD_FRAC * size_ratios.max():
         return False
-    return any(np.ptp(each) <= _ROUNDING_FRAC * each.max() for each in (factors * shares, factors / shares))
+    return any(np.ptp(each) <= _ROUNDING_FRAC * each.max() for each in (factors * size_ratios, factors / size_ratios))
 
 
 def _error(cause: str) -> DataError:
     return DataError(
         f"cannot balance the batches: {cause}, so each shard of the model gets another update; count the loader's"
-        " batch_size instead of len(batch), or pass --heterogeneous off to keep the batches even"
+        " batch_size instead of len(batch), or pass --heterogeneous off to keep equal batch sizes"
     )

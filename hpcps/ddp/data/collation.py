@@ -146,7 +146,7 @@ def _has_rows(whole: torch.Tensor, part: torch.Tensor, count: int) -> bool:
 
 
 def _is_cropped(whole: torch.Tensor, part: torch.Tensor, count: int) -> bool:
-    """Whether the samples are cut to the length of the shortest."""
+    """Whether the samples are truncated to the length of the shortest."""
     return _has_rows(whole, part, count) and any(part.size(dim) > whole.size(dim) for dim in range(whole.dim()))
 
 

@@ -1,6 +1,6 @@
 """Recognizes a batch that a script has kept and trains on again, as with ``itertools.cycle`` or a replay buffer.
 
-Such a batch keeps the weight of its cut. That gives torchrun's gradient if all workers return to the same batch. A
+Such a batch keeps the weight of its split. That gives torchrun's gradient if all workers return to the same batch. A
 script that chooses among earlier samples on each rank needs torchrun's batches, so its loader is not balanced.
 """
 
@@ -39,23 +39,23 @@ class Record(NamedTuple):
 
     number: int
     size: int
-    share: float
+    size_ratio: float
 
 
 class KeptBatches:
     """The earlier batches of one loader. It holds none of their tensors.
 
     Attributes:
-        shares: the latest share of each local size.
-        cut_totals: the global sizes of the batches that were cut.
-        has_further_passes: the script makes several passes per batch, as the even batches have shown.
+        size_ratios: the latest size ratio of each local size.
+        split_totals: the global sizes of the batches that were split.
+        has_further_passes: the script makes several passes per batch, as the equal batches have shown.
     """
 
     def __init__(self) -> None:
-        self.shares: dict[int, float] = {}
-        self.cut_totals: set[int] = set()
+        self.size_ratios: dict[int, float] = {}
+        self.split_totals: set[int] = set()
         self.has_further_passes = False
-        self._even_sizes: set[int] = set()
+        self._equal_sizes: set[int] = set()
         self._num_trained = 0
         self._by_memory: weakref.WeakKeyDictionary[Any, dict[int, Record]] = weakref.WeakKeyDictionary()
         self._by_shape: dict[torch.Size, Record] = {}
@@ -65,18 +65,18 @@ class KeptBatches:
 
     @property
     def is_ambiguous(self) -> bool:
-        """Whether a local size may have had several shares, because global batches differ in size."""
-        return bool(self.cut_totals) and len(self._even_sizes) > 1
+        """Whether a local size may have had several size ratios, because global batches differ in size."""
+        return bool(self.split_totals) and len(self._equal_sizes) > 1
 
-    def note_drawn(self, size: int, share: float, *, total: int) -> None:
-        """Record a batch of this worker; ``total`` is the size of the global batch if that was cut, and else 0."""
-        self.shares[size] = share
-        self._even_sizes.add(round(size / share) if total else size)
+    def note_drawn(self, size: int, size_ratio: float, *, total: int) -> None:
+        """Record a batch of this worker; ``total`` is the size of the global batch if that was split, and else 0."""
+        self.size_ratios[size] = size_ratio
+        self._equal_sizes.add(round(size / size_ratio) if total else size)
         if total:
-            self.cut_totals.add(total)
+            self.split_totals.add(total)
 
-    def note_trained(self, first: torch.Tensor | None, *, size: int, share: float, compares: bool) -> None:
-        """Record the first input of the first pass on a batch, and its rows if the workers' batches are still even."""
+    def note_trained(self, first: torch.Tensor | None, *, size: int, size_ratio: float, compares: bool) -> None:
+        """Record the first input of the first pass on a batch, and its rows if the workers' batches are still equal."""
         self._num_trained += 1
         self._earlier_rows |= self._latest_rows
         self._latest_rows = set()
@@ -86,9 +86,9 @@ class KeptBatches:
             return
         if compares and self._num_trained <= _NUM_COMPARED_BATCHES and len(first) == size:
             self._latest_rows = set(_rows(first))
-        record = Record(self._num_trained, size, share)
+        record = Record(self._num_trained, size, size_ratio)
         self._by_memory.setdefault(first.untyped_storage(), {})[int(first.storage_offset())] = record
-        if share:  # the copy of an even batch has torchrun's samples
+        if size_ratio:  # the copy of an equal batch has torchrun's samples
             self._by_values.add(first, record)
         if len(first) != size and len(self._by_shape) < _MAX_SHAPES:
             self._by_shape[first.shape] = record._replace(number=0)

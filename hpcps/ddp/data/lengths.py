@@ -1,4 +1,4 @@
-"""Cuts a global batch of padded samples by length and speed. All workers compute the same cut without communication.
+"""Splits a global batch of padded samples by length and speed. All workers compute it alike, without communication.
 
 A local batch costs its rows times its longest row. So the samples are sorted by length, and each worker takes a run of
 them whose cost is in proportion to its speed. A bisection on the step time finds the runs. Only two orders of the
@@ -11,16 +11,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-__all__ = ["LengthCut"]
+__all__ = ["LengthSplit"]
 
 _NUM_BISECTIONS = 20
 _MIN_GAIN_FRAC = 0.05
-"""Workers of equal speed keep torchrun's batches unless a cut shortens the step by this much."""
+"""Workers of equal speed keep torchrun's batches unless a split shortens the step by this much."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LengthCut:
-    """The rules of the cut for one loader.
+class LengthSplit:
+    """The rules of the split for one loader.
 
     Args:
         multiple: the loader pads to multiples of it.
@@ -38,7 +38,7 @@ class LengthCut:
         """Return each worker's positions in the pooled batch; None if nothing fits, or equal workers gain nothing.
 
         A worker gets at most the rows that came with its longest one under torchrun, or else ``known_elems``.
-        Both limits grow by the ratio of its size in the partition, which respects its memory, to the even size.
+        Both limits grow by the ratio of its size in the partition, which respects its memory, to the equal size.
 
         Args:
             lengths: the lengths of the samples in each of torchrun's batches.
@@ -57,15 +57,15 @@ class LengthCut:
         if not found:
             return None
         time, runs = min(found, key=lambda each: each[0])
-        even_time = max(len(part) * max(part, default=0) for part in padded) / speeds[0]
-        if len(set(speeds)) == 1 and time > (1 - _MIN_GAIN_FRAC) * even_time:
+        equal_time = max(len(part) * max(part, default=0) for part in padded) / speeds[0]
+        if len(set(speeds)) == 1 and time > (1 - _MIN_GAIN_FRAC) * equal_time:
             return None
         return [sorted(order[runs[worker]]) for worker in range(len(partition))]
 
 
 @dataclass(frozen=True, slots=True)
 class _Search:
-    """Runs of sorted samples. ``samples`` has the length of each, and the rows that fit with it at the even size."""
+    """Runs of sorted samples. ``samples`` has the length of each, and the rows that fit with it at the equal size."""
 
     samples: Sequence[tuple[int, int]]
     speeds: Sequence[int]
@@ -93,9 +93,9 @@ class _Search:
         start = 0
         total_speed = sum(self.speeds)
         for place, worker in enumerate(workers, 1):
-            length, even_rows = self.samples[start]
+            length, equal_rows = self.samples[start]
             speed = self.speeds[worker]
-            room = max(even_rows, even_rows * speed * len(workers) // total_speed)
+            room = max(equal_rows, equal_rows * speed * len(workers) // total_speed)
             spare = len(self.samples) - start - self.least * (len(workers) - place)
             num_rows = min(int(time * speed / length), room, self.caps[worker], spare)
             if num_rows < self.least:

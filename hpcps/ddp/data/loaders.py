@@ -1,7 +1,7 @@
-"""Cuts the batches of a DDP script's loaders by the agreed partition, and finds the batch that a forward pass is for.
+"""Splits the batches of a DDP script's loaders by the agreed partition, and finds the batch that a forward pass is for.
 
 A *partition* is the local batch size of every worker. It starts at a batch number that no worker has prefetched yet, so
-all cut each batch alike without communication. A loader stays even until it is known to feed training.
+all split each batch alike without communication. A loader keeps equal sizes until it is known to feed training.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 
-from hpcps.ddp.balancing.reasons import EvenReason
+from hpcps.ddp.balancing.reasons import Obstacle
 from hpcps.ddp.checks.guards import SkipGuard
 from hpcps.ddp.data.datasets import sample_length
 from hpcps.ddp.data.kept_batches import KeptBatches, Reuse
-from hpcps.ddp.data.lengths import LengthCut
+from hpcps.ddp.data.lengths import LengthSplit
 from hpcps.ddp.data.replay import GlobalBatch, RankEpoch
 from hpcps.ddp.loss.inspection import node_counts
 from hpcps.torch.data.sampler import scaled_part
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.trace.padding_check import ObservedBatch
 
-__all__ = ["Loaders", "Match", "Part", "LoaderPass", "Schedule", "ScriptLoader", "Status", "cut", "is_replay"]
+__all__ = ["Loaders", "Match", "Part", "LoaderPass", "Schedule", "ScriptLoader", "Status", "local_slice", "is_replay"]
 
 _NUM_PASSES = 4
 """Recent passes among which a forward pass is matched."""
 _ROOM_FOR_TWO = 4
-"""From this even batch size on every worker gets at least two samples: ``squeeze()`` drops a dimension of one."""
-_EVEN = 0.0
-"""Stands for the share of a batch that was not cut."""
+"""From this equal batch size on every worker gets at least two samples: ``squeeze()`` drops a dimension of one."""
+_EQUAL = 0.0
+"""Stands for the size ratio of a batch that was not split."""
 _NUM_PENDING = 4096
 """Unmatched batches that are kept per pass: more than any prefetch depth or accumulation window."""
 _NUM_OBSERVED = 4
@@ -48,7 +48,7 @@ class Status(enum.Enum):
 
     UNDECIDED = enum.auto()
     BALANCED = enum.auto()
-    EVEN = enum.auto()
+    UNBALANCED = enum.auto()
 
 
 class Drawn(Protocol):
@@ -60,7 +60,7 @@ class Drawn(Protocol):
     def is_reproduced(self) -> bool: ...
 
 
-def cut(partition: Sequence[int], worker: int, *, total: int, least: int) -> slice | None:
+def local_slice(partition: Sequence[int], worker: int, *, total: int, least: int) -> slice | None:
     """Return a worker's part of ``total`` samples in a partition's proportions; None if not all can get ``least``."""
     spare = [max(0, count - least) for count in partition]
     num_spare = total - least * len(partition)
@@ -78,18 +78,18 @@ class ScriptLoader:
         loaders: all of this worker.
         dataset: the loader's.
         child_context: how a child process that reads the dataset is started.
-        collate: returns its ``collate_fn``; None if rows move after that has run.
+        collate: returns its ``collate_fn``; None if rows are sent after that has run.
         num_batches: batches per epoch; 0 if unknown.
         global_batch: samples of its first global batch, once the workers have compared their loaders; 0 before.
-        partition: the local batch sizes for the passes that begin from now on; empty: even.
+        partition: the local batch sizes for the passes that begin from now on; empty: equal.
         is_reproduced: all replays of its sampler have reproduced this worker's own batches.
         is_batch_first: the first dimension of the model's input has always been the local batch size.
         has_repeats: two forward passes have followed each other without a draw.
         num_delivered: batches that the script has received and no forward pass has taken; None if unknown.
         observed: its first training batches, until the workers have judged them (``padding.py``).
         is_uniform: all their samples have had the same number of input elements.
-        by_length: the rules if its batches are cut by length as well as speed.
-        veto: a reason to keep it even that this worker has found.
+        by_length: the rules if its batches are split by length as well as speed.
+        obstacle: a reason to keep equal batch sizes that this worker has found.
         node_counts: the node counts of its latest batches, if they are graphs.
         kept: its earlier batches.
         ends_unequally: the workers have different numbers of batches.
@@ -112,8 +112,8 @@ class ScriptLoader:
         self.num_delivered: int | None = None
         self.observed: list[ObservedBatch] = []
         self.is_uniform = False
-        self.veto: EvenReason | None = None
-        self.by_length: LengthCut | None = None
+        self.obstacle: Obstacle | None = None
+        self.by_length: LengthSplit | None = None
         self.node_counts: deque[int] = deque(maxlen=_NUM_NODE_COUNTS)
         self.kept = KeptBatches()
         self.ends_unequally = False
@@ -122,7 +122,7 @@ class ScriptLoader:
         self._schedule = Schedule(-1, ())
 
     @property
-    def is_cut(self) -> bool:
+    def is_uneven(self) -> bool:
         """Whether its partition gives other batches than torchrun's."""
         return len(set(self.partition)) > 1 or (bool(self.partition) and self.by_length is not None)
 
@@ -150,7 +150,7 @@ class ScriptLoader:
         return self.observed[-1] if self.observed[-1].indices is batch.indices else None
 
     def begin_pass(self) -> LoaderPass:
-        """Return a new pass, which stays even under ``torch.no_grad()``."""
+        """Return a new pass, which keeps equal sizes under ``torch.no_grad()``."""
         if not torch.is_grad_enabled():
             return LoaderPass(self, Schedule(-1, ()))
         self.num_delivered = self.num_delivered or None  # a wrapper of the sampler may hide this pass's deliveries
@@ -191,10 +191,10 @@ class Part(NamedTuple):
     """This worker's part of a global batch; see `Match`."""
 
     indices: Sequence[Any]
-    share: float = _EVEN
+    size_ratio: float = _EQUAL
     digest: int = 0
     total: int = 0
-    """The size of the global batch, if that was cut."""
+    """The size of the global batch, if that was split."""
 
 
 class LoaderPass:
@@ -202,7 +202,7 @@ class LoaderPass:
 
     Attributes:
         first: its first batch.
-        order: a digest of its first global batch that was cut unevenly; 0 before that.
+        order: a digest of its first global batch that was split unevenly; 0 before that.
         pending: the local sizes of the batches that no forward pass has been matched to.
         parts: the batches that no forward pass has been matched to.
         num_trained: its batches on which the workers have agreed.
@@ -236,19 +236,19 @@ class Match(NamedTuple):
         source: the pass that drew it, if any.
         size: the local batch size.
         is_new: False for a further forward pass on the same batch.
-        share: the size divided by the mean size of all workers.
-        is_uneven: the batch was cut by a partition. All workers agree on this, also one whose share is 1.
+        size_ratio: the size divided by the mean size of all workers.
+        is_uneven: the batch was split by a partition. All workers agree on this, also one whose ratio is 1.
         indices: the dataset indices of its samples, if it is new and its pass is known.
         digest: a digest of its number, above 32 bits, and of the lengths in its global batch; 0 unless they were read.
         reuse: whether it has earlier samples.
         number: with `Reuse.AFTER_END`, the `Record.number` of the kept batch, if that is known.
-        needs_sizes: the share is a guess, or another worker may run a dummy batch, so no weight may be predicted.
+        needs_sizes: the size ratio is a guess, or another worker may run a dummy batch, so no weight may be predicted.
     """
 
     source: LoaderPass | None
     size: int
     is_new: bool
-    share: float = 1.0
+    size_ratio: float = 1.0
     is_uneven: bool = False
     indices: Sequence[Any] = ()
     digest: int = 0
@@ -265,7 +265,7 @@ class Loaders:
         lock: hold it from reading `Schedule.num_drawn` until the partition is scheduled; scripts may prefetch in a
             thread.
         skips: notices uneven batches that are never trained on.
-        on_uneven: is told the size and the share of each uneven batch that is drawn.
+        on_uneven: is told the size and the size ratio of each uneven batch that is drawn.
         min_batch_size: no worker gets fewer samples.
         num_agreements: the number of the workers' agreements so far (``balancer.py``).
         num_draws: batches that were read with gradients enabled.
@@ -273,7 +273,7 @@ class Loaders:
 
     def __init__(self, worker: int, *, min_batch_size: int) -> None:
         self.skips = SkipGuard()
-        self.on_uneven: Callable[[int, float], None] = lambda size, share: None
+        self.on_uneven: Callable[[int, float], None] = lambda size, size_ratio: None
         self.lock = threading.RLock()
         self.min_batch_size = max(1, min_batch_size)
         self.num_draws = self.num_agreements = self._matched_draws = 0
@@ -305,19 +305,19 @@ class Loaders:
     def note_part(self, source: LoaderPass, part: Part) -> None:
         """Record a batch that has been drawn with gradients enabled."""
         self.num_draws += 1
-        if part.share != _EVEN:
-            self.on_uneven(len(part.indices), part.share)
+        if part.size_ratio != _EQUAL:
+            self.on_uneven(len(part.indices), part.size_ratio)
         self._active.add(source.loader)
-        self.skips.note_draw(part.share or 1.0)
+        self.skips.note_draw(part.size_ratio or 1.0)
         source.pending.append(len(part.indices))
         source.parts.append(part)
-        source.loader.kept.note_drawn(len(part.indices), part.share, total=part.total)
+        source.loader.kept.note_drawn(len(part.indices), part.size_ratio, total=part.total)
         if source in self._recent:
             self._recent.remove(source)
         self._recent.append(source)
 
     def least_size(self, global_batch: int, num_workers: int) -> int:
-        """Return the smallest local batch size of a cut."""
+        """Return the smallest local batch size of a split."""
         return max(self.min_batch_size, 1 + (global_batch >= _ROOM_FOR_TWO * num_workers))
 
     @property
@@ -327,7 +327,7 @@ class Loaders:
         if source is None or self.skips.has_used_any:
             return False
         received = itertools.islice(source.parts, source.loader.num_delivered or 0)
-        return any(part.share not in (_EVEN, 1.0) for part in received)
+        return any(part.size_ratio not in (_EQUAL, 1.0) for part in received)
 
     def take_active(self) -> set[ScriptLoader]:
         """Return the loaders that have been read with gradients enabled since the last call."""
@@ -336,9 +336,9 @@ class Loaders:
             self._active = set()
         return active
 
-    def cuts_active(self) -> bool:
+    def splits_active(self) -> bool:
         """Return whether a loader that `take_active` returns has an uneven partition."""
-        return any(loader.is_cut for loader in self.take_active())
+        return any(loader.is_uneven for loader in self.take_active())
 
     def match(self, leading: int | None, first: torch.Tensor | None = None) -> Match:
         """Find the batch of a training forward pass whose ``first`` input has this length.
@@ -353,11 +353,11 @@ class Loaders:
             else:
                 self._last = self._take(source, leading, last, first)
                 self._last = self._last._replace(needs_sizes=self._last.needs_sizes or source.is_ending)
-            if self._last.share != _EVEN:
+            if self._last.size_ratio != _EQUAL:
                 self._last = self._last._replace(is_uneven=source is not None)
             else:
-                self._last = self._last._replace(share=1.0)
-            self.skips.note_forward(self._last.share, num_prefetched=len(source.pending) if source else 0)
+                self._last = self._last._replace(size_ratio=1.0)
+            self.skips.note_forward(self._last.size_ratio, num_prefetched=len(source.pending) if source else 0)
             self._matched_draws = self.num_draws
             return self._last
 
@@ -390,9 +390,9 @@ class Loaders:
         may_be_new = bool(source.pending) and loader.num_delivered != 0
         if loader.is_batch_first and may_be_new and leading in source.pending:
             while source.pending[0] != leading:
-                self.skips.note_drop(self._pop(source).share or 1.0)
+                self.skips.note_drop(self._pop(source).size_ratio or 1.0)
             return _first_pass(loader, self._pop(source), first)
-        is_known_size = loader.is_batch_first and leading in loader.kept.shares
+        is_known_size = loader.is_batch_first and leading in loader.kept.size_ratios
         if not may_be_new or (loader.has_repeats and is_known_size):
             return _later_pass(source, leading if is_known_size else None, last, first)
         found = _first_pass(loader, self._pop(source), first)  # it is time-major, or has several views of each sample
@@ -404,7 +404,7 @@ class Loaders:
         if loader.num_delivered:
             loader.num_delivered -= 1
         part = source.parts.popleft()
-        return Match(source, source.pending.popleft(), True, part.share, indices=part.indices, digest=part.digest)
+        return Match(source, source.pending.popleft(), True, part.size_ratio, indices=part.indices, digest=part.digest)
 
     def _part(self, source: LoaderPass, batch: GlobalBatch, index: int) -> Part:
         loader = source.loader
@@ -427,10 +427,10 @@ class Loaders:
                 own = [pooled[each] for each in positions[self.worker]]
         # A sampler that varies the number of samples may do so to fill the memory.
         if not own and len(set(partition)) > 1 and (loader.is_uniform or len(set(map(len, parts))) == 1):
-            own = pooled[cut(partition, self.worker, total=len(pooled), least=least) or slice(0)]
+            own = pooled[local_slice(partition, self.worker, total=len(pooled), least=least) or slice(0)]
         if not (own or (pooled and by_length is not None)):
             return Part(batch.own)
-        own = own or batch.own  # it counts as cut like its neighbors, from which `match` may not tell it apart
+        own = own or batch.own  # it counts as split like its neighbors, from which `match` may not tell it apart
         return Part(own, len(own) * len(partition) / len(pooled), digest, len(pooled))
 
 
@@ -441,7 +441,7 @@ def is_replay(batch: Match, first: torch.Tensor | None) -> bool:
     loader = batch.source.loader
     if loader.kept.is_earlier(first):
         return True
-    loader.kept.has_further_passes |= not loader.kept.cut_totals
+    loader.kept.has_further_passes |= not loader.kept.split_totals
     return loader.is_batch_first and not loader.kept.has_further_passes and not _follows_size(first, batch)
 
 
@@ -453,7 +453,7 @@ def _follows_size(first: torch.Tensor, batch: Match) -> bool:
 def _first_pass(loader: ScriptLoader, batch: Match, first: torch.Tensor | None) -> Match:
     """Record a new batch, to which the script may have appended earlier samples."""
     is_even = loader.status is Status.UNDECIDED
-    loader.kept.note_trained(first, size=batch.size, share=batch.share, compares=is_even)
+    loader.kept.note_trained(first, size=batch.size, size_ratio=batch.size_ratio, compares=is_even)
     if first is None or len(first) <= batch.size:
         return batch
     has_grown = loader.is_batch_first and not is_even and not _follows_size(first, batch)
@@ -465,13 +465,13 @@ def _first_pass(loader: ScriptLoader, batch: Match, first: torch.Tensor | None) 
 def _later_pass(source: LoaderPass, size: int | None, last: Match, first: torch.Tensor | None) -> Match:
     """Return the batch of a pass that has taken no new one. ``size`` is its length if the loader has had that size."""
     kept = source.loader.kept
-    found = Match(source, last.size, False, last.share if last.is_uneven else _EVEN)
+    found = Match(source, last.size, False, last.size_ratio if last.is_uneven else _EQUAL)
     if size is not None and (size != last.size or last.source is not source):
-        found = Match(source, size, size != last.size, kept.shares[size])
+        found = Match(source, size, size != last.size, kept.size_ratios[size])
     record = kept.recall(first)
     is_after_end = source.is_exhausted and not source.pending
     if record is not None and (size == record.size or (is_after_end and not source.loader.is_batch_first)):
-        found = Match(source, record.size, record.size != last.size, record.share)
+        found = Match(source, record.size, record.size != last.size, record.size_ratio)
     if is_after_end:
         needs_sizes = kept.is_ambiguous and not source.loader.is_stream  # a stream's sizes are known to no other worker
         return found._replace(reuse=Reuse.AFTER_END, number=record.number if record else 0, needs_sizes=needs_sizes)

@@ -1,8 +1,9 @@
-"""The workers' agreement on whether a loader's batches are cut by length (``lengths.py``), from its first batches.
+"""The workers' agreement on whether a loader's batches are split by length (``lengths.py``), from its first batches.
 
-A cut by length changes how far each sample is padded, so it is safe only if the loss ignores the padding. The workers
+A split by length changes how far each sample is padded, so it is safe only if the loss ignores the padding. The workers
 look for that in the gradients of their first batches (`ObservedBatch`), and pool the evidence. The lengths must also be
-readable from the dataset quickly and without side effects. One worker's objection keeps the cut by speed alone for all.
+readable from the dataset quickly and without side effects. One worker's objection keeps the split by speed alone for
+all.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from hpcps.ddp.data.datasets import probe_lengths
-from hpcps.ddp.data.lengths import LengthCut
+from hpcps.ddp.data.lengths import LengthSplit
 from hpcps.ddp.data.loaders import ScriptLoader
 from hpcps.torch.trace.padding_check import ObservedBatch
 from hpcps.worker.client import Array
@@ -27,7 +28,7 @@ _FREE_READ_S = 1e-3
 """Every worker reads each global batch for its lengths. That may take this much of a step, or this long."""
 _UNREADABLE = "reading a sample draws random numbers or changes the dataset"
 _NO_LENGTH = "the samples do not show their lengths before they are collated"
-_IN_LOSS = "the loss is not shown to ignore the padding, which must be masked and follow each sample"
+_IN_LOSS = "hpcps cannot confirm that the loss ignores the padding, which must be masked and follow each sample"
 _SLOW = "reading each global batch for its lengths would take too long"
 _REASONS = ("", _SLOW, _IN_LOSS, _NO_LENGTH, _UNREADABLE)
 
@@ -37,12 +38,12 @@ class Padding(NamedTuple):
 
     Args:
         is_uniform: all samples have had the same number of input elements.
-        cut: None if the batches are cut by speed alone.
+        split: None if the batches are split by speed alone.
         reason: why that is so although they are padded.
     """
 
     is_uniform: bool
-    cut: LengthCut | None = None
+    split: LengthSplit | None = None
     reason: str = ""
 
 
@@ -71,7 +72,7 @@ def agree_on_padding(
         return Padding(is_uniform, reason=reason)
     limits = worker.config.partition
     caps = [min(each or sys.maxsize, limits.max_batch_size or sys.maxsize) for each in limits.caps or [0] * len(rows)]
-    return Padding(is_uniform, LengthCut(multiple=multiple, known_elems=int(batch_elems.max()), caps=tuple(caps)))
+    return Padding(is_uniform, LengthSplit(multiple=multiple, known_elems=int(batch_elems.max()), caps=tuple(caps)))
 
 
 def _is_wanted(worker: WorkerContext) -> bool:
@@ -82,7 +83,7 @@ def _is_wanted(worker: WorkerContext) -> bool:
 
 
 def _judge(loader: ScriptLoader, multiple: int) -> tuple[str, bool, float]:
-    """Return a reason against the cut, whether some padding was seen to be ignored, and the time to read a batch."""
+    """Return a reason against the split, whether some padding was seen to be ignored, and the time to read a batch."""
     batches = loader.observed
     if all(each.extents() is None for each in batches):
         return "", False, 0.0

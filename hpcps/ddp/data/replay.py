@@ -1,10 +1,10 @@
 """Recovers torchrun's global batches from one rank's batch sampler, by replaying copies of it as the other ranks.
 
-Balancing cuts each global batch anew, but a script's sampler yields only the part of its own rank. Replaying the other
-ranks locally gives the whole batch without communication. The script's own sampler advances exactly as it would under
-torchrun, and only its state is saved and restored. The copies run only when a batch is cut. Together they hold about
-one index per sample, whatever the number of ranks. A sampler is not balanced if it cannot be copied, or if its copy
-does not reproduce this rank's own part.
+Balancing splits each global batch anew, but a script's sampler yields only the part of its own rank. Replaying the
+other ranks locally gives the whole batch without communication. The script's own sampler advances exactly as it would
+under torchrun, and only its state is saved and restored. The copies run only when a batch is split. Together they hold
+about one index per sample, whatever the number of ranks. A sampler is not balanced if it cannot be copied, or if its
+copy does not reproduce this rank's own part.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class _Replay:
         self.rank = self._holders[0].rank
         self.is_usable = True
         self.loaded: tuple[States, object] | None = None
-        self._shares = [type(each.sampler).__name__ for each in self._holders] == ["BatchSamplerShard"]
+        self._size_ratios = [type(each.sampler).__name__ for each in self._holders] == ["BatchSamplerShard"]
         self._dataset = dataset
         self._random_at_iter = read_random()
         self._random_at_draw = self._random_at_iter
@@ -202,7 +202,10 @@ class _Replay:
         except (TypeError, NotImplementedError):
             return []
         num_samples = len(self._dataset) if isinstance(self._dataset, Sized) else 0
-        if self._shares or num_batches * self._first_size * self._holders[0].world_size > _MAX_RECORDED * num_samples:
+        if (
+            self._size_ratios
+            or num_batches * self._first_size * self._holders[0].world_size > _MAX_RECORDED * num_samples
+        ):
             return []
         self._num_recorded = num_batches
         outside = read_random()
@@ -229,7 +232,7 @@ class _Replay:
         return [part for part in parts if part is not None]
 
     def _copies(self) -> Iterator[Batches]:
-        return copies_for_ranks(self._start, self._dataset, shares=self._shares)
+        return copies_for_ranks(self._start, self._dataset, shares=self._size_ratios)
 
     def _begin(self, twin: Batches) -> Iterator[list[Any]]:
         """Run a copy up to its first batch. Samplers shuffle until then, possibly with the global generators."""

@@ -10,7 +10,7 @@ import torch
 
 from hpcps.ddp.data.packing import Unsendable, assemble, contents
 
-__all__ = ["describe_rows", "join_rows", "surplus_moves", "take_rows"]
+__all__ = ["describe_rows", "join_rows", "surplus_transfers", "take_rows"]
 
 _PLAIN = (bool, int, float, str, bytes, type(None))
 
@@ -40,8 +40,8 @@ def join_rows(batches: Sequence[Any], *, num_rows: int) -> Any:
     return _combine(batches, num_rows, _concatenate)
 
 
-def surplus_moves(have: Sequence[int], want: Sequence[int]) -> Iterator[tuple[int, int, slice]]:
-    """Yield the sender, the receiver and the sender's rows of each move. A sender keeps its first rows."""
+def surplus_transfers(have: Sequence[int], want: Sequence[int]) -> Iterator[tuple[int, int, slice]]:
+    """Yield the sender, the receiver and the sender's rows of each transfer. A sender keeps its first rows."""
     lacking = [max(0, wanted - own) for own, wanted in zip(have, want, strict=True)]
     for sender, start in enumerate(want):
         for receiver, most in enumerate(lacking):

@@ -66,7 +66,7 @@ def copies_for_ranks(batches: Batches, dataset: object, *, shares: bool) -> Iter
     Args:
         batches: has `rank_holders`.
         dataset: is not copied.
-        shares: the only rank holder deals out the batches of its ``batch_sampler``, which then runs once for all.
+        shares: the only rank holder distributes the batches of its ``batch_sampler``, which then runs once for all.
     """
     holder = rank_holders(batches)[0]
     inner = holder.sampler.batch_sampler if shares else None

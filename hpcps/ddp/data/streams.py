@@ -1,4 +1,4 @@
-"""Cuts the batches of a loader without a sampler, such as that of an iterable dataset, by moving rows.
+"""Splits the batches of a loader without a sampler, such as that of an iterable dataset, by sending rows.
 
 Every worker draws its batch as under torchrun. Under an uneven partition each draw is then a collective, in which
 slower workers send their last rows to faster ones. Only a stream that all workers read at a model's first step is
@@ -21,10 +21,10 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from hpcps.ddp.balancing.reasons import EvenReason
-from hpcps.ddp.data.loaders import LoaderPass, Loaders, Match, Part, Schedule, ScriptLoader, Status, cut
+from hpcps.ddp.balancing.reasons import Obstacle
+from hpcps.ddp.data.loaders import LoaderPass, Loaders, Match, Part, Schedule, ScriptLoader, Status, local_slice
 from hpcps.ddp.data.packing import Packer, Unsendable
-from hpcps.ddp.data.rows import describe_rows, join_rows, surplus_moves, take_rows
+from hpcps.ddp.data.rows import describe_rows, join_rows, surplus_transfers, take_rows
 from hpcps.ddp.data.transfer import transfer
 from hpcps.ddp.loss.inspection import first_tensor, leading_length
 from hpcps.torch.device.devices import accelerator
@@ -49,7 +49,7 @@ class _Route(NamedTuple):
     device: torch.device
 
     def wait_for_device(self) -> None:
-        """Finish the last step if rows move through the device. The transfer would wait for it, and seem slow."""
+        """Finish the last step if rows are sent through the device. The transfer would wait for it, and seem slow."""
         if self.device.type != "cpu" and torch.device("cpu") not in self.group._device_types:
             accelerator(self.device).current_stream(self.device).synchronize()
 
@@ -68,7 +68,7 @@ class StreamLoader(ScriptLoader):
         self.recent: deque[list[torch.Tensor]] = deque(maxlen=_NUM_RECENT)
 
     def begin_pass(self) -> LoaderPass:
-        """Return a new pass. It is even until the workers agree on a batch of it, because one may read it alone."""
+        """Return a new pass. Its sizes are equal until the workers agree on a batch of it: one may read it alone."""
         return LoaderPass(self, Schedule(self.loaders.num_agreements, ()))
 
     def observe(self, inputs: object, batch: Match) -> None:
@@ -78,7 +78,7 @@ class StreamLoader(ScriptLoader):
             with untraced():
                 own = _sample(first)
                 if not any(_is_alike(own, each) for samples in self.recent for each in samples):
-                    self.veto = self.veto or EvenReason.REBATCHED
+                    self.obstacle = self.obstacle or Obstacle.REBATCHED
 
 
 class _FirstBatch(NamedTuple):
@@ -142,7 +142,7 @@ class RowPass:
         self._index = 0
         self._num_replaced = 0
         """Trained batches that a draw has followed."""
-        self._moved_s = 0.0
+        self._transfer_s = 0.0
         self._net_gains_s: list[float] = []
 
     def follow(self) -> None:
@@ -178,10 +178,10 @@ class RowPass:
         finally:
             streams.is_drawing = False
         with untraced():
-            return self._cut(batch)
+            return self._split(batch)
 
     def _next_partition(self) -> tuple[int, ...]:
-        """Return the partition of the next batch; empty if it is even."""
+        """Return the partition of the next batch; empty for equal sizes."""
         self._index += 1
         if self._num_replaced == self._source.num_trained:
             return ()
@@ -189,12 +189,12 @@ class RowPass:
         partition = self.loader.partition
         return partition if len(set(partition)) > 1 and not self._source.is_ending else ()
 
-    def _cut(self, batch: Any) -> Any:
+    def _split(self, batch: Any) -> Any:
         streams = self._streams
         num_rows = leading_length(batch) or 0
         part = Part(range(num_rows))
         if partition := self._next_partition():
-            batch, part = self._move(batch, num_rows, partition)
+            batch, part = self._send_rows(batch, num_rows, partition)
         if self.loader.status is Status.UNDECIDED and (self._is_followed or self._index <= _NUM_RECENT):
             self._source.first = self._source.first or _FirstBatch((num_rows, self._form(batch, num_rows)))
             self.loader.recent.append([_sample(each) for each in tensors_in(batch)])
@@ -213,7 +213,7 @@ class RowPass:
         except Unsendable:
             return 0
 
-    def _move(self, batch: Any, num_rows: int, partition: tuple[int, ...]) -> tuple[Any, Part]:
+    def _send_rows(self, batch: Any, num_rows: int, partition: tuple[int, ...]) -> tuple[Any, Part]:
         streams = self._streams
         index = streams.worker.worker_index
         assert streams.route is not None
@@ -222,14 +222,17 @@ class RowPass:
         self._source.is_ending = not counts.all()
         have = [int(each) for each in counts]
         least = streams.loaders.least_size(sum(have), len(partition))
-        cuts = [cut(partition, worker, total=sum(have), least=least) or slice(0, 0) for worker in range(len(partition))]
-        want = [each.stop - each.start for each in cuts]
+        splits = [
+            local_slice(partition, worker, total=sum(have), least=least) or slice(0, 0)
+            for worker in range(len(partition))
+        ]
+        want = [each.stop - each.start for each in splits]
         # An epoch's last batches are short, and torchrun's mean of unequal batches is not the pooled one.
         if np.ptp(counts) or np.ptp(forms) or not forms.all() or not all(want):
             return batch, Part(range(num_rows))
         began_s = time.monotonic()
         outgoing: list[list[Any]] = [[] for _ in partition]
-        for sender, receiver, rows in surplus_moves(have, want):
+        for sender, receiver, rows in surplus_transfers(have, want):
             if sender == index:
                 outgoing[receiver].append(self._packer.pack(take_rows(batch, rows, num_rows=num_rows)))
         with streams.worker.metrics.waiting():
@@ -239,18 +242,18 @@ class RowPass:
             batch = join_rows([batch, *parts], num_rows=num_rows)
         else:
             batch = take_rows(batch, slice(want[index]), num_rows=num_rows)
-        self._judge_gain(began_s, least_share=min(want) / num_rows)
+        self._judge_gain(began_s, least_ratio=min(want) / num_rows)
         return batch, Part(range(want[index]), want[index] / num_rows, total=sum(have))
 
-    def _judge_gain(self, began_s: float, *, least_share: float) -> None:
-        """With even batches, the slowest worker would take at most ``1 / least_share`` times as long."""
-        last_s = self._moved_s
-        self._moved_s = time.monotonic()
+    def _judge_gain(self, began_s: float, *, least_ratio: float) -> None:
+        """With equal batches, the slowest worker would take at most ``1 / least_ratio`` times as long."""
+        last_s = self._transfer_s
+        self._transfer_s = time.monotonic()
         if last_s:
-            self._net_gains_s.append((began_s - last_s) * (1 / least_share - 1) - (self._moved_s - began_s))
+            self._net_gains_s.append((began_s - last_s) * (1 / least_ratio - 1) - (self._transfer_s - began_s))
         if len(self._net_gains_s) == _NUM_TIMED:
             if statistics.median(self._net_gains_s) < 0:  # a transfer that opens a connection is much slower
-                self.loader.veto = EvenReason.TRANSFER
+                self.loader.obstacle = Obstacle.TRANSFER
             self._net_gains_s.clear()
 
 

@@ -26,7 +26,7 @@ _SHARDED_OUTPUT = "hpcps.sharded_output"
 
 
 def objection(model: Model, num_workers: int) -> str:
-    """Return why a model needs even batches, or ""."""
+    """Return why a model needs equal batches, or ""."""
     if isinstance(model, ShardedModel):
         return model.objection(num_workers)
     has_all = model.process_group.size() == num_workers
@@ -117,7 +117,7 @@ class Models:
         if worker.num_workers == 1 or not state.params:
             return
         if self._exchanged is not None and not (reason or self._release_exchange()):
-            reason = "the exchange serves one DDP model at a time"
+            reason = "hpcps reduces the gradients of one DDP model at a time"
         if reason:
             worker.client.report(PathEvent(what="reduction", chosen="torch", reason=reason, optimizer_on="workers"))
         else:

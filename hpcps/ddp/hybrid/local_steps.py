@@ -35,7 +35,7 @@ from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["LocalSteps"]
 
-_TIED_STEPS = 4
+_WAITING_STEPS = 4
 """Consecutive steps with a collective of all workers, after which the user is told."""
 
 
@@ -68,7 +68,7 @@ class LocalSteps:
         self._whole_reduction: Reduction | None = None
         self._next_groups: BatchAssignment | None = None
         self._last_groups: BatchAssignment | None = None
-        self._shares: list[float] = []
+        self._size_ratios: list[float] = []
         self._batch_frac = 1.0
         self._num_arrived = 0
         self._has_step = False
@@ -76,7 +76,7 @@ class LocalSteps:
         self._has_optimizer_stepped = False
         """Since the last reduction."""
         self._num_collectives = 0
-        self._num_tied = 0
+        self._num_waiting = 0
         self._is_deferred = False
         """The merger does not know of the step before that one either."""
         loop.defer_regrouping = self._note_groups
@@ -127,9 +127,9 @@ class LocalSteps:
             self._regroup(dataclasses.replace(self._last_groups, generation=generation, groups=[workers], period=0))
         self.close()
 
-    def note_batch(self, share: float) -> None:
-        """Record a batch of the step, of ``share`` times the workers' mean size."""
-        self._shares.append(share)
+    def note_batch(self, size_ratio: float) -> None:
+        """Record a batch of the step, of ``size_ratio`` times the workers' mean size."""
+        self._size_ratios.append(size_ratio)
 
     def on_read(self) -> None:
         """Run before a forward pass without gradients."""
@@ -180,7 +180,7 @@ class LocalSteps:
             state.reduction.finish()
             return
         if batch_frac is None:
-            batch_frac = statistics.fmean(self._shares or [1.0]) / self._worker.num_workers
+            batch_frac = statistics.fmean(self._size_ratios or [1.0]) / self._worker.num_workers
         is_carried = self._carried.is_carried
         rows = state.reduction.finish(batch_frac=batch_frac, facts=self._merger.count_arrived(), is_divided=is_carried)
         batch_fracs, num_arrived, *_ = rows.T
@@ -196,7 +196,7 @@ class LocalSteps:
 
     def end_step(self) -> None:
         """Run last in a backward pass that has reduced gradients."""
-        self._shares.clear()
+        self._size_ratios.clear()
         self._has_step = True
         self._has_optimizer_stepped = False
         if self._pauses is not None:
@@ -343,14 +343,14 @@ class LocalSteps:
         assert isinstance(model, DistributedDataParallel) and self._pauses is not None
         count = num_collectives(model.process_group)
         site = self._pauses.routine_collective
-        self._num_tied = self._num_tied + 1 if count > self._num_collectives or site is not None else 0
-        if self._num_tied == _TIED_STEPS:
+        self._num_waiting = self._num_waiting + 1 if count > self._num_collectives or site is not None else 0
+        if self._num_waiting == _WAITING_STEPS:
             if site:
                 cause = f"the script calls a collective at {site}"
             elif count > self._num_collectives:
                 cause = "a forward pass runs a collective, as for DDP's broadcast_buffers=True or SyncBatchNorm"
             else:
-                cause = "the workers exchange micro-batches or the rows of a stream"
-            self._notices.say_tied(cause)
+                cause = "the workers exchange micro-batches or the samples of an iterable dataset"
+            self._notices.say_groups_wait(cause)
         self._num_collectives = count
         self._pauses.routine_collective = None

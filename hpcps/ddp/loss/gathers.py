@@ -18,8 +18,8 @@ __all__ = ["equal_parts", "fill_output", "gather_parts", "refusal", "uneven_leng
 def refusal(name: str, reason: str) -> DataError:
     """Return the error for a collective that cannot work with uneven batches."""
     return DataError(
-        f"cannot run {name}: the workers' tensors differ in size because their batches are uneven, and {reason};"
-        " reduce the tensor with all_reduce instead, or keep the batches even with --heterogeneous off"
+        f"cannot run {name}: the workers' tensors differ in size because their batch sizes differ, and {reason};"
+        " reduce the tensor with all_reduce instead, or keep equal batch sizes with --heterogeneous off"
     )
 
 

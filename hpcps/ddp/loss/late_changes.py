@@ -1,6 +1,6 @@
 """Finds, in the step in which it happens, that a loss begins to use an earlier gather or a local count.
 
-Only a script that gathers uneven rows, or whose trial could not judge a count, is observed. A finding restores equal
+Only a script that gathers uneven rows, or whose check could not judge a count, is observed. A finding restores equal
 batch sizes with a warning. It does not end the job, because the gradient may be right all the same.
 """
 
@@ -15,7 +15,7 @@ from hpcps.ddp.data.loaders import Match
 from hpcps.ddp.loss.weights import Floats, Part
 from hpcps.ddp.notices import Notices
 from hpcps.torch.intercept.sites import script_site
-from hpcps.torch.loss.initial_check import LossTrial, Objection
+from hpcps.torch.loss.initial_check import LossCheck, Objection
 from hpcps.torch.loss.number_watch import NumberWatch, local_place
 from hpcps.torch.trace.blind_spots import BlindSpot
 from hpcps.torch.trace.compiled_calls import keeping_stopped_traces
@@ -25,12 +25,11 @@ __all__ = ["LateChanges"]
 
 
 class LateChanges:
-    """One worker's watches. They add their objections to its ``trial``."""
+    """One worker's watches. They add their objections to its ``check``."""
 
-    def __init__(self, trial: LossTrial, notices: Notices) -> None:
+    def __init__(self, check: LossCheck, notices: Notices) -> None:
         self._notices = notices
-        self._sees_returns = False
-        self._trial = trial
+        self._check = check
         self._gathers: KeptGathers | None = None
         self._numbers: NumberWatch | None = None
 
@@ -45,12 +44,12 @@ class LateChanges:
         return self._gathers is not None and self._gathers.kept_site is not None
 
     def watch_numbers(self) -> None:
-        """Run when the trial cannot tell whether its numbers come from a count."""
-        self._numbers = self._trial.number_watch()
+        """Run when the check cannot tell whether its numbers come from a count."""
+        self._numbers = self._check.number_watch()
 
     def after_uneven_gather(self, parts: Sequence[torch.Tensor]) -> None:
         """Follow the result of a gather."""
-        if self._trial.objection is None:
+        if self._check.objection is None:
             self._gathers = self._gathers or KeptGathers()
             self._gathers.note_gather(parts, script_site())
 
@@ -64,7 +63,7 @@ class LateChanges:
         if self._gathers is not None:
             if batch is None and (site := self._gathers.kept_site) is not None:
                 self._notices.say_unverified(BlindSpot.GATHER.value.format(site))
-            if batch is None or self._trial.objection is Objection.LATE_GATHER:
+            if batch is None or self._check.objection is Objection.LATE_GATHER:
                 self._gathers.stop()
                 self._gathers = None
             else:
@@ -83,14 +82,8 @@ class LateChanges:
         if self._gathers is not None and self.follows_rows:
             self._gathers.resume()
 
-    def before_backward(self) -> None:
-        """Run after `read`. An adapter does not report the return from backward, so rows are followed through it."""
-        if self._gathers is not None and not self._sees_returns and self.follows_rows:
-            self._gathers.resume()
-
     def after_backward(self) -> None:
         """Run when a backward pass has returned to the script."""
-        self._sees_returns = True
         if self._gathers is not None and self.follows_rows:
             self._gathers.resume()
 
@@ -102,9 +95,9 @@ class LateChanges:
                     watch.stop()
 
     def read(self, losses: Sequence[torch.Tensor], parts: Iterable[Part], batch: Match) -> None:
-        """Run before a backward pass, and after the trial, whose objections are the more exact ones."""
+        """Run before a backward pass, and after the check, whose objections are the more exact ones."""
         if self._gathers is not None and (site := self._gathers.site_behind(losses)) is not None:
-            self._trial.add_objection(Objection.LATE_GATHER, site)
+            self._check.add_objection(Objection.LATE_GATHER, site)
         if self._numbers is not None:
             visible = (number for part in parts for term in part.terms for number in term.sequence_numbers)
             self._numbers.read(losses, visible=visible, size=max(1, batch.size))
@@ -116,7 +109,7 @@ class LateChanges:
         if np.ptp(digests):
             place = local_place(exchange([] if numbers is None else numbers.row()).tolist())
         if place is not None:
-            self._trial.add_objection(Objection.LATE_NUMBER, "" if numbers is None else numbers.site_at(place))
+            self._check.add_objection(Objection.LATE_NUMBER, "" if numbers is None else numbers.site_at(place))
         if numbers is not None:
             numbers.forget()
         return place is not None

@@ -1,8 +1,8 @@
 """The loss's part of the workers' agreement: whether uneven batches are safe, and the weight of each backward pass.
 
-    read       the parts of the loss, each with the rule that a trial has shown (``torch/loss/initial_check.py``)
+    read       the parts of the loss, each with the rule that a check has shown (``torch/loss/initial_check.py``)
     columns    this worker's numbers for the agreement
-    verdict    from all workers' numbers: may batches be cut?
+    verdict    from all workers' numbers: may batches be split?
     apply      from those numbers: scale the gradient of each part (``weights.py``)
 
 In a steady run the weights are predicted (``prediction.py``), and `LossWeighting.verify` follows backward.
@@ -36,7 +36,7 @@ from hpcps.torch.intercept.patches import watch_exports
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.loss.counts import Count
 from hpcps.torch.loss.graph import LossTerm, TermKind, read_terms
-from hpcps.torch.loss.initial_check import LossTrial, Objection
+from hpcps.torch.loss.initial_check import LossCheck, Objection
 from hpcps.torch.loss.python_numbers import local_number
 from hpcps.torch.trace.blind_spots import BlindSpot
 from hpcps.torch.trace.loss_trace import note_export
@@ -95,21 +95,21 @@ class LossWeighting:
         discount: receives the time that the analysis has added to a batch.
 
     Attributes:
-        late: the watches between two trials.
+        late: the watches between two checks.
     """
 
     def __init__(self, worker: WorkerContext, *, notices: Notices, discount: Callable[[float], None]) -> None:
         self._worker = worker
         self._notices = notices
         self._setting = worker.config.loss
-        self._trial = LossTrial(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
-        self.late = LateChanges(self._trial, notices)
+        self._check = LossCheck(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
+        self.late = LateChanges(self._check, notices)
         self._prediction = Prediction()
         self._matching = PartMatching()
-        self._tried_loader: Callable[[], object] = lambda: None
+        self._checked_loader: Callable[[], object] = lambda: None
         self._observed: ObservedBatch | None = None
-        self._tried_weights = weights.describe([])
-        """How the trial's last loss was weighted. After a long trial the next one is predicted, and has no parts."""
+        self._checked_weights = weights.describe([])
+        """How the check's last loss was weighted. After a long check the next one is predicted, and has no parts."""
         self._has_objected = False
         self._gather_name = ""
         self._backward_site = ""
@@ -135,72 +135,72 @@ class LossWeighting:
     def begin_forward(self, inputs: object, batch: Match | None) -> None:
         """Run before a training forward pass; ``batch`` is None if its loss will not be read."""
         if batch is None:
-            self._trial.stop()
+            self._check.stop()
             self.late.begin_forward(inputs, None)
             return
         loader = batch.source.loader if batch.source is not None else None
-        if loader is not None and loader is not self._tried_loader():
-            self._tried_loader = weakref.ref(loader)
+        if loader is not None and loader is not self._checked_loader():
+            self._checked_loader = weakref.ref(loader)
             watch_exports(note_export)
             if not batch.is_uneven and loader.status is Status.UNDECIDED:  # the next phase may have another loss
-                self._trial.restart()
+                self._check.restart()
                 self.late.restart()
                 self.note_new_model()
         self._observed = None
         if loader is not None and loader.status is Status.UNDECIDED:
             self._observed = loader.observe(inputs, batch)
-        self._trial.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
+        self._check.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
         self.late.begin_forward(inputs, batch)
         if batch.is_uneven and batch.is_new:
-            self._trial.unverified.note_input(first_tensor(inputs), self._worker.metrics.num_steps)
+            self._check.unverified.note_input(first_tensor(inputs), self._worker.metrics.num_steps)
         self._say_unverified(batch)
 
     def note_hidden(self, code: str) -> None:
         """Name some code that may combine samples, once batches are uneven."""
-        self._trial.unverified.add(BlindSpot.HIDDEN, code)
+        self._check.unverified.add(BlindSpot.HIDDEN, code)
 
-    def expect(self, size: int, share: float) -> None:
+    def expect(self, size: int, size_ratio: float) -> None:
         """Run when an uneven batch is drawn."""
-        self._trial.expect(size, share)
+        self._check.expect(size, size_ratio)
         self.late.expect()
 
     def end_forward(self, outputs: object) -> None:
         """Run after any forward pass."""
-        self._trial.end_forward(outputs)
+        self._check.end_forward(outputs)
         self.late.end_forward()
 
     def before_gather(self) -> None:
         """Run before the script's gather."""
-        self._trial.before_gather()
+        self._check.before_gather()
 
     def after_uneven_gather(self, parts: Sequence[torch.Tensor], *, name: str, has_new_batch: bool) -> None:
-        """Run after a gather of tensors whose lengths differ; see `LossTrial.after_uneven_gather`."""
+        """Run after a gather of tensors whose lengths differ; see `LossCheck.after_uneven_gather`."""
         self._gather_name = name
-        self._trial.after_uneven_gather(parts, has_new_batch=has_new_batch)
+        self._check.after_uneven_gather(parts, has_new_batch=has_new_batch)
         self.late.after_uneven_gather(parts)
 
     def read(
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> LossReading:
         """Run before a backward pass from these losses, which starts with these gradients."""
-        self._trial.end_gathers(losses, batch)
+        self._check.end_gathers(losses, batch)
         self.late.pause()
         if self._observed is not None:
             with untraced():
                 self._observed.watch(losses)
         is_predicted = self._prediction.is_used(is_uneven=batch.is_uneven) and not batch.needs_sizes
         reading = LossReading(batch, is_predicted=is_predicted)
-        # After skipped batches, a worker whose size the partition keeps may take a cut batch for an earlier, even one.
-        may_be_cut = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
-        if reading.is_predicted and not (may_be_cut or self._trial.is_running):
+        # After skipped batches, a worker whose size the partition keeps may take an uneven batch for an earlier one.
+        may_be_uneven = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
+        if reading.is_predicted and not (may_be_uneven or self._check.is_running):
             self.late.read(losses, (), batch)
             return reading  # the gradient is torchrun's as it stands
         self._backward_site = script_site()
         with untraced():
             reading.parts = self._read_parts(losses, gradients, batch)
             self.late.read(losses, reading.parts, batch)
-            if not self._trial.has_passed and self._setting == "auto":
-                self._tried_weights = weights.describe(reading.parts)
+            if not self._check.has_passed and self._setting == "auto":
+                self._checked_weights = weights.describe(reading.parts)
             # Only with a single sample can a clamped count pass for one that follows the batch size.
             if not reading.is_predicted or batch.size == 1:
                 reading.facts = weights.facts_of(reading.parts, num_samples=batch.size, has_graph=True)
@@ -208,18 +208,18 @@ class LossWeighting:
 
     def columns(self, loss: LossReading) -> list[float]:
         """Return this worker's `NUM_COLUMNS` numbers for the agreement."""
-        trial = self._trial
+        check = self._check
         if loss.parts and not loss.facts:  # after backward
             with untraced():
                 loss.facts = weights.facts_of(loss.parts, num_samples=loss.batch.size, has_graph=False)
         return _ROW.pack(
-            has_passed=trial.has_passed,
-            in_doubt=trial.is_in_doubt,
-            objection=_OBJECTIONS.index(trial.objection),
-            is_late=trial.has_cut_wrongly,
-            has_pinned=trial.has_pinned,
-            has_read=trial.has_read_statistic,
-            numbers=trial.numbers_digest,
+            has_passed=check.has_passed,
+            in_doubt=check.is_in_doubt,
+            objection=_OBJECTIONS.index(check.objection),
+            is_late=check.has_split_wrongly,
+            has_pinned=check.has_pinned,
+            has_read=check.has_read_statistic,
+            numbers=check.numbers_digest,
             late_numbers=self.late.numbers_digest,
             has_notices=bool(self._notices.unshared),
             num_parts=len(loss.parts),
@@ -232,7 +232,7 @@ class LossWeighting:
         objection = _OBJECTIONS[int(rows["objection"].max())]
         digests = rows["numbers"]
         if rows["has_notices"].any():
-            self._notices.share()
+            self._notices.exchange()
         if objection is None and self.late.compare_numbers(rows["late_numbers"], self._rows):
             objection = Objection.LATE_NUMBER
         self._has_objected = objection is not None
@@ -240,44 +240,46 @@ class LossWeighting:
             return Verdict(False, objection.describe(self._site(objection)))
         may_be_local = rows["has_read"].any() and digests.all()
         if (may_be_local or (digests.all() and np.ptp(digests))) and (place := self._local_number()) is not None:
-            site = self._trial.used_numbers.sites.get(place, self._backward_site)
+            site = self._check.used_numbers.sites.get(place, self._backward_site)
             if may_be_local:
                 return Verdict(False, Objection.NUMBER.describe(site))
-            self._trial.unverified.add(BlindSpot.NUMBER, site)
+            self._check.unverified.add(BlindSpot.NUMBER, site)
         # A number that is computed from a statistic differs between workers only if that statistic does.
-        statistics = self._rows(self._trial.statistics_digests).T if may_be_local else ()
+        statistics = self._rows(self._check.statistics_digests).T if may_be_local else ()
         equal = [index for index, each in enumerate(statistics) if each[0] and not np.ptp(each)]
-        if equal and not self._trial.compare_further():
-            self._trial.doubt_statistics(equal)
+        if equal and not self._check.compare_further():
+            self._check.doubt_statistics(equal)
             self.late.watch_numbers()
         return Verdict(bool(rows["has_passed"].all()), "")
 
-    def apply(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> list[RemovableHandle]:
+    def apply(
+        self, loss: LossReading, columns: Floats, *, samples: Floats, size_ratios: Floats
+    ) -> list[RemovableHandle]:
         """Weight the coming backward pass, and return the hooks that do it. Collective over the workers.
 
         Raises:
             DataError: the batch is uneven, and its loss does not allow that.
         """
-        found = self._weigh(loss, _ROW.unpack(columns), samples=samples, shares=shares)
+        found = self._weigh(loss, _ROW.unpack(columns), samples=samples, size_ratios=size_ratios)
         return _scale([(part, float(weight.factors[self._worker.worker_index])) for part, weight in found])
 
     def apply_predicted(self, loss: LossReading) -> list[RemovableHandle]:
         """Like `apply`, without the other workers."""
-        return _scale([(part, self._prediction.factor(part, share=loss.batch.share)) for part in loss.parts])
+        return _scale([(part, self._prediction.factor(part, size_ratio=loss.batch.size_ratio)) for part in loss.parts])
 
-    def verify(self, loss: LossReading, columns: Floats, *, samples: Floats, shares: Floats) -> None:
+    def verify(self, loss: LossReading, columns: Floats, *, samples: Floats, size_ratios: Floats) -> None:
         """Check predicted weights after backward. Collective over the workers.
 
         Raises:
             DataError: as for `apply`.
         """
         rows = _ROW.unpack(columns)
-        inputs = samples.tobytes() + shares.tobytes() + columns.tobytes()
+        inputs = samples.tobytes() + size_ratios.tobytes() + columns.tobytes()
         if not loss.batch.is_uneven or (inputs == self._verified and rows["num_parts"].max() <= _NUM_INLINE):
             return
         self._verified = inputs
-        found = self._weigh(loss, rows, samples=samples, shares=shares)
-        used = [(self._prediction.factor(part, share=loss.batch.share), weight) for part, weight in found]
+        found = self._weigh(loss, rows, samples=samples, size_ratios=size_ratios)
+        used = [(self._prediction.factor(part, size_ratio=loss.batch.size_ratio), weight) for part, weight in found]
         index = self._worker.worker_index
         if any(not weights.is_close(np.array(factor), weight.factors[index]) for factor, weight in used):
             self._notices.warn(
@@ -289,11 +291,11 @@ class LossWeighting:
     def describe(self, loss: LossReading) -> str:
         """Say how a loss is weighted."""
         given = {"mean": "by samples (--loss mean)", "sum": "none (--loss sum)"}
-        return given.get(self._setting) or (weights.describe(loss.parts) if loss.parts else self._tried_weights)
+        return given.get(self._setting) or (weights.describe(loss.parts) if loss.parts else self._checked_weights)
 
     def close(self) -> None:
-        """End a running trial."""
-        self._trial.stop()
+        """End a running check."""
+        self._check.stop()
         self.late.close()
 
     @property
@@ -307,7 +309,7 @@ class LossWeighting:
         Collective over the workers, whose scripts have all ended.
         """
         self.late.compare_numbers(column, self._rows)
-        objection = self._trial.objection
+        objection = self._check.objection
         if objection in (Objection.LATE_GATHER, Objection.LATE_NUMBER) and not self._has_objected:
             self._notices.warn(objection.describe(self._site(objection)), is_local=True)
 
@@ -315,20 +317,22 @@ class LossWeighting:
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> list[Part]:
         if self._setting != "auto":
-            self._trial.rules(losses, (), batch)
+            self._check.rules(losses, (), batch)
             whole = [LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn) for loss in losses if loss.grad_fn is not None]
             return [Part(1, Count.SAMPLES, whole)] if whole and self._setting == "mean" else []
         given = [*gradients, *[None] * (len(losses) - len(gradients))]
         terms = [term for pair in zip(losses, given, strict=True) for term in read_terms(*pair) if not term.is_zero]
-        parts = _parts(terms, self._trial.rules(losses, terms, batch))
-        parts = [_over_items(each, self._trial.num_items) if each.count is Count.ITEMS else each for each in parts]
+        parts = _parts(terms, self._check.rules(losses, terms, batch))
+        parts = [_over_items(each, self._check.num_items) if each.count is Count.ITEMS else each for each in parts]
         counted = self._counted
         return [
             replace(each, count=Count.DIVISOR, is_python_count=True) if each.key in counted else each for each in parts
         ]
 
-    def _weigh(self, loss: LossReading, rows: Rows, *, samples: Floats, shares: Floats) -> list[tuple[Part, Weight]]:
-        self._check(rows, shares=shares)
+    def _weigh(
+        self, loss: LossReading, rows: Rows, *, samples: Floats, size_ratios: Floats
+    ) -> list[tuple[Part, Weight]]:
+        self._refuse_if_too_late(rows, size_ratios=size_ratios)
         if (rows["in_doubt"].any() or rows["objection"].any()) and not loss.batch.is_uneven:
             return []  # as under torchrun
         table = self._matching.unify(self._all_facts(loss, rows))
@@ -344,30 +348,30 @@ class LossWeighting:
             found.append((part, weight))
         have_other_parts = np.ptp(table[:, :, KEY], axis=0).any()
         if have_other_parts or self._own_multipliers:
-            self._trial.unverified.note_other_loss()
+            self._check.unverified.note_other_loss()
         self._say_unverified(loss.batch)
         if have_other_parts:
             self._prediction.has_failed = True
         else:
-            self._prediction.note(found, samples=samples, shares=shares, is_uneven=loss.batch.is_uneven)
+            self._prediction.note(found, samples=samples, size_ratios=size_ratios, is_uneven=loss.batch.is_uneven)
         # Workers that reduce the same loss in different ways would weight it as two losses.
         is_matched = rows["has_passed"].all() or weights.have_common_part(table)
         if not (is_matched and all(weight.is_known for _, weight in found)):
             if loss.batch.is_uneven:
                 raise self._too_late(Objection.UNKNOWN)
-            self._trial.add_objection(Objection.UNKNOWN)
+            self._check.add_objection(Objection.UNKNOWN)
             return []
         self._explain(found)
         return found
 
     def _say_unverified(self, batch: Match) -> None:
         if batch.is_uneven and self._setting == "auto":
-            for claim in self._trial.unverified.take(self._worker.metrics.num_steps):
+            for claim in self._check.unverified.take(self._worker.metrics.num_steps):
                 self._notices.say_unverified(claim)
 
     def _local_number(self) -> int | None:
         """Return the place of a Python number that comes from a local batch. Collective over the workers."""
-        return local_number(self._rows(self._trial.used_numbers.row()).tolist())
+        return local_number(self._rows(self._check.used_numbers.row()).tolist())
 
     def _rows(self, row: Sequence[float]) -> Floats:
         """Return every worker's row, padded with zeros. Collective over the workers."""
@@ -376,7 +380,7 @@ class LossWeighting:
             width = max(1, int(gather([len(row)]).max()))
             return gather([*row, *[0.0] * (width - len(row))])
 
-    def _check(self, rows: Rows, *, shares: Floats) -> None:
+    def _refuse_if_too_late(self, rows: Rows, *, size_ratios: Floats) -> None:
         is_late = rows["is_late"] > 0
         objection = _OBJECTIONS[int(rows["objection"][is_late].max(initial=0))]
         if objection is Objection.GATHER:
@@ -385,17 +389,17 @@ class LossWeighting:
         if objection is not None:
             raise self._too_late(objection)
         has_pinned = rows["has_pinned"] > 0
-        if has_pinned.any() and not has_pinned[shares != 1].all():  # some worker has used the number as it was
+        if has_pinned.any() and not has_pinned[size_ratios != 1].all():  # some worker has used the number as it was
             raise self._too_late(Objection.FOLLOWS)
 
     def _site(self, objection: Objection) -> str:
         """Return the script's line of an objection that this worker has raised; else that of the backward pass."""
-        return (self._trial.site if self._trial.objection is objection else "") or self._backward_site
+        return (self._check.site if self._check.objection is objection else "") or self._backward_site
 
     def _too_late(self, objection: Objection) -> DataError:
         return DataError(
-            "cannot weight the loss of an uneven batch, which behaves unlike that of the first batches: "
-            f"{objection.describe(self._site(objection))}. Pass --heterogeneous off to keep the batches even"
+            "cannot weight the loss of a resized batch, which behaves unlike that of the first batches: "
+            f"{objection.describe(self._site(objection))}. Pass --heterogeneous off to keep equal batch sizes"
         )
 
     def _all_facts(self, loss: LossReading, rows: Rows) -> Floats:
@@ -409,9 +413,9 @@ class LossWeighting:
         return table.reshape(len(rows), width // NUM_FACTS, NUM_FACTS)
 
     def _explain(self, found: Sequence[tuple[Part, Weight]]) -> None:
-        if self._trial.reorders_inputs:
+        if self._check.reorders_inputs:
             self._notices.say("results are not identical to torchrun's: the script mixes the samples of a local batch")
-        if self._trial.has_batch_norm:
+        if self._check.has_batch_norm:
             self._notices.say_differs("BatchNorm")
         if any(weight.is_by_count for _, weight in found):
             self._notices.warn(

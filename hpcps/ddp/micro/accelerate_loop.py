@@ -20,7 +20,7 @@ from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough
 from hpcps.ddp.session import Session
 from hpcps.torch.intercept.sites import script_site
 
-__all__ = ["dealt_batches", "needs_equal_counts", "new_steps", "patch"]
+__all__ = ["assigned_batches", "needs_equal_counts", "new_steps", "patch"]
 
 
 def needs_equal_counts(accelerator: Any, num_accumulated: int) -> str:
@@ -33,7 +33,7 @@ def needs_equal_counts(accelerator: Any, num_accumulated: int) -> str:
 
 
 def patch(module: Any, *, session: Session) -> None:
-    """Deal the batches of every prepared loader in a loop that allows it."""
+    """Assign the batches of every prepared loader in a loop that allows it."""
     known: weakref.WeakKeyDictionary[Any, dict[str, WholeSteps]] = weakref.WeakKeyDictionary()
 
     def patched(original: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[Any]]:
@@ -45,12 +45,12 @@ def patch(module: Any, *, session: Session) -> None:
             loop = read_loop(sys._getframe(1), loader)  # in a generator, this is the frame that asks for a batch
             if loop is not None and _accumulates(loop.accelerator):
                 if loop.objection:
-                    session.notices.say_unmoved(loop.objection)
+                    session.notices.say_not_reassigned(loop.objection)
                 else:
                     own = known.setdefault(loop.accelerator, {})
                     if loop.site not in own:
                         own[loop.site] = new_steps(session, loader, loop.accelerator)
-                    batches = dealt_batches(batches, loader, loop.accelerator, steps=own[loop.site])
+                    batches = assigned_batches(batches, loader, loop.accelerator, steps=own[loop.site])
             yield from batches
 
         return iterate
@@ -59,8 +59,8 @@ def patch(module: Any, *, session: Session) -> None:
         patching.patch(kind, "__iter__", patched)
 
 
-def new_steps(session: Session, loader: Any, accelerator: Any, *, may_cut: bool = True) -> WholeSteps:
-    """Return the steps of a loop over a loader. Only a script that has asked for moving forbids cutting."""
+def new_steps(session: Session, loader: Any, accelerator: Any, *, may_split: bool = True) -> WholeSteps:
+    """Return the steps of a loop over a loader. Only a script that has asked for reassignment forbids splitting."""
     try:
         num_steps = -(-len(loader) // accelerator.gradient_accumulation_steps)
     except TypeError:
@@ -69,18 +69,18 @@ def new_steps(session: Session, loader: Any, accelerator: Any, *, may_cut: bool 
         batch_size = loader.total_batch_size // accelerator.num_processes
     except (AttributeError, TypeError):  # a batch sampler of the script's own
         batch_size = 1
-    prefers_cutting = may_cut and not accumulates_enough(accelerator.gradient_accumulation_steps, batch_size)
+    prefers_splitting = may_split and not accumulates_enough(accelerator.gradient_accumulation_steps, batch_size)
     return WholeSteps(
         session,
         num_steps=num_steps,
-        may_cut=may_cut,
-        allows_totals=not may_cut,
-        prefers_cutting=prefers_cutting,
+        may_split=may_split,
+        allows_totals=not may_split,
+        prefers_splitting=prefers_splitting,
         is_open_ended=True,
     )
 
 
-def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, steps: WholeSteps) -> Iterator[Any]:
+def assigned_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, steps: WholeSteps) -> Iterator[Any]:
     """Yield the batches that this worker runs in an epoch, and let ``accumulate`` reduce in the last of each step."""
     has_ended = False
 
@@ -102,8 +102,8 @@ def dealt_batches(batches: Iterator[Any], loader: Any, accelerator: Any, *, step
             yield from (batch for batch, _ in draw(1))
             continue
         rates = _learning_rates(accelerator)
-        with steps.running(draw(count), model, count=count) as dealt:
-            for batch, is_last in dealt:
+        with steps.running(draw(count), model, count=count) as assigned:
+            for batch, is_last in assigned:
                 loader.end_of_dataloader = has_ended & is_last
                 if steps.is_uneven:
                     accelerator.step = count - 1 if is_last else 0

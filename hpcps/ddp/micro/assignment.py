@@ -1,11 +1,12 @@
-"""The workers' agreement on who runs which micro-batch of a step, and the transfer of those that move.
+"""The workers' agreement on who runs which micro-batch of a step, and the transfer of reassigned ones.
 
 Each worker contributes one row of numbers: its cost model, its memory limits, and the size and features of each batch
-that it has drawn. Every decision follows from the rows alone, so all workers compute the same `deal` without a
-coordinator. A batch may move only if it can be packed and fits in the receiver's memory, and its transfer counts as
-part of its time. Nothing moves in a step for which the workers have drawn different numbers of batches.
+that it has drawn. Every decision follows from the rows alone, so all workers compute the same assignment without a
+coordinator. A batch may be reassigned only if it can be packed and fits in the receiver's memory, and its transfer
+counts as part of its time. Nothing is reassigned in a step for which the workers have drawn different numbers of
+batches.
 
-A worker's last batch stays, and runs last: the script's variables then hold what they hold under torchrun after a step.
+A worker's last batch is never reassigned, and runs last: the script's variables then end a step as under torchrun.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from hpcps.torch.device.devices import accelerator, activation_headroom
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Dealer", "Hand", "Offers", "features_of"]
+__all__ = ["Assigner", "Assignment", "Offers", "features_of"]
 
 _HEAD = RowFormat("count", "classes", "s_per_byte", coefficients=NUM_FEATURES, limits=NUM_FEATURES)
 """The start of a worker's row. The caller's numbers follow, and then a `_BATCH` for each batch."""
@@ -78,18 +79,18 @@ class Offers:
 
 
 @dataclass(frozen=True, slots=True)
-class Hand:
+class Assignment:
     """The micro-batches that one worker runs. A received one is unpacked when its turn comes."""
 
     batches: Iterator[Any]
     sizes: list[int]
-    has_moved: bool
-    """Whether a batch has moved on any worker."""
+    has_reassigned: bool
+    """Whether a batch has been reassigned on any worker."""
     origins: list[tuple[int, int]]
     """For each batch: the worker that has drawn it, and its place among that worker's."""
 
 
-class Dealer:
+class Assigner:
     """One worker's part of the agreement.
 
     Attributes:
@@ -150,8 +151,8 @@ class Dealer:
         owners = np.repeat(np.arange(len(rows)), counts)
         return Offers(batches, packed, heads, rows[:, _HEAD.width : len(head)], table, owners)
 
-    def hand(self, offers: Offers, model: DistributedDataParallel, *, speeds: Sequence[float] = ()) -> Hand:
-        """Deal the batches, and send those that move. Collective over the workers.
+    def assign(self, offers: Offers, model: DistributedDataParallel, *, speeds: Sequence[float] = ()) -> Assignment:
+        """Assign the batches, and send reassigned ones. Collective over the workers.
 
         Args:
             offers: the result of `offer`.
@@ -160,11 +161,11 @@ class Dealer:
         """
         index = self._worker.worker_index
         runners = self._runners(offers, speeds)
-        has_moved = bool((runners != offers.owners).any())
+        has_reassigned = bool((runners != offers.owners).any())
         is_own = offers.owners == index
         kept = [batch for batch, runner in zip(offers.own, runners[is_own], strict=True) if runner == index]
         is_received = (runners == index) & ~is_own
-        parts = self._transfer(offers, runners, model) if has_moved else ()
+        parts = self._transfer(offers, runners, model) if has_reassigned else ()
         self._s_per_byte *= _OPTIMISM
 
         def batches() -> Iterator[Any]:
@@ -176,23 +177,25 @@ class Dealer:
         rows = np.concatenate([own_rows[:-1], np.flatnonzero(is_received), own_rows[-1:]])
         places = rows - np.searchsorted(offers.owners, offers.owners[rows])
         origins = list(zip(offers.owners[rows].tolist(), places.tolist(), strict=True))
-        return Hand(batches(), offers.table["samples"][rows].astype(int).tolist(), has_moved, origins)
+        return Assignment(batches(), offers.table["samples"][rows].astype(int).tolist(), has_reassigned, origins)
 
-    def send_back(self, hand: Hand, results: Sequence[list[Any]], model: DistributedDataParallel) -> dict[int, Any]:
+    def send_back(
+        self, assignment: Assignment, results: Sequence[list[Any]], model: DistributedDataParallel
+    ) -> dict[int, Any]:
         """Return the results of the batches that this worker has drawn, by their place. Collective over the workers.
 
         Args:
-            hand: the batches that it has run.
+            assignment: the batches that it has run.
             results: for each of them a list of tensors, numbers, text and lists; an empty one is left out.
             model: its process group carries them.
         """
         index = self._worker.worker_index
         by_owner: list[list[Any]] = [[] for _ in range(self._worker.num_workers)]
-        for (owner, place), result in zip(hand.origins, results, strict=True):
+        for (owner, place), result in zip(assignment.origins, results, strict=True):
             if result:
                 by_owner[owner].append([place, result])
         found = dict(by_owner[index])
-        if not hand.has_moved:
+        if not assignment.has_reassigned:
             return found
         packer = Packer()
         packer.pack([])  # it unpacks only the containers that it has packed

@@ -1,6 +1,6 @@
 """What a loss is computed with besides its batch and the trained parameters, and whether two workers agree on that.
 
-A micro-batch that moves meets the other worker's numbers and tensors. Workers need not run the same kernels, though:
+A reassigned micro-batch meets the other worker's numbers and tensors. Workers need not run the same kernels, though:
 one computes attention in a fused operator, and the other multiplies by a scale on the way. Where the operators differ,
 a value that only one worker uses inside the computation therefore decides nothing. Different values in the same place,
 and any difference in the factors of the reduced loss, still do.

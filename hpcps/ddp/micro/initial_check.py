@@ -13,7 +13,7 @@ from hpcps.ddp.micro.constants import Constant, Role
 from hpcps.ddp.micro.flow import BatchFlow, Reading
 from hpcps.ddp.micro.objections import Finding, Objection
 
-__all__ = ["NUM_TRACED", "Trial", "late_objection"]
+__all__ = ["NUM_TRACED", "MicroBatchCheck", "late_objection"]
 
 NUM_TRACED = 3
 """Micro-batches of a step whose operators are recorded."""
@@ -21,12 +21,12 @@ _STEPS_WITH_TOTALS = 8
 """A script that adds up its losses may reduce them every so many micro-batches, which the first steps need not show."""
 
 
-class Trial:
+class MicroBatchCheck:
     """One worker's evidence.
 
     Args:
         num_workers: scripts multiply their loss by it.
-        is_first: no batch has moved yet. It then takes a second step, which is the first with the optimizer's state
+        is_first: no batch has been reassigned yet. It then takes a second step, the first with the optimizer's state
             and with DDP's final buckets.
 
     Attributes:
@@ -127,7 +127,7 @@ class Trial:
 
 
 def late_objection(reading: Reading, *, num_workers: int, num_accumulated: int) -> Objection | None:
-    """Judge a micro-batch that was traced from a collective on, which the trial has not seen."""
+    """Judge a micro-batch that was traced from a collective on, which the check has not seen."""
     unexplained = reading.numbers - _neutral(num_workers) - _neutral(num_accumulated)
     return Objection.FEEDS if reading.gather_site is not None or unexplained else None
 

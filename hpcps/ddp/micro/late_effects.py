@@ -1,9 +1,9 @@
-"""Looks for what the micro-batches of one loop leave behind, after the trial has found nothing.
+"""Looks for what the micro-batches of one loop leave behind, after the check has found nothing.
 
     every step     the long-lived state is compared (``state_watch.py``), and the loop's operators (``loop_watch.py``)
     now and then   micro-batches are traced (``probes.py``), which also shows new tensors and the script's line
 
-A finding asks all workers for another trial. It is reported whatever that shows, and also if the script ends first.
+A finding asks all workers for another check. It is reported whatever that shows, and also if the script ends first.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from hpcps.torch.trace.nested import tensors_in
 
 __all__ = ["LATE", "LateEffects"]
 
-LATE = "; the gradients of earlier steps may differ from torchrun's, and so may what they left behind"
+LATE = "; the gradients of earlier steps may differ from torchrun's, and so may the state that they updated"
 _AFTER_CHANGE = range(1, 3)
 """The micro-batches that are probed after a change. Only two show a tensor that is rebound."""
 
@@ -34,13 +34,13 @@ class LateEffects:
     """One worker's observation; `WholeSteps` describes the arguments.
 
     Attributes:
-        probes: the schedule of the traces between two trials.
-        wants_trial: something was found.
+        probes: the schedule of the traces between two checks.
+        wants_check: something was found.
     """
 
     def __init__(self, session: Session, *, allows_totals: bool, is_open_ended: bool, owners: Sequence[Any]) -> None:
         self.probes = Probes()
-        self.wants_trial = False
+        self.wants_check = False
         self._session = session
         self._allows_totals = allows_totals
         self._has_totals = False
@@ -48,7 +48,7 @@ class LateEffects:
         self._watch = LoopWatch() if is_open_ended else None
         self._cache_sites: set[str] = set()
         self._known: set[str] = set()
-        """The names of the state whose changes a trial has judged, or that the user has been told about."""
+        """The names of the state whose changes a check has judged, or that the user has been told about."""
         self._is_in_doubt = False
         self._certain: Finding | None = None
         self._probed: Finding | None = None
@@ -59,12 +59,12 @@ class LateEffects:
         census = self._session.checks.census
         if census is not None:
             census.note_batches(tensors_in(batches))
-        if census is not None and (num_batches > 1 or (step.trial is not None and len(batches) > 1)):
+        if census is not None and (num_batches > 1 or (step.check is not None and len(batches) > 1)):
             if num_batches:
                 census.refresh()
             step.state = StateWatch(self._session.ddp_models, census, owners=self._owners, batches=batches)
-        if step.trial is not None:
-            self._trace(step, step.trial.flow, range(step.trial.num_traced))
+        if step.check is not None:
+            self._trace(step, step.check.flow, range(step.check.num_traced))
         elif num_batches >= _AFTER_CHANGE.stop and self._is_in_doubt:
             self._is_in_doubt = False
             self._trace(step, BatchFlow(notes_values=False), _AFTER_CHANGE)
@@ -79,35 +79,35 @@ class LateEffects:
             self._trace(step, BatchFlow(notes_values=False), _AFTER_CHANGE)
 
     def end_step(self, step: Step) -> None:
-        """Pass what a step has shown to its trial, or ask for one."""
-        trial = step.trial
+        """Pass what a step has shown to its check, or ask for one."""
+        check = step.check
         findings = [] if step.leftovers is None else step.leftovers.findings
-        if trial is not None and step.leftovers is not None:
-            trial.total_site = trial.total_site or step.leftovers.total_site
-            self._has_totals |= bool(trial.total_site)
+        if check is not None and step.leftovers is not None:
+            check.total_site = check.total_site or step.leftovers.total_site
+            self._has_totals |= bool(check.total_site)
         elif step.leftovers is not None:
             self.probes.note_cost(sum(each.overhead_s for each in step.batches) + step.overhead_s)
         if step.state is not None:
-            self._judge(step.state, is_trial=trial is not None)
-        if trial is not None:
+            self._judge(step.state, is_check=check is not None)
+        if check is not None:
             for finding in findings or filter(None, [self._certain]):
-                trial.object(*finding)
+                check.object(*finding)
         elif findings or (self._certain is not None and step.state is not None):
             self._probed = findings[0] if findings else None
-            self.wants_trial = True
+            self.wants_check = True
             self._session.notices.at_close = (
                 f"whole micro-batches have moved, but {self._probed or self._certain}{LATE}"
             )
-        self.wants_trial |= step.has_new_site
+        self.wants_check |= step.has_new_site
         step.state = None
 
-    def pass_trial(self) -> None:
-        """Run when a trial has found nothing. What a probe has found may happen in only some steps."""
+    def pass_check(self) -> None:
+        """Run when a check has found nothing. What a probe has found may happen in only some steps."""
         if self._probed is not None:
             self._session.notices.say_unverified(f"that this was harmless, in one step: {self._probed.cause}")
         self._probed = None
 
-    def _judge(self, state: StateWatch, *, is_trial: bool) -> None:
+    def _judge(self, state: StateWatch, *, is_check: bool) -> None:
         if self._session.checks.partial_gradients.is_changed:
             self._certain = Finding(Objection.GRADIENT, script_site())
         names = []
@@ -115,11 +115,11 @@ class LateEffects:
             may_be_total = self._has_totals or (self._allows_totals and state.sizes.get(change.name) == 1)
             if change.is_write and change.name in state.sizes and not may_be_total:
                 self._certain = Finding(Objection.CHANGES, f"{change.name} (in the loop at {script_site()})")
-            elif change.name not in self._known and (change.is_tensor or not is_trial):
+            elif change.name not in self._known and (change.is_tensor or not is_check):
                 self._known.add(change.name)
-                self._is_in_doubt |= change.is_tensor and not is_trial
+                self._is_in_doubt |= change.is_tensor and not is_check
                 names.append(change.name)
-        if names and not is_trial:
+        if names and not is_check:
             self._session.notices.say_unverified(
                 f"that training does not depend on {', '.join(names)}, which the micro-batches at {script_site()}"
                 " change: a faster worker runs more of them"

@@ -52,7 +52,7 @@ class Leftovers:
     Args:
         models: the script's DDP models.
         is_alive: whether a storage of the trace still exists.
-        allows_totals: the script has asked for moving, so it may add up single values from its batches, such as losses.
+        allows_totals: the script has asked for reassignment, so it may add up single values, such as its losses.
         cache_sites: the script's lines whose copies of parameters a later micro-batch has used; it adds to them.
 
     Attributes:

@@ -67,7 +67,7 @@ class DeferredRun:
         if trainer.strategy.model is not self._model or trainer.accumulate_grad_batches != self._num_accumulated:
             self._begin(kwargs)
         steps = self._steps
-        if steps is None or self._ddp is None or not (steps.is_active and self._session.may_move_batches(self._ddp)):
+        if steps is None or self._ddp is None or not (steps.is_active and self._session.may_reassign(self._ddp)):
             return type(loop).run(loop, optimizer, batch_idx, kwargs)
         zero_grad = loop._make_zero_grad_fn(batch_idx, optimizer)  # only the first batch of a step has one
         self._is_deferring = self._is_deferring or (zero_grad is not None and not steps.waits)
@@ -98,13 +98,13 @@ class DeferredRun:
         trainer = loop.trainer
         ends = trainer.global_step + 1 == trainer.max_steps
         ends |= trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
-        with steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls), ends=ends) as dealt:
-            for own, is_last in dealt:
+        with steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls), ends=ends) as assigned:
+            for own, is_last in assigned:
                 logs.begin_batch(own["batch"])
                 if is_last:
                     outputs = type(loop).run(loop, optimizer, batch_idx, own)
                     continue
-                lengths = _lengths(module) if steps.is_on_trial else None
+                lengths = _lengths(module) if steps.is_being_checked else None
                 with self._ddp.no_sync():
                     loop._make_closure(own, optimizer, batch_idx)()
                 if lengths is not None and lengths != _lengths(module):
@@ -123,7 +123,7 @@ class DeferredRun:
         if "batch" not in kwargs or num_accumulated < 2:
             return
         if hook := _own_hook([trainer.lightning_module, trainer.datamodule, *trainer.callbacks]):
-            self._session.notices.say_unmoved(
+            self._session.notices.say_not_reassigned(
                 f"{hook} expects each batch to run at once; do its work in training_step, or once per step in"
                 " on_before_optimizer_step"
             )
@@ -131,7 +131,7 @@ class DeferredRun:
         num_batches = trainer.num_training_batches
         num_steps = -(-num_batches // num_accumulated) if isinstance(num_batches, int) else 0
         is_fine = accumulates_enough(num_accumulated, leading_length(kwargs) or 1)
-        self._steps = WholeSteps(self._session, num_steps=num_steps, prefers_cutting=not is_fine)
+        self._steps = WholeSteps(self._session, num_steps=num_steps, prefers_splitting=not is_fine)
 
 
 def _lengths(module: Any) -> list[int]:

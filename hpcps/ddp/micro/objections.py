@@ -37,7 +37,7 @@ class Objection(enum.Enum):
     FETCHES = "the script reads another batch inside a micro-batch{at}", "let one loader yield both"
     GRADIENT = "the script reads or changes the gradient between the micro-batches of a step{at}", _ONCE
     UPDATES = "parameters or learning rates change between the micro-batches of a step{at}", _ONCE
-    UNEVEN = "the local batch sizes are already uneven", ""
+    UNEVEN = "the workers' batch sizes already differ", ""
     UNSENDABLE = "a batch cannot be sent: it holds {what}", "collate only tensors, arrays, numbers and text"
     IRREGULAR = (
         "the script runs a collective between the micro-batches of a step{at} that is not a gather or a sum in each of"

@@ -27,7 +27,7 @@ def run_step(
         batches: the micro-batches that it has drawn.
         model: the model that they train.
         session: None under another launcher, where every worker runs its own batches.
-        site: tells a script's loops apart, each of which has its own trial.
+        site: tells a script's loops apart, each of which has its own check.
     """
     drawn = list(batches if isinstance(batches, Sequence) else map(snapshot, batches))
     placed = with_last(drawn, len(drawn))
@@ -37,8 +37,8 @@ def run_step(
     known = _steps.setdefault(model, {})
     if site not in known:
         known[site] = WholeSteps(session, allows_totals=True, is_open_ended=True)
-    with known[site].running(placed, model, count=len(drawn)) as dealt:
-        yield from _syncing(dealt, model)
+    with known[site].running(placed, model, count=len(drawn)) as assigned:
+        yield from _syncing(assigned, model)
 
 
 def _syncing(placed: Iterable[tuple[_Batch, bool]], model: DistributedDataParallel) -> Iterator[_Batch]:

@@ -1,6 +1,6 @@
 """Decides in which steps a worker traces one micro-batch, because a side effect may begin after a warm-up.
 
-A probe needs no lockstep, so each worker decides alone. What it finds starts a trial on all workers.
+A probe needs no lockstep, so each worker decides alone. What it finds starts a check on all workers.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Probes:
         self._next_s = math.inf
 
     def take(self, step: int) -> bool:
-        """Return whether a step is probed. Steps count from the first in which micro-batches may move."""
+        """Return whether a step is probed. Steps count from the first in which micro-batches may be reassigned."""
         is_affordable = step >= self._last_step + _MIN_INTERVAL_STEPS and self._clock() >= self._next_s
         if not (self.is_last_step or is_affordable or step >= max(_FIRST_STEP, 2 * self._last_step)):
             return False

@@ -1,14 +1,14 @@
 """One worker's run through the micro-batches of a step. It watches them, and handles the collectives between them.
 
-Once workers run different numbers of micro-batches, a collective between them would deadlock. During a trial the
+Once workers run different numbers of micro-batches, a collective between them would deadlock. During a check the
 workers run in lockstep, so collectives really run and their call sites are recorded. Later, a collective at such a
 site gets a local result. One at a new site gets it only if a trace shows that it does not feed the gradient, or if it
-follows the backward pass, in which case the trial is repeated. Otherwise the job ends with an error, because the other
+follows the backward pass, in which case the check is repeated. Otherwise the job ends with an error, because the other
 workers cannot join it.
 
 After the step's last backward pass the workers meet again, and a collective really runs if all of them call one. A
 script that counts its own micro-batches may call it on one worker only; that one gets a local result too. The same
-holds in every step in lockstep once batches have moved, because the counters then differ for good.
+holds in every step in lockstep once batches have been reassigned, because the counters then differ for good.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import torch
 from hpcps.ddp.balancing.assignment_client import LoaderSize
 from hpcps.ddp.micro.collectives import Collective, intercept, num_collectives
 from hpcps.ddp.micro.flow import BatchFlow
-from hpcps.ddp.micro.initial_check import Trial, late_objection
+from hpcps.ddp.micro.initial_check import MicroBatchCheck, late_objection
 from hpcps.ddp.micro.leftovers import Leftovers
 from hpcps.ddp.micro.loop_watch import LoopWatch
 from hpcps.ddp.micro.objections import Finding, Objection
@@ -44,9 +44,9 @@ class Step:
         group: the model's process group.
         num_drawn: micro-batches that this worker has drawn.
         num_samples: samples of the micro-batches that it runs.
-        shape: the loader size of the step of all workers, or None in the first trial.
-        trial: collects evidence, if the step is part of one.
-        flow: records the operators of some micro-batches, in a trial and now and then between two.
+        shape: the loader size of the step of all workers, or None in the first check.
+        check: collects evidence, if the step is part of one.
+        flow: records the operators of some micro-batches, in a check and now and then between two.
         traced: their places in the step.
         leftovers: observes what they leave behind.
         watch: lists the operators of the first micro-batch, if none is traced.
@@ -64,7 +64,7 @@ class Step:
     num_drawn: int
     num_samples: int
     shape: LoaderSize | None = None
-    trial: Trial | None = None
+    check: MicroBatchCheck | None = None
     flow: BatchFlow | None = None
     traced: range = range(0)
     leftovers: Leftovers | None = None
@@ -124,12 +124,12 @@ class MicroBatch:
         step = self._step
         if step.state is not None and self.is_last:
             step.state.compare()
-        if step.trial is not None:
+        if step.check is not None:
             self._num_collectives = num_collectives(step.group)
         if self._flow is not None and step.leftovers is not None:
             self._flow.begin(batch, own=step.leftovers.own, is_last=self.is_last)
         step.batches.append(self)
-        if step.trial is not None or step.sites is not None or step.all_call is not None:
+        if step.check is not None or step.sites is not None or step.all_call is not None:
             intercept(self._on_collective)
         if self._loop_watch is not None:
             self._loop_watch.enter_body()
@@ -140,11 +140,11 @@ class MicroBatch:
         if self._loop_watch is not None:
             self._loop_watch.stop()
         began_s = time.monotonic()
-        trial = self._step.trial
-        if trial is not None and not self.is_last:
-            self._check_unseen(trial)
-        if self._flow is not None and trial is not None:
-            trial.end_traced(is_last=self.is_last)
+        check = self._step.check
+        if check is not None and not self.is_last:
+            self._check_unseen(check)
+        if self._flow is not None and check is not None:
+            check.end_traced(is_last=self.is_last)
         elif self._flow is not None:
             self._flow.read()
         if self._late_flow is not None:
@@ -193,8 +193,8 @@ class MicroBatch:
         if step.leftovers is not None and not step.has_synced:
             self._backward_site = script_site()
             step.leftovers.begin_backward(self._backward_site)
-        if step.trial is not None and not step.has_synced:
-            self._check_unseen(step.trial)
+        if step.check is not None and not step.has_synced:
+            self._check_unseen(step.check)
         if flow is not None:
             flow.note_loss(losses)
             step.overhead_s += flow.take_overhead_s()
@@ -257,8 +257,8 @@ class MicroBatch:
 
     def _watch(self, call: Collective) -> Any:
         self.calls[bool(self.work)].append(call.site)
-        if self._step.trial is not None:
-            self._step.trial.sites.setdefault(call.site, script_site())
+        if self._step.check is not None:
+            self._step.check.sites.setdefault(call.site, script_site())
         if not call.has_local_result:
             self._object(Objection.IRREGULAR)
         before = num_collectives(self._step.group)
@@ -268,16 +268,16 @@ class MicroBatch:
             self._flow.note_collective(call.outputs)
         return handle
 
-    def _check_unseen(self, trial: Trial) -> None:
+    def _check_unseen(self, check: MicroBatchCheck) -> None:
         """Find collectives from backward, compiled code or C++. DDP has its own in the first forward pass of a step."""
         found = num_collectives(self._step.group)
         if found != self._num_collectives and (self._index or self.work):
-            trial.object(Objection.IRREGULAR, self._backward_site)
+            check.object(Objection.IRREGULAR, self._backward_site)
         self._num_collectives = found
 
     def _object(self, objection: Objection) -> None:
-        if self._step.trial is not None:
-            self._step.trial.object(objection, script_site())
+        if self._step.check is not None:
+            self._step.check.object(objection, script_site())
         elif self._step.sites is not None:
             raise _too_late(Finding(objection, script_site()).cause)
 

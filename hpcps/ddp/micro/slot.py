@@ -22,7 +22,7 @@ class MicroBatchSlot(Protocol):
         step_samples: samples of all the worker's micro-batches in the step.
         done_samples: samples of its micro-batches up to and including this one.
         is_last: its backward pass reduces the gradient.
-        shape: the loader size of the step of all workers; None while it is undecided whether the loader will be cut
+        shape: the loader size of the step of all workers; None while it is undecided whether the loader will be split
             instead.
     """
 

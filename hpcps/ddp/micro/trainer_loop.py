@@ -1,7 +1,7 @@
 """Whole micro-batches for the ``Trainer`` of transformers and all its subclasses.
 
 Its loop stays as it is, so its loader, counters and checkpoints are torchrun's. Only the calls of ``training_step`` are
-deferred: the last one of a step runs the calls that this worker is dealt.
+deferred: the last one of a step runs the calls assigned to this worker.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def patch(module: Any, *, session: Session) -> None:
 
 @contextmanager
 def deferred_steps(trainer: Any, session: Session) -> Iterator[None]:
-    """Move a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it."""
+    """Reassign a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it."""
     num_accumulated = trainer.args.gradient_accumulation_steps
     is_wanted = getattr(trainer, "_micro_batches", None)
     if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
@@ -72,14 +72,14 @@ class _DeferredStep:
         trainer = self._trainer
         if model is not self._model:  # auto_find_batch_size starts again with another
             self._begin(model)
-        if self._ddp is None or not (self._steps.is_active and self._session.may_move_batches(self._ddp)):
+        if self._ddp is None or not (self._steps.is_active and self._session.may_reassign(self._ddp)):
             return self.__wrapped__(model, *args, **kwargs)
         if not self._calls and (self._is_inside_step or self._steps.waits):
             self._is_inside_step = not self._ddp.require_backward_grad_sync
             return self.__wrapped__(model, *args, **kwargs)
         if not (self._calls or self._is_asked) and (hook := _substep_hook(trainer)):
             self._steps.is_active = False
-            self._session.notices.say_unmoved(
+            self._session.notices.say_not_reassigned(
                 f"{hook} expects each micro-batch to run at once; use on_step_end, or the adapter's"
                 " Trainer(micro_batches=True) if it does not"
             )
@@ -91,15 +91,15 @@ class _DeferredStep:
         calls = self._calls
         self._calls = []
         ends = trainer.state.global_step + 1 == trainer.state.max_steps
-        with self._steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls), ends=ends) as dealt:
-            for (own_args, own_kwargs), is_last in dealt:
+        with self._steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls), ends=ends) as assigned:
+            for (own_args, own_kwargs), is_last in assigned:
                 trainer.accelerator.gradient_state._set_sync_gradients(is_last)
                 with nullcontext() if is_last else self._ddp.no_sync():
                     own_loss = self.__wrapped__(model, *own_args, **own_kwargs)
                 with untraced():  # this total is not the script's
                     loss = loss + own_loss
         # A worker's own sum grows with its number of micro-batches, and the Trainer reports it as the loss.
-        return trainer.accelerator.reduce(loss, "mean") if self._steps.has_moved else loss
+        return trainer.accelerator.reduce(loss, "mean") if self._steps.has_reassigned else loss
 
     def _begin(self, model: Any) -> None:
         state = self._trainer.state
@@ -113,9 +113,9 @@ class _DeferredStep:
         self._steps = WholeSteps(
             self._session,
             num_steps=num_steps,
-            may_cut=not is_asked,
+            may_split=not is_asked,
             allows_totals=is_asked,
-            prefers_cutting=not is_fine,
+            prefers_splitting=not is_fine,
             owners=[self._trainer],
         )
         self._is_inside_step = False

@@ -36,7 +36,7 @@ __all__ = ["Takeover", "Task", "call_with_rank", "run_program"]
 
 _STUCK_S = 5.0
 """After this wait for the other ranks, an ended rank closes its gloo connections, so that a collective which needs it
-raises. Closing them at once would cut off its exit handlers, which run later.
+raises. Closing them at once would skip its exit handlers, which run later.
 """
 
 

@@ -48,7 +48,7 @@ def watch_training(session: Session) -> None:
 
 
 def watch_frameworks(session: Session) -> None:
-    """Let the frameworks' loops move whole micro-batches. No framework is imported for that."""
+    """Let the frameworks' loops reassign whole micro-batches. No framework is imported for that."""
     for name, patch in _PATCHES.items():
         when_imported(name, partial(patch, session=session))
 

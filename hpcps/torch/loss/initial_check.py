@@ -1,7 +1,7 @@
 """Traces a few batches of a script to show that its loss allows uneven batches (``proof.py``).
 
-A trial takes two batches: the first shows which tensors are constants, and the second is judged. The first trial runs
-before any batch is cut. Another one runs when an unknown term or gather appears, on the first uneven batches if the
+A check takes two batches: the first shows which tensors are constants, and the second is judged. The first check runs
+before any batch is split. Another one runs when an unknown term or gather appears, on the first uneven batches if the
 loss has Python numbers (``size_watch.py``), and at intervals, because a script may change its loss unseen by its graph.
 """
 
@@ -33,32 +33,32 @@ from hpcps.torch.trace.loss_trace import BACKWARD, FORWARD, GATHERED, OUTPUTS, L
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.number_flow import Number
 from hpcps.torch.trace.op_trace import OpTrace, views_in
-from hpcps.torch.trace.pins import Cut
+from hpcps.torch.trace.pins import LocalSize
 from hpcps.torch.trace.sample_flow import SampleFlow
 from hpcps.torch.trace.sample_labels import Cause
 
-__all__ = ["NUM_BATCHES", "LossTrial", "Objection", "TriedBatch"]
+__all__ = ["NUM_BATCHES", "LossCheck", "Objection", "CheckedBatch"]
 
 logger = logging.getLogger(__name__)
 
 NUM_BATCHES = 2
 _MAX_BATCHES = 12
-"""A trial lasts up to this long while a number of the loss may equal a logged one by chance."""
+"""A check lasts up to this long while a number of the loss may equal a logged one by chance."""
 _MAX_COMPARED_BATCHES = 8
 """The workers compare their numbers up to this long while a statistic has been the same on all of them."""
 _RETRIAL_BATCHES = 512
-"""Uneven batches between trials. A traced batch takes up to three times as long."""
-_MAX_TRIALS = 4
-"""Trials that one unknown term may cause without appearing in a judged batch."""
+"""Uneven batches between checks. A traced batch takes up to three times as long."""
+_MAX_CHECKS = 4
+"""Checks that one unknown term may cause without appearing in a judged batch."""
 _SUMS = (Count.NOTHING, Count.DIVISOR, Count.ITEMS)
 _MAX_GATHERS = 16
 """Gathers between two backward passes that are told apart by their order."""
 _MAX_SHAPES = 4
-"""Shapes of one gather that cause a trial each; padded lengths would cause trials without end."""
+"""Shapes of one gather that cause a check each; padded lengths would cause checks without end."""
 
 
-class TriedBatch(Protocol):
-    """The local batch of a forward pass. It is not new in a further pass, and uneven if a partition has cut it."""
+class CheckedBatch(Protocol):
+    """The local batch of a forward pass. It is not new in a further pass, and uneven if a partition has split it."""
 
     @property
     def size(self) -> int: ...
@@ -67,42 +67,42 @@ class TriedBatch(Protocol):
     @property
     def is_uneven(self) -> bool: ...
     @property
-    def share(self) -> float: ...
+    def size_ratio(self) -> float: ...
 
 
-class LossTrial:
-    """One worker's trials.
+class LossCheck:
+    """One worker's checks.
 
     Args:
         num_workers: the number of workers of the job.
         checks_terms: False if the user has said how the loss is reduced; gathers are checked anyway.
-        discount: receives the time that a trial has added to a batch.
-        sees_cuts: its uneven batches are reported to it, so a number that equals the batch size is no objection yet.
+        discount: receives the time that a check has added to a batch.
+        sees_splits: its uneven batches are reported to it, so a number that equals the batch size is no objection yet.
 
     Attributes:
-        has_passed: the first trial has ended.
+        has_passed: the first check has ended.
         is_in_doubt: its first batch may not be safe; a constant can look like batch data there.
-        objection: what a trial has found.
+        objection: what a check has found.
         site: the script's line that has caused it; "" if no operator has.
-        has_cut_wrongly: an uneven batch has been trained, or is about to be, although there is an objection.
+        has_split_wrongly: an uneven batch has been trained, or is about to be, although there is an objection.
         reorders_inputs: the script mixes the samples of its input, as mixup does.
         has_batch_norm: batch statistics have normalized a layer.
         mixes_samples: the script has clearly made the loss of one sample depend on another.
-        has_read_statistic: it has read a statistic of its batch into Python during the first trial.
-        numbers_digest: a digest of the Python numbers behind the loss in that trial's last batch; 0 outside that batch.
+        has_read_statistic: it has read a statistic of its batch into Python during the first check.
+        numbers_digest: a digest of the Python numbers behind the loss in that check's last batch; 0 outside that batch.
         used_numbers: those numbers, and those of its first batch.
         num_items: the ``num_items_in_batch`` that transformers has passed to the last forward pass.
-        unverified: what the trials had to trust.
+        unverified: what the checks had to trust.
     """
 
     def __init__(
-        self, num_workers: int, *, checks_terms: bool, discount: Callable[[float], None], sees_cuts: bool = True
+        self, num_workers: int, *, checks_terms: bool, discount: Callable[[float], None], sees_splits: bool = True
     ) -> None:
         self.has_passed = False
         self.is_in_doubt = False
         self.objection: Objection | None = None
         self.site = ""
-        self.has_cut_wrongly = False
+        self.has_split_wrongly = False
         self.reorders_inputs = False
         self.has_batch_norm = False
         self.mixes_samples = False
@@ -114,7 +114,7 @@ class LossTrial:
         self._num_workers = num_workers
         self._checks_terms = checks_terms
         self._discount = discount
-        self._sees_cuts = sees_cuts
+        self._sees_splits = sees_splits
         self._watch = SizeWatch()
         self._trace: OpTrace | None = None
         self._flow = SampleFlow(num_workers)
@@ -128,12 +128,12 @@ class LossTrial:
         self._first_rules: dict[int, Count] = {}
         self._first_causes: dict[int, Rule] = {}
         self._is_scheduled = False
-        """The running trial is one of those at intervals, which judge the known terms again."""
+        """The running check is one of those at intervals, which judge the known terms again."""
         self._num_untraced = 0
         self._assumed: dict[int, tuple[Count, int]] = {}
-        """For each term that was weighted without proof: the rule that was used, and the trials that it has caused."""
+        """For each term that was weighted without proof: the rule that was used, and the checks that it has caused."""
         self._gathers: defaultdict[Hashable, set[torch.Size]] = defaultdict(set)
-        """For each kind of uneven gather that a trial has followed: its shapes."""
+        """For each kind of uneven gather that a check has followed: its shapes."""
         self._num_gathers = 0
         self._gather_watch: GatherWatch | None = None
         self._is_in_batch = False
@@ -151,11 +151,11 @@ class LossTrial:
 
     @property
     def statistics_digests(self) -> list[int]:
-        """A positive digest of the values of each sum or mean that the script has read in the running trial."""
+        """A positive digest of the values of each sum or mean that the script has read in the running check."""
         return [1 + zlib.crc32(repr(values).encode()) for values in self._flow.totals.values()]
 
     def compare_further(self) -> bool:
-        """Let the first trial record the numbers of two more batches. Returns False at its limit."""
+        """Let the first check record the numbers of two more batches. Returns False at its limit."""
         if self._num_compared >= _MAX_COMPARED_BATCHES:
             return False
         self._num_compared += NUM_BATCHES
@@ -179,16 +179,16 @@ class LossTrial:
         if self.objection is None:
             self.objection = objection
             self.site = site
-        self.has_cut_wrongly |= is_late
+        self.has_split_wrongly |= is_late
 
-    def begin_forward(self, inputs: object, batch: TriedBatch, *, node_counts: Iterable[int] = ()) -> None:
+    def begin_forward(self, inputs: object, batch: CheckedBatch, *, node_counts: Iterable[int] = ()) -> None:
         """Run before a training forward pass; `SampleFlow` describes ``node_counts``."""
         self._thread = threading.get_ident()
         self._is_in_batch = True
         self._check_gathered(inputs, batch)
         trace = self._trace
         is_complete = batch.is_new and trace is not None and self._num_batches >= self._num_wanted
-        is_watched = batch.is_new and self._watch.begin_batch(_cut(batch), is_traced=trace is not None)
+        is_watched = batch.is_new and self._watch.begin_batch(_split(batch), is_traced=trace is not None)
         if trace is not None and is_complete and not is_watched:
             self._finish(trace)
         self._num_untraced += batch.is_new and batch.is_uneven
@@ -221,7 +221,7 @@ class LossTrial:
     def after_uneven_gather(self, parts: Sequence[torch.Tensor], *, has_new_batch: bool) -> None:
         """Follow the result of a gather to the next loss.
 
-        The first of each kind starts a trial. A later one is watched if it comes before a backward pass: after its
+        The first of each kind starts a check. A later one is watched if it comes before a backward pass: after its
         forward pass, or when the script ``has_new_batch`` for one.
         """
         self._num_gathers = min(self._num_gathers + 1, _MAX_GATHERS)
@@ -236,19 +236,19 @@ class LossTrial:
             self._gather_watch.resume()
             self._gather_watch.add(parts, script_site())
 
-    def expect(self, size: int, share: float) -> None:
+    def expect(self, size: int, size_ratio: float) -> None:
         """Run when an uneven batch is drawn, on any thread."""
-        self._watch.expect(Cut(size, share))
+        self._watch.expect(LocalSize(size, size_ratio))
         if self._watch.waits_for_early and threading.get_ident() == self._thread:
             self._start()
 
-    def end_gathers(self, losses: Sequence[torch.Tensor], batch: TriedBatch) -> None:
+    def end_gathers(self, losses: Sequence[torch.Tensor], batch: CheckedBatch) -> None:
         """Run before a backward pass, and outside `untraced`, which would put the watch of the gathers back."""
         self._check_gathered(losses, batch)
         self._gather_watch = None
 
     def rules(
-        self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm], batch: TriedBatch
+        self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm], batch: CheckedBatch
     ) -> list[tuple[int, Count]]:
         """Run before a backward pass, and return the key and the rule of each term."""
         keys = self._keys(terms, batch)
@@ -271,7 +271,7 @@ class LossTrial:
         return found
 
     def restart(self) -> None:
-        """Forget all results, because the script trains on a new loader. A trial that a gather has begun goes on."""
+        """Forget all results, because the script trains on a new loader. A check that a gather has begun goes on."""
         if self.has_passed or self.objection is not None:
             self.stop()
         self.has_passed = False
@@ -280,7 +280,7 @@ class LossTrial:
         self._rules.clear()
         self._known_keys.clear()
         self._assumed.clear()
-        self._watch = SizeWatch() if self._trace is None else self._watch  # a running trial has not used it yet
+        self._watch = SizeWatch() if self._trace is None else self._watch  # a running check has not used it yet
         self._first_causes.clear()
 
     def pause(self) -> None:
@@ -289,7 +289,7 @@ class LossTrial:
             self._trace.stop()
 
     def stop(self) -> None:
-        """End the running trial without a result."""
+        """End the running check without a result."""
         if self._gather_watch is not None:
             self._gather_watch.stop()
             self._gather_watch = None
@@ -297,14 +297,14 @@ class LossTrial:
             self._trace.stop()
             self._trace = None
 
-    def _check_gathered(self, tensors: object, batch: TriedBatch) -> None:
+    def _check_gathered(self, tensors: object, batch: CheckedBatch) -> None:
         """Pause the watch of the gathers, and object if it has followed one to these tensors."""
         if (watch := self._gather_watch) is not None:
             watch.stop()
             if (site := watch.site_of(tensors)) is not None:
                 self.add_objection(Objection.GATHER, site, is_late=batch.is_uneven)
 
-    def _keys(self, terms: Sequence[LossTerm], batch: TriedBatch) -> list[int]:
+    def _keys(self, terms: Sequence[LossTerm], batch: CheckedBatch) -> list[int]:
         """Return the keys of a loss. With one sample torch skips copies and fuses products, which changes no term."""
         keys = [term_key(term) for term in terms]
         kinds = tuple((term.kind, term.name, term.is_mean) for term in terms)
@@ -316,7 +316,7 @@ class LossTrial:
 
     def _start(self) -> None:
         if self._trace is None:
-            self._trace = LossTrace(self._watch.pins if self._sees_cuts else None)
+            self._trace = LossTrace(self._watch.pins if self._sees_splits else None)
             self._flow = SampleFlow(self._num_workers)
             self._num_batches = 0
             self._num_wanted = NUM_BATCHES
@@ -327,7 +327,7 @@ class LossTrial:
 
     @contextmanager
     def _doubting(self) -> Iterator[None]:
-        """Keep the batches even, and the script running, if a rule fails on an operator that it did not foresee."""
+        """Keep equal batch sizes, and the script running, if a rule fails on an operator that it did not foresee."""
         try:
             yield
         except Exception:
@@ -337,7 +337,7 @@ class LossTrial:
     def _finish(self, trace: OpTrace) -> None:
         with self._doubting():
             self._flow.follow(trace.take(), size=self._size)
-            self.unverified.end_trial(self._flow.blind_spots, trace)
+            self.unverified.end_check(self._flow.blind_spots, trace)
         self.stop()
         if not self.has_passed:
             self._watch.learn(self._flow, size=self._size)
@@ -350,13 +350,13 @@ class LossTrial:
         if self._flow.unweighted.update is not None and self._checks_terms and not self.has_passed:
             self.add_objection(Objection.UPDATE, self._flow.unweighted.update.site)
         self.has_passed |= trace.is_complete and (bool(self._rules) or not self._checks_terms)
-        for key in [key for key, (_, num_trials) in self._assumed.items() if num_trials >= _MAX_TRIALS]:
+        for key in [key for key, (_, num_checks) in self._assumed.items() if num_checks >= _MAX_CHECKS]:
             del self._assumed[key]
             self.add_objection(Objection.RARE)
-        self._assumed = {key: (count, num_trials + 1) for key, (count, num_trials) in self._assumed.items()}
+        self._assumed = {key: (count, num_checks + 1) for key, (count, num_checks) in self._assumed.items()}
 
     def _judge(
-        self, trace: OpTrace, losses: Sequence[torch.Tensor], keys: Mapping[LossTerm, int], batch: TriedBatch
+        self, trace: OpTrace, losses: Sequence[torch.Tensor], keys: Mapping[LossTerm, int], batch: CheckedBatch
     ) -> None:
         flow = self._flow
         visible = [number for term in keys for number in term.sequence_numbers]
@@ -433,8 +433,8 @@ class LossTrial:
             self.add_objection(Objection.FOLLOWS, watch.pins.site, is_late=watch.has_failed)
 
 
-def _cut(batch: TriedBatch) -> Cut | None:
-    return Cut(batch.size, batch.share) if batch.is_uneven else None
+def _split(batch: CheckedBatch) -> LocalSize | None:
+    return LocalSize(batch.size, batch.size_ratio) if batch.is_uneven else None
 
 
 def _num_items(inputs: object) -> torch.Tensor | int | None:

@@ -1,6 +1,6 @@
-"""Compares the Python numbers of a loss between the workers in every uneven batch, where the first trial could not.
+"""Compares the Python numbers of a loss between the workers in every uneven batch, where the first check could not.
 
-A count that was the same on all workers throughout that trial, such as that of a rare class, may serve a log or feed
+A count that was the same on all workers throughout that check, such as that of a rare class, may serve a log or feed
 the loss. It shows only when a number of the loss takes a new value that another worker does not use.
 """
 
@@ -28,7 +28,7 @@ _POWERS = (0, 1, -1, 2, -2, 0.5, -0.5)
 
 
 class _Use(NamedTuple):
-    """A number behind the loss of a batch of ``size`` samples. It ``is_new`` if the trial has not seen it there."""
+    """A number behind the loss of a batch of ``size`` samples. It ``is_new`` if the check has not seen it there."""
 
     place: float
     value: float
@@ -40,11 +40,11 @@ class _Use(NamedTuple):
 
 
 class NumberWatch(OpTrace):  # type: ignore[no-untyped-call]
-    """The lines at which one worker's loss has used numbers in the trial.
+    """The lines at which one worker's loss has used numbers in the check.
 
     Args:
         used: those numbers.
-        size: the trial's local batch size.
+        size: the check's local batch size.
         reads_in_model: the count is read in the model's forward pass.
     """
 

@@ -60,8 +60,8 @@ class Objection(enum.Enum):
         _OFF,
     )
     LATE_GATHER = (
-        "the loss has begun to use rows that were gathered from uneven batches, so the latest gradients may differ from"
-        " torchrun's",
+        "the loss has begun to use rows that were gathered from resized batches, so the latest gradients may differ"
+        " from torchrun's",
         f"if it needs only sums and counts, use all_reduce; otherwise {_OFF}",
     )
     LATE_NUMBER = (
@@ -74,7 +74,7 @@ class Objection(enum.Enum):
         "only a script that resets it for each batch can be balanced",
     )
     RARE = (
-        "a term of the loss appears too rarely to be traced, so the gradients that had it may differ from torchrun's",
+        "a term of the loss appears too rarely to be checked, so the gradients that had it may differ from torchrun's",
         _OFF,
     )
 

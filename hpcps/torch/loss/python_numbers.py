@@ -1,7 +1,7 @@
 """Tells the Python numbers that a script has computed from its local batch from the constants of its kernels.
 
 Workers need not run the same operators: one may compute attention with a fused kernel, and another with products and a
-scale. So a number that only some workers use is harmless if they use it in both batches of the trial, and no other
+scale. So a number that only some workers use is harmless if they use it in both batches of the check, and no other
 worker has another number in its place. A local count may give 1 or another constant of the loss by chance, so workers
 that use different numbers in the same place are found whatever those are.
 """
@@ -21,7 +21,7 @@ _NEUTRAL = {0.0, 1.0}
 
 
 class UsedNumbers:
-    """The numbers behind one worker's losses in the two batches of a trial.
+    """The numbers behind one worker's losses in the two batches of a check.
 
     Attributes:
         sites: the script's line of each place.

@@ -1,4 +1,4 @@
-"""Collects what the trials of a loss had to trust (``trace/blind_spots.py``), until uneven batches make it matter."""
+"""Collects what the checks of a loss had to trust (``trace/blind_spots.py``), until uneven batches make it matter."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["Unverified"]
 _MAX_SITES = 4
 """Lines that are named for each kind."""
 _KEPT_STEPS = 2
-"""Steps after a trial from which a loop's variables no longer hold its batches."""
+"""Steps after a check from which a loop's variables no longer hold its batches."""
 _MIN_KEPT = 4
 """Later inputs that make a buffer. A script may keep a batch or two to show them."""
 
@@ -33,7 +33,7 @@ class Unverified:
         self._read_sites: dict[str, None] = {}
         self._have_losses_differed = False
         self._inputs: list[tuple[Callable[[], bool], str]] = []
-        """For each input of the latest trial: whether it has been freed, and the script's line."""
+        """For each input of the latest check: whether it has been freed, and the script's line."""
         self._step: int | None = None
         self._later_inputs: weakref.WeakKeyDictionary[torch.UntypedStorage, int] = weakref.WeakKeyDictionary()
         """The latest step of each uneven input that still exists."""
@@ -45,7 +45,7 @@ class Unverified:
             self._counts[spot] += 1
             self._new.append(spot.value.format(site))
 
-    def end_trial(self, spots: BlindSpots, trace: OpTrace) -> None:
+    def end_check(self, spots: BlindSpots, trace: OpTrace) -> None:
         """Record those of a trace."""
         for spot, site in spots.found:
             self.add(spot, site)
@@ -69,7 +69,7 @@ class Unverified:
             stack += inputs
 
     def note_input(self, first: torch.Tensor | None, step: int) -> None:
-        """Record the first input of an uneven batch, to notice a buffer that begins to fill between two trials."""
+        """Record the first input of an uneven batch, to notice a buffer that begins to fill between two checks."""
         if type(first) is torch.Tensor and first.layout is torch.strided and not self._counts[BlindSpot.KEPT]:
             self._later_inputs[first.untyped_storage()] = step
             if sum(step >= each + _KEPT_STEPS for each in self._later_inputs.values()) >= _MIN_KEPT:

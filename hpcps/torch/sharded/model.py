@@ -44,7 +44,7 @@ class ShardedModel(abc.ABC):
 
     @abc.abstractmethod
     def objection(self, num_workers: int) -> str:
-        """Return why the model needs even batches, or ""."""
+        """Return why the model needs equal batches, or ""."""
 
     @abc.abstractmethod
     def is_updated_by(self, optimizer: torch.optim.Optimizer) -> bool:

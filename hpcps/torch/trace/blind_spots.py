@@ -35,10 +35,10 @@ class BlindSpot(enum.Enum):
     ARRAY = "that each sample is treated alone in the data that tolist() or numpy() reads at {}"
     OBJECTS = "that the loss does not depend on the Python objects that are gathered at {}"
     NUMBER = "that the number at {}, which differs between workers, does not come from the local batch"
-    LAYER = "that the model treats each sample alone at {}, where the trace loses track of them"
+    LAYER = "that the model treats each sample alone at {}, where hpcps loses track of them"
     HIDDEN = "that each sample is treated alone by {}"
     KEPT = "that the inputs which the script keeps (from {}) do not enter other batches, as from a replay buffer"
-    GATHER = "that no later loss uses the rows that were gathered from uneven batches at {}"
+    GATHER = "that no later loss uses the rows that were gathered from resized batches at {}"
 
 
 class BlindSpots:

@@ -1,4 +1,4 @@
-"""Follows the results of uneven gathers to the next loss, in the steps that no trial traces.
+"""Follows the results of uneven gathers to the next loss, in the steps that no check traces.
 
 A gather that has served a log may later feed the loss, which then assumes equal batch sizes. `GatherWatch` follows it
 to the loss of its own batch, and `KeptGathers` to all later ones. Only the operators from a gather on are watched.

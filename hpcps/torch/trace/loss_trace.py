@@ -1,4 +1,4 @@
-"""The trace of a loss's trial: an `OpTrace` that also marks gradients, and gives each Python number a place.
+"""The trace of a loss's check: an `OpTrace` that also marks gradients, and gives each Python number a place.
 
 A *place* is a digest of an operator, of the operators that have made its operands, and of whether it runs before the
 backward pass or after it. It is the same for the same step of a computation in other batches and on other workers,

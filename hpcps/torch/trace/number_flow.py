@@ -1,7 +1,7 @@
 """Follows Python numbers through a trace of operators to the loss.
 
 A trace does not show what Python has computed a number from. One that differs between workers although their batches
-are even, or that changes with the batch size, shows it indirectly (``torch/loss/numbers.py``).
+are equal, or that changes with the batch size, shows it indirectly (``torch/loss/python_numbers.py``).
 """
 
 from __future__ import annotations

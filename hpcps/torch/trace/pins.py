@@ -15,7 +15,7 @@ import torch
 
 from hpcps.torch.trace.op_trace import Op
 
-__all__ = ["Cut", "Pins", "is_pinnable"]
+__all__ = ["LocalSize", "Pins", "is_pinnable"]
 
 _ARGUMENTS = {
     "mul": "other", "div": "other", "add": "other", "sub": "other", "rsub": "other", "fill": "value",
@@ -27,11 +27,11 @@ _POWERS = (1, -1, 2, -2, 0.5, -0.5)
 _SAME_FRAC = 1e-6
 
 
-class Cut(NamedTuple):
+class LocalSize(NamedTuple):
     """An uneven local batch: its size, and that size divided by the mean size of all workers."""
 
     size: int
-    share: float
+    size_ratio: float
 
 
 class _Pin(NamedTuple):
@@ -45,8 +45,8 @@ class Pins:
     """The constants of a loss, and what has been replaced.
 
     Attributes:
-        constants: by place and ordinal, the magnitudes that two batches of ``even_size`` samples have both used.
-        even_size: see ``constants``.
+        constants: by place and ordinal, the magnitudes that two batches of ``equal_size`` samples have both used.
+        equal_size: see ``constants``.
         current: the batch of the last forward pass, if numbers are replaced for it.
         upcoming: such batches that have been drawn; a script may compute with one before its forward pass.
         has_failed: a backward pass has computed a replaced operator again, as checkpointing does.
@@ -54,9 +54,9 @@ class Pins:
 
     def __init__(self) -> None:
         self.constants: dict[tuple[int, int], set[float]] = {}
-        self.even_size = 0
-        self.current: Cut | None = None
-        self.upcoming: frozenset[Cut] = frozenset()
+        self.equal_size = 0
+        self.current: LocalSize | None = None
+        self.upcoming: frozenset[LocalSize] = frozenset()
         self.has_failed = False
         self._followers: dict[tuple[int, int], float] = {}
         """The powers that have been found."""
@@ -69,12 +69,12 @@ class Pins:
         pin = next(iter(self._by_node.values()), self._first_without_node)
         return None if pin is None else pin.site
 
-    def power(self, slot: tuple[int, int], number: float, cut: Cut) -> float:
+    def power(self, slot: tuple[int, int], number: float, split: LocalSize) -> float:
         """Return the power of the batch size that a number has followed; 0 if it is one of the constants, or other."""
         known = self.constants.get(slot)
-        if not known or abs(number) in known or cut.size == self.even_size:
+        if not known or abs(number) in known or split.size == self.equal_size:
             return 0
-        ratio = cut.size / self.even_size
+        ratio = split.size / self.equal_size
         fits = (p for p in _POWERS for old in known if math.isclose(abs(number), old * ratio**p, rel_tol=_SAME_FRAC))
         return next(fits, 0)
 
@@ -85,20 +85,22 @@ class Pins:
 
     def pin_forward(self, op: Op, given: dict[str, Any], *, is_in_batch: bool) -> tuple[str, Any] | None:
         """Return the name and the new value of an argument of a pinnable operator, if it has followed the size."""
-        cuts = [each for each in (self.current, *(() if is_in_batch else self.upcoming)) if each is not None]
+        splits = [each for each in (self.current, *(() if is_in_batch else self.upcoming)) if each is not None]
         slot = op.place, op.ordinal
-        if not cuts or slot not in self.constants:
+        if not splits or slot not in self.constants:
             return None
         name = _ARGUMENTS[op.name]
         argument = given[name]
         number = argument.item() if op.name == "lift_fresh" else argument
-        for cut in cuts:
-            power = self.power(slot, number, cut)
-            if is_in_batch and cut.size == self.even_size:  # a part of a short last batch
+        for split in splits:
+            power = self.power(slot, number, split)
+            if is_in_batch and split.size == self.equal_size:  # a part of a short last batch
                 power = self._followers.get(slot, 0)
             if power:
                 self._followers[slot] = power
-                pinned = self._even_value(slot, number / cut.share**power, is_whole=isinstance(number, int))
+                pinned = self._value_at_equal_size(
+                    slot, number / split.size_ratio**power, is_whole=isinstance(number, int)
+                )
                 self._note(op, _Pin(op.name, number, pinned, op.site))
                 if op.node >= 0 and op.written and given["self"]._base is not None:
                     # After a write to a view, autograd's next node (CopySlices) takes the place of this one.
@@ -119,7 +121,7 @@ class Pins:
         self.has_failed |= op.node >= 0 and any(each[:2] == (op.name, number) for each in self._by_node.values())
         return None
 
-    def _even_value(self, slot: tuple[int, int], number: float, *, is_whole: bool) -> float:
+    def _value_at_equal_size(self, slot: tuple[int, int], number: float, *, is_whole: bool) -> float:
         """Undo the rounding. Only the short last batch of an epoch gives a value that is none of the constants."""
         old = next((each for each in self.constants[slot] if math.isclose(abs(number), each, rel_tol=_SAME_FRAC)), None)
         number = number if old is None else math.copysign(old, number)

@@ -459,7 +459,7 @@ def _as_shared(operand: Operand) -> Operand:
 
 
 def _collective(op: Op, operands: Sequence[Operand]) -> Label:
-    """A sum over all ranks does not depend on the cut. Rows and means of other ranks do."""
+    """A sum over all ranks does not depend on the split. Rows and means of other ranks do."""
     is_in_place = not any(each.name.startswith("input") for each in operands)
     labels = [each.label for each in operands if is_in_place or each.name.startswith("input")]
     if all(label.kind in (Kind.SHARED, Kind.SUM, Kind.COUNT) or label.is_guess for label in labels):

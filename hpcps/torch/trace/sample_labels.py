@@ -34,7 +34,7 @@ class Kind(enum.Enum):
     """How a tensor depends on the samples."""
 
     SHARED = enum.auto()
-    """Not on how the global batch is cut: parameters, constants, and sums over all ranks."""
+    """Not on how the global batch is split: parameters, constants, and sums over all ranks."""
     ROWS = enum.auto()
     """Each index of one dimension belongs to one sample, and depends on no other."""
     SUM = enum.auto()
@@ -74,7 +74,7 @@ class Label(NamedTuple):
         is_listed: it is computed from a Python list that is the same in each batch, so it is no mask or route.
         node: the autograd node that took a mean.
         num_summed: the elements of the tensor that it is the plain sum of; else 0.
-        is_early: it was mixed between two batches, in code that the trial's first batch has not shown.
+        is_early: it was mixed between two batches, in code that the check's first batch has not shown.
         literal: the Python number that it was made from.
         site: the script's line of the operator that has mixed the samples, or routed them.
     """

@@ -11,7 +11,7 @@ from ddp_ranks import flat, make_dataset, make_model, with_hpcps, with_torch
 from torch.nn.functional import cross_entropy
 
 from hpcps.ddp import session
-from hpcps.ddp.balancing.reasons import EvenReason
+from hpcps.ddp.balancing.reasons import Obstacle
 from hpcps.errors import DataError
 
 
@@ -48,10 +48,10 @@ def test_a_loader_is_named_by_its_line_and_an_even_job_is_not_warned_of_batch_no
 
 
 def test_micro_batches_are_offered_only_where_they_can_move():
-    assert "micro_batches" in EvenReason.SMALL.explain(may_move=True, unmoved="")
-    assert "micro_batches" not in EvenReason.SMALL.explain(may_move=False, unmoved="")
-    assert "micro_batches" not in EvenReason.SMALL.explain(may_move=True, unmoved="they stay")
-    assert all(";" in each.value for each in EvenReason)
+    assert "micro_batches" in Obstacle.SMALL.explain(may_reassign=True, unmoved="")
+    assert "micro_batches" not in Obstacle.SMALL.explain(may_reassign=False, unmoved="")
+    assert "micro_batches" not in Obstacle.SMALL.explain(may_reassign=True, unmoved="they stay")
+    assert all(";" in each.value for each in Obstacle)
 
 
 class Masking(torch.nn.Module):

@@ -1,4 +1,4 @@
-"""FSDP2 scripts on threads end with the parameters that they have without hpcps, although their batches are uneven."""
+"""FSDP2 scripts on threads end with the parameters that they have without hpcps, although their batch sizes differ."""
 
 from __future__ import annotations
 
@@ -242,10 +242,10 @@ def test_a_frozen_teacher_is_not_a_trained_model():
 def test_whole_micro_batches_do_not_move_beside_a_sharded_model():
     def script(rank):
         student = rank.wrap(make_model())
-        before = rank.session.may_move_batches(student)
+        before = rank.session.may_reassign(student)
         teacher = shard(rank).requires_grad_(False)
         teacher(make_dataset(2).tensors[0])
-        return before, rank.session.may_move_batches(student)
+        return before, rank.session.may_reassign(student)
 
     assert with_hpcps(on_threads(script)).results == [(True, False)] * 2
 

@@ -193,7 +193,7 @@ def test_a_term_that_is_too_rare_to_be_traced_is_named():
         return each(out, y).mean() + ((out @ out.T).logsumexp(1).mean() if context.step == 7 else 0)
 
     run = with_hpcps(train(loss, num_steps=24))
-    assert run.ranks[0].sizes[-1] == 8 and "too rarely to be traced" in run.warnings
+    assert run.ranks[0].sizes[-1] == 8 and "too rarely to be checked" in run.warnings
 
 
 def test_a_failure_of_the_analysis_keeps_the_batches_even(monkeypatch):

@@ -1,4 +1,4 @@
-"""Padded batches are cut by length where that is shown to keep the gradient."""
+"""Padded batches are split by length where that is shown to keep the gradient."""
 
 import itertools
 import random
@@ -15,10 +15,10 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
 
 from hpcps.ddp.data.datasets import probe_lengths
-from hpcps.ddp.data.lengths import LengthCut
+from hpcps.ddp.data.lengths import LengthSplit
 from hpcps.errors import DataError
 
-BY_LENGTH = "are cut by length"
+BY_LENGTH = "are split by length"
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ BY_LENGTH = "are cut by length"
 )
 def test_the_cut_levels_the_padded_cost(partition, known_elems, expected):
     lengths = [[10, 100, 20, 10], [90, 10, 10, 20]]
-    found = LengthCut(multiple=1, known_elems=known_elems, caps=(8, 8)).decide(lengths, partition, least=2)
+    found = LengthSplit(multiple=1, known_elems=known_elems, caps=(8, 8)).decide(lengths, partition, least=2)
     pooled = lengths[0] + lengths[1]
     assert (found and [sorted(pooled[at] for at in part) for part in found]) == expected
 
@@ -44,7 +44,9 @@ def test_every_sample_is_placed_once_and_within_memory(data, num_workers, size, 
     lengths = each_worker(st.lists(st.integers(1, 300), min_size=size, max_size=size))
     partition = each_worker(st.integers(1, 12))
     caps = each_worker(st.integers(size, 30))
-    parts = LengthCut(multiple=multiple, known_elems=known_elems, caps=tuple(caps)).decide(lengths, partition, least=2)
+    parts = LengthSplit(multiple=multiple, known_elems=known_elems, caps=tuple(caps)).decide(
+        lengths, partition, least=2
+    )
     if parts is None:
         assert len(set(partition)) == 1  # the sorted batch in even parts always fits
         return
@@ -129,13 +131,13 @@ def test_a_masked_model_gets_torchruns_result_with_less_padding(speeds, gain):
 def test_a_loss_that_depends_on_the_padding_keeps_the_order(pooling):
     run = with_hpcps(train(pooling))
     assert BY_LENGTH not in run.notes
-    assert "not shown to ignore the padding" in run.notes
+    assert "cannot confirm that the loss ignores the padding" in run.notes
 
 
 @pytest.mark.slow
 def test_padding_on_the_left_keeps_the_order():
     run = with_hpcps(train(batches=lambda rank: rank.loader(texts(), collate_fn=lambda each: collate(each, "left"))))
-    assert "not shown to ignore the padding" in run.notes
+    assert "cannot confirm that the loss ignores the padding" in run.notes
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import torch
 
 from hpcps.ddp.data.loaders import Match
 from hpcps.torch.loss.graph import read_terms
-from hpcps.torch.loss.initial_check import LossTrial, Objection
+from hpcps.torch.loss.initial_check import LossCheck, Objection
 from hpcps.torch.trace.op_trace import untraced
 
 TEXT = {"vocab_size": 50, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 4}
@@ -38,7 +38,7 @@ def test_only_a_loss_over_the_batch_is_refused(name):
     torch.manual_seed(0)
     model = model_class(model_class.config_class(**options)).train()
     for size in (4, 8):
-        trial = LossTrial(2, checks_terms=True, discount=lambda _: None)
+        trial = LossCheck(2, checks_terms=True, discount=lambda _: None)
         batch = Match(None, size, True)
         try:
             for _ in range(3):

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.ddp.data.datasets import digest_dataset
-from hpcps.ddp.data.loaders import Loaders, cut
+from hpcps.ddp.data.loaders import Loaders, local_slice
 from hpcps.ddp.data.shadows import balanced_copy
 from hpcps.ddp.loss.gathers import fill_output
 from hpcps.ddp.startup.environment import torchrun_environment
@@ -19,7 +19,7 @@ from hpcps.errors import ConfigError, DataError
 
 @given(st.lists(st.integers(0, 50), min_size=2, max_size=6), st.integers(0, 200), st.integers(1, 2))
 def test_the_parts_cover_a_batch_once(partition, total, least):
-    parts = [cut(partition, worker, total=total, least=least) for worker in range(len(partition))]
+    parts = [local_slice(partition, worker, total=total, least=least) for worker in range(len(partition))]
     if None in parts:
         assert parts == [None] * len(partition) and (total < least * len(partition) or max(partition) <= least)
         return

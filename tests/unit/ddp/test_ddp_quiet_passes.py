@@ -40,7 +40,7 @@ def training(num_steps, *, stops=lambda rank, step: False):
 def test_an_even_job_agrees_only_now_and_then(monkeypatch):
     sent = []
     send = Balancer._send
-    monkeypatch.setattr(Balancer, "_send", lambda self, row: sent.append(row) or send(self, row))
+    monkeypatch.setattr(Balancer, "_send", lambda self, **row: sent.append(row) or send(self, **row))
     run = with_hpcps(training(120), capacity=EQUAL)
     torch.testing.assert_close(run.results, with_torch(training(120)), atol=1e-10, rtol=0)
     assert len(sent) < 2 * 30 and not run.warnings

@@ -178,7 +178,7 @@ def accumulating(between):
 
 
 @pytest.mark.parametrize(
-    ("between", "is_cut"),
+    ("between", "is_uneven"),
     [
         (lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1), False),
         (lambda model: nn.utils.clip_grad_norm_(model.parameters(), 1e6), False),
@@ -188,10 +188,10 @@ def accumulating(between):
     ],
     ids=["clips", "may clip", "clamps data", "discards", "reads"],
 )
-def test_a_gradient_that_is_changed_before_its_reduction_is_not_cut(between, is_cut):
+def test_a_gradient_that_is_changed_before_its_reduction_is_not_cut(between, is_uneven):
     run = with_hpcps(accumulating(between))
-    assert run.is_uneven == is_cut
-    assert ("changes the gradient between the backward passes" in run.warnings) != is_cut
+    assert run.is_uneven == is_uneven
+    assert ("changes the gradient between the backward passes" in run.warnings) != is_uneven
     torch.testing.assert_close(run.results, with_torch(accumulating(between)), atol=1e-9, rtol=0)
 
 

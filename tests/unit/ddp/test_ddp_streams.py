@@ -11,7 +11,7 @@ from ddp_ranks import NUM_CLASSES, NUM_FEATURES, flat, make_model, with_hpcps, w
 from torch.nn.functional import cross_entropy
 
 from hpcps.ddp.data import streams
-from hpcps.ddp.data.rows import surplus_moves
+from hpcps.ddp.data.rows import surplus_transfers
 
 
 def batches_of(rank, sizes=(8,) * 12):
@@ -94,7 +94,7 @@ def with_extra(make):
         (training(with_extra(lambda rank: torch.ones(11))), "not tensors with one row per sample"),
         (training(with_extra(lambda rank: torch.ones(8, 3 + rank.index))), "differ in shape between workers"),
         (training(with_extra(lambda rank: 0.5 + rank.index)), "differ in shape between workers"),
-        (training(lambda rank: batches_of(rank, (1,) * 8)), "too small to be cut"),
+        (training(lambda rank: batches_of(rank, (1,) * 8)), "too small to be split"),
         (training(reads=lambda rank: rank.index == 0), "known sampler"),
     ],
     ids=lambda each: each if isinstance(each, str) else "",
@@ -135,7 +135,7 @@ def test_a_skipped_batch_keeps_the_result(script):
 @pytest.mark.parametrize("script", [skipping(8), skipping(15, ranks=(1,), wrap=prefetching)], ids=["plain", "ahead"])
 def test_a_worker_that_skips_a_cut_batch_alone_makes_the_stream_even(script):
     run = with_hpcps(script)
-    assert run.is_uneven and "has skipped a batch after rows had moved" in run.warnings
+    assert run.is_uneven and "has skipped a batch after workers had exchanged samples" in run.warnings
     assert [rank.sizes[-1] for rank in run.ranks] == [8, 8] and torch.equal(*run.results)
 
 
@@ -173,7 +173,7 @@ def test_a_state_per_row_keeps_the_stream_even(keep):
 
 
 def test_only_the_surplus_moves():
-    assert list(surplus_moves([8] * 4, [13, 2, 11, 6])) == [
+    assert list(surplus_transfers([8] * 4, [13, 2, 11, 6])) == [
         (1, 0, slice(2, 7)),
         (1, 2, slice(7, 8)),
         (3, 2, slice(6, 8)),

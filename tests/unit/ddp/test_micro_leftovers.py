@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy, scaled_dot_product_attention
 
 from hpcps.ddp.micro import own_loop
-from hpcps.ddp.micro.initial_check import Trial
+from hpcps.ddp.micro.initial_check import MicroBatchCheck
 from hpcps.ddp.micro.objections import Objection
 from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.steps import WholeSteps
@@ -398,7 +398,7 @@ def test_weights_that_cudnn_returns_are_not_data_of_the_batch(carries):
         parts = buffer.split([torch.Size(shape).numel() for shape in shapes])
         weights = [nn.Parameter(part.view(shape)) for part, shape in zip(parts, shapes, strict=True)]
         hidden = torch.zeros(1, 2, width)
-        trial = Trial(2)
+        trial = MicroBatchCheck(2)
         for index in range(3):
             x = torch.empty(2, 5, width)
             trial.flow.begin(x)

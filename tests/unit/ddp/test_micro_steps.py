@@ -187,7 +187,7 @@ def test_one_batch_that_cannot_be_sent_stays_alone():
         return ({**batch, "extra": {1} if number == 9 else None} for number, batch in enumerate(stream(rank)))
 
     run, counts = compare(training(source=source))
-    assert counts[0] > counts[1] and "stays on its worker: a batch cannot be sent: it holds a set" in run.warnings
+    assert counts[0] > counts[1] and "cannot be reassigned: a batch cannot be sent: it holds a set" in run.warnings
 
 
 def test_any_worker_names_its_batch_that_cannot_be_sent(caplog):
@@ -231,13 +231,13 @@ def test_the_trial_is_repeated(monkeypatch):
     def late_counter(rank, model, batch, state):
         return (counted if state["step"] >= 3 else plain)(rank, model, batch, state)
 
-    monkeypatch.setattr(steps, "_TRIAL_INTERVAL", 2)
+    monkeypatch.setattr(steps, "_CHECK_INTERVAL", 2)
     run = with_hpcps(training(late_counter))
     assert "gradients of earlier steps may differ" in run.warnings
 
 
 def test_a_repeated_trial_that_passes_lets_batches_move_again(monkeypatch):
-    monkeypatch.setattr(steps, "_TRIAL_INTERVAL", 2)
+    monkeypatch.setattr(steps, "_CHECK_INTERVAL", 2)
     _, counts = compare(training(source=lambda rank: stream(rank, (2,))))
     assert counts == [3 * 4 + 4 * 6, 3 * 4 + 4 * 2]
 
