@@ -37,7 +37,9 @@ PROGRAMS = [
     Program("timm", "timm", "timm", *CUT),
     Program("resnet_scaler", "ResNet, fp16", "timm", *CUT, tolerance_frac=4e-3),
     Program("diffusers", "Diffusers", "diffusers", *CUT),
-    Program("ultralytics", "Ultralytics", "ultralytics", "nothing", "cannot tell how the loss is reduced over the batch"),
+    Program(
+        "ultralytics", "Ultralytics", "ultralytics", "nothing", "cannot tell how the loss is reduced over the batch"
+    ),
     Program("geometric", "PyTorch Geometric", "torch-geometric", *CUT),
     Program("monai", "MONAI", "monai", *CUT),
     Program("speechbrain", "SpeechBrain", "speechbrain", *CUT),

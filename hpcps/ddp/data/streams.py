@@ -6,6 +6,8 @@ followed.
 
 The workers' numbers of draws may differ, as when one skips a bad batch, but their numbers of trained batches do not. So
 one draw is a collective for each batch that has been trained on, and any further draw stays local.
+
+A row is one index of the first dimension of every tensor of a collated batch.
 """
 
 from __future__ import annotations
@@ -23,9 +25,7 @@ import torch
 
 from hpcps.ddp.balancing.reasons import Obstacle
 from hpcps.ddp.data.loaders import LoaderPass, Loaders, Match, Part, Schedule, ScriptLoader, Status, local_slice
-from hpcps.ddp.data.packing import Packer, Unsendable
-from hpcps.ddp.data.rows import describe_rows, join_rows, surplus_transfers, take_rows
-from hpcps.ddp.data.transfer import transfer
+from hpcps.ddp.data.packing import Packer, Unsendable, assemble, contents, transfer
 from hpcps.ddp.loss.inspection import first_tensor, leading_length
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.trace.nested import tensors_in
@@ -33,7 +33,7 @@ from hpcps.torch.trace.op_trace import untraced
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["RowPass", "Streams"]
+__all__ = ["RowPass", "Streams", "describe_rows", "join_rows", "surplus_transfers", "take_rows"]
 
 _NUM_RECENT = 8
 """Batches that a script may read ahead."""
@@ -42,6 +42,7 @@ _MIN_CORRELATION = 0.98
 """Between a model's input and a tensor of the batch: a normalization keeps it, and a shuffle does not."""
 _NUM_TIMED = 16
 """Transfers after which their cost is compared with their gain."""
+_PLAIN = (bool, int, float, str, bytes, type(None))
 
 
 class _Route(NamedTuple):
@@ -268,3 +269,63 @@ def _is_alike(one: torch.Tensor, other: torch.Tensor) -> bool:
     if len(one) != len(other) or len(one) < 2:
         return False
     return torch.equal(one, other) or bool(torch.corrcoef(torch.stack([one, other]))[0, 1] > _MIN_CORRELATION)
+
+
+def describe_rows(batch: object, num_rows: int) -> str:
+    """Return a text that is the same for batches whose rows can be joined.
+
+    Raises:
+        Unsendable: something in the batch has another number of rows, or is no container.
+    """
+    if _is_column(batch, num_rows):
+        return f"{type(batch).__name__}{getattr(batch, 'dtype', '')}{tuple(getattr(batch, 'shape', ())[1:])}"
+    if isinstance(batch, torch.Tensor | np.ndarray):
+        raise Unsendable(f"a tensor of shape {tuple(batch.shape)} beside {num_rows} rows")
+    if type(batch) in _PLAIN:
+        return repr(batch)
+    return f"{type(batch).__name__}({','.join(describe_rows(each, num_rows) for each in contents(batch)[1])})"
+
+
+def take_rows(batch: Any, rows: slice, *, num_rows: int) -> Any:
+    """Return some rows of a batch that `describe_rows` accepts."""
+    return _combine([batch], num_rows, lambda columns: columns[0][rows])
+
+
+def join_rows(batches: Sequence[Any], *, num_rows: int) -> Any:
+    """Concatenate batches with the same description, of which the first has ``num_rows`` rows."""
+    return _combine(batches, num_rows, _concatenate)
+
+
+def surplus_transfers(have: Sequence[int], want: Sequence[int]) -> Iterator[tuple[int, int, slice]]:
+    """Yield the sender, the receiver and the sender's rows of each transfer. A sender keeps its first rows."""
+    lacking = [max(0, wanted - own) for own, wanted in zip(have, want, strict=True)]
+    for sender, start in enumerate(want):
+        for receiver, most in enumerate(lacking):
+            if (count := min(most, have[sender] - start)) > 0:
+                yield sender, receiver, slice(start, start + count)
+                lacking[receiver] -= count
+                start += count
+
+
+def _is_column(value: Any, num_rows: int) -> bool:
+    if isinstance(value, torch.Tensor | np.ndarray):
+        return value.ndim > 0 and len(value) == num_rows
+    return type(value) in (list, tuple) and len(value) == num_rows and all(type(each) in _PLAIN for each in value)
+
+
+def _combine(batches: Sequence[Any], num_rows: int, function: Callable[[Sequence[Any]], Any]) -> Any:
+    first = batches[0]
+    if _is_column(first, num_rows):
+        return function(batches)
+    if type(first) in _PLAIN:
+        return first
+    items = zip(*(contents(each)[1] for each in batches), strict=True)
+    return assemble(type(first), contents(first)[0], [_combine(each, num_rows, function) for each in items])
+
+
+def _concatenate(columns: Sequence[Any]) -> Any:
+    if isinstance(columns[0], torch.Tensor):
+        return torch.cat([each.to(columns[0].device) for each in columns])
+    if isinstance(columns[0], np.ndarray):
+        return np.concatenate(columns)
+    return type(columns[0])(each for column in columns for each in column)

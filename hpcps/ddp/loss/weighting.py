@@ -26,9 +26,8 @@ from hpcps.ddp.loss import weights
 from hpcps.ddp.loss.gathers import refusal
 from hpcps.ddp.loss.inspection import first_tensor
 from hpcps.ddp.loss.late_changes import LateChanges
-from hpcps.ddp.loss.matching import PartMatching
 from hpcps.ddp.loss.prediction import Prediction
-from hpcps.ddp.loss.weights import KEY, NUM_FACTS, Floats, Part, Weight
+from hpcps.ddp.loss.weights import KEY, NUM_FACTS, Floats, Part, PartMatching, Weight
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.errors import DataError

@@ -3,11 +3,16 @@
 A term is a sum over local samples, divided by something. Comparing that divisor between workers shows what it is: one
 that differs is a local count (samples, tokens, class weights), and the term is weighted by it. One that is the same
 everywhere is a constant or a count over all ranks, and the term keeps weight 1.
+
+`PartMatching` matches the parts of a loss between workers that reach them through different operators. The key of a
+part digests the operators just below it, and those may depend on the worker's kernels or precision. Two keys then stand
+for the same part if they have the same kind of reduction, and no worker has ever had both.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -33,6 +38,7 @@ __all__ = [
     "have_common_part",
     "is_close",
     "weigh",
+    "PartMatching",
 ]
 
 Floats = npt.NDArray[np.float64]
@@ -196,3 +202,32 @@ def _relative(values: Floats) -> Floats:
 
 def _is_constant(values: Floats) -> bool:
     return bool(np.ptp(values) <= _SAME_FRAC * values.max())
+
+
+class PartMatching:
+    """One worker's copy. It sees only what all workers know, so that all match alike."""
+
+    def __init__(self) -> None:
+        self._owners: defaultdict[float, set[int]] = defaultdict(set)
+        """The workers that have had each key."""
+
+    def unify(self, table: Floats) -> Floats:
+        """Return the facts of all workers, shape [workers, parts, NUM_FACTS], with one key for each part."""
+        for worker, keys in enumerate(table[:, :, KEY].tolist()):
+            for key in keys:
+                self._owners[key].add(worker)
+        if (table[:, :, KEY] == table[0, :, KEY]).all():
+            return table
+        table = table.copy()
+        families: defaultdict[float, dict[float, set[int]]] = defaultdict(dict)
+        """By family, and by the first key of a part: the owners of all its keys."""
+        unified: dict[float, float] = {}
+        for facts in table.reshape(-1, table.shape[2]):
+            key = facts[KEY]
+            if key and key not in unified:
+                owners = self._owners[key]
+                parts = families[facts[FAMILY]]
+                unified[key] = next((first for first, others in parts.items() if owners.isdisjoint(others)), key)
+                parts.setdefault(unified[key], set()).update(owners)
+            facts[KEY] = unified.get(key, 0.0)
+        return table

@@ -1,21 +1,25 @@
 """Looks for what the micro-batches of one loop leave behind, after the check has found nothing.
 
     every step     the long-lived state is compared (``state_watch.py``), and the loop's operators (``loop_watch.py``)
-    now and then   micro-batches are traced (``probes.py``), which also shows new tensors and the script's line
+    now and then   micro-batches are traced (`Probes`), which also shows new tensors and the script's line
 
 A finding asks all workers for another check. It is reported whatever that shows, and also if the script ends first.
+
+`Probes` decides in which steps a worker traces one micro-batch, because a side effect may begin after a warm-up. A
+probe needs no lockstep, so each worker decides alone. What it finds starts a check on all workers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+import time
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from hpcps.ddp.micro.flow import BatchFlow
 from hpcps.ddp.micro.leftovers import Leftovers
 from hpcps.ddp.micro.loop_watch import LoopWatch
 from hpcps.ddp.micro.objections import Finding, Objection
-from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.running import Step
 from hpcps.ddp.micro.state_watch import StateWatch
 from hpcps.ddp.session import Session
@@ -23,11 +27,15 @@ from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.trace.nested import tensors_in
 
-__all__ = ["LATE", "LateEffects"]
+__all__ = ["LATE", "LateEffects", "Probes"]
 
 LATE = "; the gradients of earlier steps may differ from torchrun's, and so may the state that they updated"
 _AFTER_CHANGE = range(1, 3)
 """The micro-batches that are probed after a change. Only two show a tensor that is rebound."""
+_FIRST_STEP = 8
+_MIN_INTERVAL_STEPS = 16
+_COST_FRAC = 0.002
+"""Of the run's time, for recording. Dispatching the operators to Python costs about as much again."""
 
 
 class LateEffects:
@@ -132,3 +140,29 @@ class LateEffects:
         step.leftovers = Leftovers(
             models, is_alive=flow.is_alive, allows_totals=self._allows_totals, cache_sites=self._cache_sites
         )
+
+
+class Probes:
+    """One worker's schedule: as often as the cost allows, and at least whenever the number of steps has doubled.
+
+    Attributes:
+        is_last_step: the training ends with the current step, which is therefore probed.
+    """
+
+    def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
+        self.is_last_step = False
+        self._clock = clock
+        self._last_step = 0
+        self._next_s = math.inf
+
+    def take(self, step: int) -> bool:
+        """Return whether a step is probed. Steps count from the first in which micro-batches may be reassigned."""
+        is_affordable = step >= self._last_step + _MIN_INTERVAL_STEPS and self._clock() >= self._next_s
+        if not (self.is_last_step or is_affordable or step >= max(_FIRST_STEP, 2 * self._last_step)):
+            return False
+        self._last_step = step
+        return True
+
+    def note_cost(self, seconds: float) -> None:
+        """Record what a probe has added to its step."""
+        self._next_s = self._clock() + seconds / _COST_FRAC

@@ -1,25 +1,34 @@
 """Whole micro-batches for Lightning's automatic optimization with ``accumulate_grad_batches``.
 
 As for the ``Trainer`` of transformers, the batches of a step are deferred to its last one.
+
+`DeferredLogs` holds back what ``training_step`` logs, so that the worker that has drawn a batch logs it, wherever it
+has run. Every rank then makes the calls that it would make under torchrun, in their order. Its means are torchrun's,
+and the collectives of ``sync_dist=True`` match.
 """
 
 from __future__ import annotations
 
 import functools
+import inspect
 from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+import torch
+
 from hpcps.core import patching
 from hpcps.ddp.data.packing import snapshot
 from hpcps.ddp.loss.inspection import leading_length
-from hpcps.ddp.micro.lightning_logs import DeferredLogs
 from hpcps.ddp.micro.objections import Objection
 from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
 from hpcps.ddp.session import Session
+from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.sites import definition_site
+from hpcps.torch.trace.op_trace import untraced
 
-__all__ = ["DeferredRun", "patch"]
+__all__ = ["DeferredRun", "patch", "DeferredLogs"]
 
 _PER_BATCH = (
     "on_train_batch_start",
@@ -30,6 +39,9 @@ _PER_BATCH = (
     "on_before_zero_grad",  # Lightning calls it between the first batch's forward and backward pass
 )
 """Hooks that would see a batch before it has run, and could keep a part of it for ``training_step``."""
+_HOOK = "training_step"
+_REDUCTIONS: dict[object, str] = {torch.mean: "mean", torch.sum: "sum", torch.min: "min", torch.max: "max"}
+"""Lightning takes these functions, or their names, which can be sent."""
 
 
 def patch(module: Any, *, session: Session) -> None:
@@ -151,3 +163,70 @@ def _own_hook(owners: list[Any]) -> str:
             if hook is not None and not is_harmless:
                 return f"{type(owner).__name__}.{name} ({definition_site(hook)})"
     return ""
+
+
+class DeferredLogs:
+    """A context for one step, in which it stands in for a ``LightningModule``'s ``log``.
+
+    Attributes:
+        by_batch: for each micro-batch that has begun, its calls, each a list of [argument, value].
+    """
+
+    def __init__(self, module: Any) -> None:
+        self.by_batch: list[list[Any]] = []
+        self._module = module
+        self._own = vars(module).get("log")
+        self._log = module.log
+        self._signature = inspect.signature(self._log)
+
+    def __enter__(self) -> DeferredLogs:
+        vars(self._module)["log"] = self._record
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        del vars(self._module)["log"]
+        if self._own is not None:
+            vars(self._module)["log"] = self._own
+
+    def begin_batch(self, batch: object) -> None:
+        """Run before a micro-batch."""
+        self.by_batch.append([])
+        self._weigh_by(batch)
+
+    def replay(self, calls: list[Any], batch: object) -> None:
+        """Make the calls of one micro-batch, after the context."""
+        self._weigh_by(batch)
+        outer = self._module._current_fx_name
+        self._module._current_fx_name = _HOOK
+        try:
+            for call in calls:
+                self._log(**dict(call))
+        finally:
+            self._module._current_fx_name = outer
+
+    def _weigh_by(self, batch: object) -> None:
+        self._module.trainer._logger_connector.on_batch_start(batch)
+
+    @uncompiled
+    def _record(self, *args: Any, **kwargs: Any) -> None:
+        call = self._arguments(args, kwargs) if self._module._current_fx_name == _HOOK else None
+        if call is None:
+            self._log(*args, **kwargs)
+        else:
+            self.by_batch[-1].append([[name, value] for name, value in call.items()])
+
+    def _arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any] | None:
+        """Return them by name, or None if they cannot be sent, as a ``Metric`` cannot."""
+        call: dict[str, Any] = {}
+        for name, value in self._signature.bind(*args, **kwargs).arguments.items():
+            is_keywords = self._signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD
+            call |= value if is_keywords else {name: value}
+        for name, value in call.items():
+            if type(value) in (torch.Tensor, torch.nn.Parameter) and value.numel() == 1:
+                with untraced():  # this copy is not one that the script keeps
+                    call[name] = value.detach().clone()
+            elif inspect.isbuiltin(value) and value in _REDUCTIONS:
+                call[name] = _REDUCTIONS[value]
+            elif not (value is None or type(value) in (bool, int, float, str) or isinstance(value, np.number)):
+                return None
+        return call

@@ -3,6 +3,9 @@
 Every worker runs the script up to that call. The first one then acts as the parent: all workers run *its* function or
 command, with its arguments and environment, so that they agree on a random port or a timestamp. Only the parent returns
 from the call, and only after all ranks have ended.
+
+`TaskCopy` gives each rank of ``spawn`` its own copy of the arguments, and the parent what the ranks wrote into their
+tensors. ``torch.multiprocessing`` moves such tensors to shared memory, and scripts collect results in them.
 """
 
 from __future__ import annotations
@@ -22,7 +25,6 @@ import torch
 import torch.distributed as dist
 
 from hpcps.ddp.startup.environment import torchrun_environment
-from hpcps.ddp.startup.task_copy import TaskCopy
 from hpcps.errors import LaunchError
 from hpcps.runtime.failures import abort_with_error
 from hpcps.runtime.interpreter import exit_code, flush_files, run_as_main
@@ -31,8 +33,11 @@ from hpcps.runtime.process_groups import ScriptConnections
 
 if TYPE_CHECKING:
     from hpcps.runtime.job import Job
+import io
+import zlib
+from collections.abc import Collection
 
-__all__ = ["Takeover", "Task", "call_with_rank", "run_program"]
+__all__ = ["Takeover", "Task", "call_with_rank", "run_program", "TaskCopy"]
 
 _STUCK_S = 5.0
 """After this wait for the other ranks, an ended rank closes its gloo connections, so that a collective which needs it
@@ -202,3 +207,70 @@ def _like_a_child(variables: Mapping[str, str], folder: str) -> Iterator[None]:
     sys.argv = argv
     sys.path[:] = path
     sys.modules["__main__"] = main
+
+
+class TaskCopy:
+    """A task in one process.
+
+    Attributes:
+        task: its function and arguments.
+        tensors: the dense CPU tensors in it, in the same order in every copy.
+        data: its pickle, in the parent.
+    """
+
+    def __init__(self, task: Any, tensors: list[torch.Tensor], data: bytes = b"") -> None:
+        self.task = task
+        self.tensors = [each.detach() for each in tensors]
+        self.data = data
+        self._digests = [] if data else list(map(_digest, self.tensors))
+
+    @classmethod
+    def dump(cls, task: Any) -> TaskCopy:
+        """Describe the parent's task. Raises what pickle raises."""
+        buffer = io.BytesIO()
+        pickler = _ValuePickler(buffer)
+        pickler.dump(task)
+        pickler.dump(list(pickler.tensors))
+        return cls(task, pickler.tensors, buffer.getvalue())
+
+    @classmethod
+    def load(cls, data: bytes) -> TaskCopy:
+        """Build a rank's task."""
+        unpickler = pickle.Unpickler(io.BytesIO(data))
+        return cls(unpickler.load(), unpickler.load())
+
+    def writes(self) -> dict[int, torch.Tensor]:
+        """Return the tensors that this rank has changed, by their place in `tensors`."""
+        return {place: each for place, each in enumerate(self.tensors) if _digest(each) != self._digests[place]}
+
+    def merge(self, writes: Collection[dict[int, torch.Tensor]]) -> None:
+        """Copy the elements that the ranks have changed into the parent's tensors."""
+        for place in {place for each in writes for place in each}:
+            tensor = self.tensors[place]
+            before = tensor.clone()
+            for after in (each[place] for each in writes if place in each):
+                is_changed = (after != before) & ~(after.isnan() & before.isnan())
+                tensor.copy_(torch.where(is_changed, after, tensor))
+
+
+class _ValuePickler(pickle.Pickler):
+    """Lists the tensors, and refuses objects that only a real child process can share with its parent."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        super().__init__(file)
+        self.tensors: list[torch.Tensor] = []
+
+    def reducer_override(self, value: Any) -> Any:
+        if type(value).__module__.startswith(("multiprocessing.", "torch.multiprocessing.")):
+            raise pickle.PicklingError(f"a multiprocessing {type(value).__name__} works only in child processes")
+        if isinstance(value, torch.Tensor) and value.is_cpu and value.layout == torch.strided:
+            if value.untyped_storage().is_shared():
+                raise pickle.PicklingError("a tensor in shared memory would be copied")
+            if type(value) is torch.Tensor and not (value.is_quantized or value.is_nested):  # a Parameter holds one
+                self.tensors.append(value)
+        return NotImplemented
+
+
+def _digest(tensor: torch.Tensor) -> int:
+    flat = torch.empty(tensor.shape, dtype=tensor.dtype).copy_(tensor).view(-1)
+    return zlib.crc32(flat.view(torch.uint8).numpy().data) if len(flat) else 0

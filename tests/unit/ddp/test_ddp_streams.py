@@ -11,7 +11,7 @@ from ddp_ranks import NUM_CLASSES, NUM_FEATURES, flat, make_model, with_hpcps, w
 from torch.nn.functional import cross_entropy
 
 from hpcps.ddp.data import streams
-from hpcps.ddp.data.rows import surplus_transfers
+from hpcps.ddp.data.streams import surplus_transfers
 
 
 def batches_of(rank, sizes=(8,) * 12):

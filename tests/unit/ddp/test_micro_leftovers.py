@@ -13,8 +13,8 @@ from torch.nn.functional import cross_entropy, scaled_dot_product_attention
 
 from hpcps.ddp.micro import own_loop
 from hpcps.ddp.micro.initial_check import MicroBatchCheck
+from hpcps.ddp.micro.late_effects import Probes
 from hpcps.ddp.micro.objections import Objection
-from hpcps.ddp.micro.probes import Probes
 from hpcps.ddp.micro.steps import WholeSteps
 
 
