@@ -1,6 +1,7 @@
 """The coordinator's view of a DDP script: one batch assignment per trained batch, in exchange for measurements.
 
-An assignment only proposes this worker's next local batch size. The script's own sampler chooses the samples.
+An assignment only proposes this worker's next local batch size. The script's own sampler chooses the samples. So DDP
+scripts and native scripts use the same estimate of speeds.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The agreement of a DDP script's workers at each backward pass: loss weights, and the next partition.
 
-Each worker contributes one row of numbers. Every decision follows from the rows alone, so all workers make it alike.
+Each worker contributes one row of numbers. Every decision follows from the rows alone, so all workers make it alike,
+and one collective is enough: no leader has to send its decision back.
 
 Several groups must not wait for each other, so they rebalance only now and then. The rows of the backward passes
 between two partitions are *postponed*: sent at once, and checked at the next partition. That needs predicted weights.

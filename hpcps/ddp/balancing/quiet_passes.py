@@ -1,7 +1,7 @@
 """Lets the workers of a steady, equally split job skip most agreements, which cost short steps several percent.
 
-Timing and the reports to the coordinator continue, so a worker that becomes slow is found as soon as ever. Its relief
-waits for the next agreement. The workers fix the number of quiet passes together, and none ends them alone.
+Timing and the reports to the coordinator continue, so a worker that becomes slow is found as soon as ever. Its batch
+shrinks at the next agreement. The workers fix the number of quiet passes together, and none ends them alone.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Times the batches and steps of a DDP script for the worker's `StepMetrics`.
 
-The clock stops for every wait for another rank. ``torch/intercept/wait_patches.py`` reports those that begin in Python.
-DDP waits for its all-reduce in a callback at the end of backward, so callbacks around that one stop and start the
-clock. The patches for sharded models report each layer's waits for its parameters and for the reduction of its
-gradients.
+With their waits, all workers would seem equally slow. So the clock stops for every wait for another rank.
+``torch/intercept/wait_patches.py`` reports those that begin in Python. DDP waits for its all-reduce in a callback at
+the end of backward, so callbacks around that one stop and start the clock. The patches for sharded models report each
+layer's waits for its parameters and for the reduction of its gradients.
 """
 
 from __future__ import annotations

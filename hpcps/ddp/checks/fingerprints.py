@@ -1,4 +1,7 @@
-"""A few numbers by which workers compare a tensor without sending it."""
+"""A few numbers by which workers compare a tensor without sending it.
+
+They are random projections and not a hash, because tensors that differ only by rounding must compare as equal.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The backstop of balancing: state that is equal on all ranks under torchrun must stay equal.
+"""The last check of balancing: state that is equal on all ranks under torchrun must stay equal.
 
 It does not matter whether batches are split or reassigned, nor what the analyses of the script have concluded. The
 state is every tensor of the process that is the same on all workers after the first steps, up to rounding: parameters,

@@ -1,4 +1,7 @@
-"""Balanced batch samplers that stand in for those of a DDP script's loaders. The loaders stay unchanged."""
+"""Balanced batch samplers that stand in for those of a DDP script's loaders. The loaders stay unchanged.
+
+A sampler yields only indices, so a split at that point sends no data: each worker loads the samples assigned to it.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Averages the gradients of a DDP model through the hpcps exchange, in place of DDP's own all-reduce.
 
 ``p.grad`` stays the tensor that autograd accumulates into. It is copied out during backward, and the average is copied
-back at the end.
+back at the end. The exchange can compress, and can sum within one sync group, which DDP's all-reduce does not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""``all_gather`` of tensors whose first dimension is a local batch size, which differs between workers."""
+"""``all_gather`` of tensors whose first dimension is a local batch size, which differs between workers.
+
+torch needs equal sizes, so the workers exchange their lengths, gather padded tensors and remove the padding.
+"""
 
 from __future__ import annotations
 

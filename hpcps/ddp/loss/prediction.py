@@ -2,7 +2,7 @@
 
 Most losses need the same weights in every step: each part is weighted by samples or not at all. Once enough batches
 have shown that, a worker applies the weights by itself, and the workers compare them only after backward. One wrong
-prediction ends this for the rest of the run. Equal batches are counted apart, because they show no power of the size.
+prediction ends this for the rest of the run. Equal batches are counted apart, because both rules give them weight 1.
 """
 
 from __future__ import annotations

@@ -46,4 +46,4 @@ class MicroBatchSlot(Protocol):
         """Run at its end, with the work since the end of the previous one."""
 
     def after_backward(self) -> None:
-        """Run when it has returned to the script, if a patch reports that."""
+        """Run when it has returned to the script."""
