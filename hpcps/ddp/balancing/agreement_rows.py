@@ -25,7 +25,7 @@ ROW = RowFormat(
     "proposal",  # the coordinator's next local batch size for this worker
     "obstacle",  # the index of a reason for equal batch sizes; 0 if there is none
     "num_quiet",  # agreements that this worker could skip
-    "last_numbers",  # `LossWeighting.last_column`, once the script has ended
+    "last_numbers",  # `LateChanges.numbers_digest`, once the script has ended
     draw=2,  # the rows of a batch that is being drawn from a stream, and a digest of their form
     sampled=NUM_SAMPLED,  # `DriftGuard.sample`
     loss=NUM_COLUMNS,  # `LossWeighting.columns`

@@ -202,7 +202,7 @@ class Balancer:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
         self._check_postponed()
         if self._has_gathered and not self.quiet.num_left:
-            rows = self._receive(*self._send(state=_State.ENDED, last_numbers=self._weighting.last_column))
+            rows = self._receive(*self._send(state=_State.ENDED, last_numbers=self._weighting.late.numbers_digest))
             if (rows["state"] == _State.ENDED).all():
                 self._weighting.last_verdict(rows["last_numbers"])
 

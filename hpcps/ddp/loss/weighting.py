@@ -297,11 +297,6 @@ class LossWeighting:
         self._check.stop()
         self.late.close()
 
-    @property
-    def last_column(self) -> float:
-        """This worker's number for `last_verdict`."""
-        return self.late.numbers_digest
-
     def last_verdict(self, column: Floats) -> None:
         """Report a change after the latest `verdict`, which several groups ask for only now and then.
 

@@ -48,9 +48,9 @@ def test_a_loader_is_named_by_its_line_and_an_even_job_is_not_warned_of_batch_no
 
 
 def test_micro_batches_are_offered_only_where_they_can_move():
-    assert "micro_batches" in Obstacle.SMALL.explain(may_reassign=True, unmoved="")
-    assert "micro_batches" not in Obstacle.SMALL.explain(may_reassign=False, unmoved="")
-    assert "micro_batches" not in Obstacle.SMALL.explain(may_reassign=True, unmoved="they stay")
+    assert "micro_batches" in Obstacle.SMALL.explain(may_reassign=True, not_reassigned="")
+    assert "micro_batches" not in Obstacle.SMALL.explain(may_reassign=False, not_reassigned="")
+    assert "micro_batches" not in Obstacle.SMALL.explain(may_reassign=True, not_reassigned="they stay")
     assert all(";" in each.value for each in Obstacle)
 
 
