@@ -1,10 +1,12 @@
-"""Warns of uses of a training loader whose results differ from one process, because a worker gets only its part."""
+"""Finds uses of a training loader whose results differ from one process, because a worker gets only its part."""
 
 from __future__ import annotations
 
 import logging
+from collections import deque
 
 from hpcps.worker.current_batch import CurrentBatch, WorkerEpoch
+from hpcps.worker.loss_checks import LossReport, is_misfit
 
 __all__ = ["LoaderUse"]
 
@@ -36,12 +38,33 @@ class LoaderUse:
         self._untrained: list[WorkerEpoch] = []
         """Epochs without a gradient so far."""
         self._was_uneven = False
+        self._held: deque[int] = deque()
+        """The sizes of the latest batches: as many as the script has fetched before an epoch's first gradient."""
+        self._is_fetching = False
+        """The latest epoch has no gradient yet."""
+        self._began_late = False
+        """Its first batch had none: the script has skipped it, or prefetches."""
+
+    @property
+    def held_size(self) -> int:
+        """The size of the batch that the script trains on if it prefetches; 0 without a sign of that."""
+        return self._held[0] if len(self._held) > 1 else 0
 
     def begin_batch(self, num_members: int) -> None:
         """Record the current batch, which a group of ``num_members`` shares."""
         assignment = self._batch.assignment
-        if self._unsaid and assignment is not None:
-            self._was_uneven |= assignment.count * num_members != assignment.group_count
+        assert assignment is not None
+        self._was_uneven |= assignment.count * num_members != assignment.group_count
+        if assignment.index == 0:
+            if self._is_fetching:
+                self._held.clear()
+            self._is_fetching = True
+        if self._is_fetching:
+            self._began_late = assignment.index > 0
+        if self._held and not (self._is_fetching and len(self._held) <= assignment.index):
+            self._held.popleft()
+        self._held.append(assignment.count)
+        if self._unsaid:
             self.check()
             self._untrained += [
                 epoch
@@ -51,6 +74,7 @@ class LoaderUse:
 
     def note_gradient(self) -> None:
         """Record that the script has computed a gradient."""
+        self._is_fetching = False
         if self._untrained:
             self.check()
             self._untrained = []
@@ -59,6 +83,22 @@ class LoaderUse:
         """Warn if a gradient that is weighted by its samples belongs to no current batch."""
         if self._was_uneven and self._batch.assignment is None:
             self._warn(_KEPT_BATCHES)
+
+    def is_misweighted(self, reports: list[LossReport], *, by_samples: bool, accumulates: bool) -> bool:
+        """Whether the group has reduced the gradient of an earlier batch with other weights than that batch needs.
+
+        Args:
+            reports: the members' reports of their last losses.
+            by_samples: the loss is no sum, and the script has set no weight.
+            accumulates: the gradient has further losses, which the reports do not cover.
+        """
+        is_wrong = is_misfit([each.misfit for each in reports])
+        if self._batch.assignment is not None:
+            return bool(is_wrong) and is_misfit([each.held_misfit for each in reports], of_all=True) is False
+        if self._began_late and 0 in self._held:  # the samples of such a batch are fillers, which need weight 0
+            return True
+        is_unchecked = is_wrong is None or accumulates
+        return by_samples and self._was_uneven and (is_wrong or (is_unchecked and self._began_late))
 
     def check(self) -> None:
         """Warn if an epoch has ended without a gradient, unless the script only looked at its first batch."""

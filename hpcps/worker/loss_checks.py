@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-__all__ = ["MISFIT_FRAC", "WARNINGS", "Finding", "LossChecks", "LossReport"]
+__all__ = ["MISFIT_FRAC", "WARNINGS", "Finding", "LossChecks", "LossReport", "is_misfit"]
 
 MISFIT_FRAC = 1e-4
 """Relative error of a weight below which it counts as right; counts are rounded to float32."""
@@ -67,6 +67,7 @@ class LossReport(NamedTuple):
         count_value: the tensor by which the script divided a sum; 0 if there is none.
         num_elems: elements of that sum.
         samples: the local batch size.
+        held_misfit: its ``misfit`` with the weight of `LoaderUse.held_size`; NaN if the loss cannot be of that batch.
     """
 
     kind: float = 0.0
@@ -76,6 +77,13 @@ class LossReport(NamedTuple):
     count_value: float = 0.0
     num_elems: float = 0.0
     samples: float = 0.0
+    held_misfit: float = math.nan
+
+
+def is_misfit(misfits: Sequence[float], *, of_all: bool = False) -> bool | None:
+    """Whether the members' misfits differ; None unless two of them have one, or with ``of_all`` every member."""
+    known = [each for each in misfits if math.isfinite(each)]
+    return max(known) - min(known) > MISFIT_FRAC if len(known) >= max(2, of_all * len(misfits)) else None
 
 
 class LossChecks:
@@ -100,14 +108,13 @@ class LossChecks:
             found |= each
         if not all(Finding.TIMES_SAMPLES in each for each in own):  # a constant may equal one member's batch size
             found &= ~Finding.TIMES_SAMPLES
-        misfits = [each.misfit for each in reports if math.isfinite(each.misfit)]
         if len({each.kind for each in reports}) > 1 and any(each.is_weighted for each in reports):
             found = Finding.DISAGREEMENT
             self.is_trusted = False
         elif self._is_count_global(reports):
             found = Finding.GLOBAL_COUNT
             self.is_trusted = False
-        elif misfits and max(misfits) - min(misfits) > MISFIT_FRAC:
+        elif is_misfit([each.misfit for each in reports]):
             found |= Finding.MISFIT
         if (found | self._found) & (Finding.UNKNOWN | Finding.TIMES_SAMPLES):  # their warnings have the same remedy
             found &= ~Finding.MISFIT

@@ -238,7 +238,11 @@ def test_kept_batches_need_a_weight(caplog: pytest.LogCaptureFixture, follows_ad
             optimizer.step()
         return weights(model)
 
-    (check if follows_advice else run)(script)
+    if follows_advice:
+        check(script)
+    else:
+        with pytest.raises(DataError, match="set_batch_weight"):
+            run(script)
     assert caplog.text.count(KEPT) == (not follows_advice)
 
 

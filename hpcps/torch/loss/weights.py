@@ -82,6 +82,8 @@ class LossWeights:
         self._counts = _CountReader()
         self._audit = LossAudit(worker)
         self._is_coupled = False
+        self.is_misweighted = False
+        """`LoaderUse.is_misweighted` of the last reduced gradient, or of one that it adds to."""
         self._unscaled: torch.Tensor | None = None
         self._handles: list[RemovableHandle] = []
         self._next: _Reading | None = None
@@ -225,8 +227,15 @@ class LossWeights:
 
     def on_summary(self, rows: Floats) -> None:
         """Compare the members' `facts`, and warn of what is new."""
+        reports = [LossReport(*row) for row in rows.tolist()]
+        gradient = self._state.gradient
+        last = self._state.last
+        self.is_misweighted &= gradient.kept_weight > 0
+        self.is_misweighted |= gradient.computed and self._worker.metrics.loader_use.is_misweighted(
+            reports, by_samples=not (gradient.is_custom or last.is_sum), accumulates=last.accumulates
+        )
         if self._is_started:
-            for finding in self._checks.decide([LossReport(*row) for row in rows.tolist()]):
+            for finding in self._checks.decide(reports):
                 if self._worker.worker_index == 0:
                     logger.warning(WARNINGS[finding])
 
@@ -302,6 +311,8 @@ class LossWeights:
         ):
             findings |= Finding.MISFIT
         is_divided = form.kind is LossKind.COUNTED and classify(form.terms[0].term) is Count.DIVISOR
+        held = self._worker.metrics.loader_use.held_size
+        may_be_held = held and all(math.prod(each.term.shape) % held == 0 for each in form.terms)
         report = LossReport(
             kind=form.kind,
             is_weighted=density != 1,
@@ -310,6 +321,7 @@ class LossWeights:
             count_value=counts[0] if is_divided else 0.0,
             num_elems=form.terms[0].num_elems if is_divided else 0.0,
             samples=batch.samples,
+            held_misfit=_misfit(form.terms, counts, held) if may_be_held else math.nan,
         )
         return _Reading(
             report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro

@@ -404,6 +404,13 @@ class Steps:
         )
 
     def _check_step(self, index: int) -> None:
+        if self.gradients.losses.is_misweighted:
+            raise DataError(
+                f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
+                " another batch than the loader's latest, as with a prefetcher or list(loader); fetch each batch after"
+                " the previous optimizer.step(), or pass the prefetcher to BalancedBatchSampler.iterate. If every"
+                " worker has samples in every batch, optimizer.set_batch_weight(len(x)) before backward works too"
+            )
         if self.site.has_fixed_layout:
             num_trained = sum(param.requires_grad for each in self.models for param in each.all_params)
             if num_trained > sum(param.requires_grad for param in self.gradients.reducer.params):
