@@ -23,6 +23,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -63,6 +64,12 @@ class Parameters(Protocol):
 
     def add(self, shard: Shard, values: Array) -> None:
         """Add to them."""
+
+    def merging(self, shard: Shard) -> AbstractContextManager[None]:
+        """Return the context in which a response is merged."""
+
+    def check_merges(self, period: int) -> None:
+        """Run after a step, and raise `ConfigError` if the steps undo the merges."""
 
     def frozen(self) -> list[int]:
         """Return the indices of the frozen tensors."""
@@ -239,6 +246,8 @@ class Merger:
         client = self._client
         period = client.grouping.period or client.config.fixed_period or LEAST_AUTO_PERIOD
         max_delay = math.ceil(client.config.merge.max_delay_frac * period)
+        if period > 1 or max_delay:  # otherwise every gradient is computed at merged values, whatever a step does
+            self._parameters.check_merges(period)
         self._merge_responses(schedule, pushed_by=schedule.num_steps - max_delay, num_arrived=num_arrived)
         assigned = []
         for turn, key in enumerate(schedule.keys):
@@ -450,10 +459,11 @@ class Merger:
             for piece in shard.pieces:
                 if piece.tensor in self._assignments.assigned(key):
                     correction[piece.offset : piece.offset + piece.numel] = 0
-            if key in exact:
-                self._parameters.write(shard, self._bases[key])
-            else:
-                self._parameters.add(shard, correction)
+            with self._parameters.merging(shard):
+                if key in exact:
+                    self._parameters.write(shard, self._bases[key])
+                else:
+                    self._parameters.add(shard, correction)
 
     def _take_response(self, key: int) -> None:
         client = self._client

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
+from torch.utils._pytree import tree_leaves
 
 from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError
@@ -22,7 +23,7 @@ from hpcps.torch.device.devices import cpu_default_device
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.server.rules import TorchRule, describe_class
 
-__all__ = ["try_on_servers"]
+__all__ = ["is_initial_point", "try_on_servers"]
 
 logger = logging.getLogger(__name__)
 
@@ -33,11 +34,15 @@ _MAX_DIM = 3
 """Elements per dimension of a trial tensor."""
 _GRADIENT_FACTOR = 100.0
 """An optimizer is adaptive if gradients that are this much larger move its weights less than the root of it as far."""
+_MIN_SHIFT = 0.02
+"""MADGRAD with a momentum of 0.99 follows its initial point by 0.01 per step."""
 _NUMBERS = (bool, int, float)
 
 
 class _Trial:
     """A copy of an optimizer, after some steps on small parameters with gradients of the size ``scale``.
+
+    The state named ``shifted`` starts larger by 1.
 
     Attributes:
         first: the initial values of each parameter.
@@ -45,7 +50,7 @@ class _Trial:
         gradients: per step, those of each parameter.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, *, scale: float = 1.0) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, *, scale: float = 1.0, shifted: str = "") -> None:
         self._generator = torch.Generator().manual_seed(0)
         self.optimizer: Any = type(optimizer).__new__(type(optimizer))
         groups = [
@@ -61,7 +66,9 @@ class _Trial:
         originals = [param for group in optimizer.param_groups for param in group["params"] if param.requires_grad]
         self.first_states = [_small_state(optimizer.state.get(param, {})) for param in originals]
         for param, state in zip(self.params, copy.deepcopy(self.first_states), strict=True):
-            self.optimizer.state[param].update(state)
+            self.optimizer.state[param].update(
+                {name: each + 1 if name == shifted else each for name, each in state.items()}
+            )
         self.first = [param.detach().clone() for param in self.params]
         self.gradients = [[scale * self._draw(param) for param in self.params] for _ in range(_NUM_STEPS)]
         for gradients in self.gradients:
@@ -125,6 +132,26 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
         )
     is_adaptive = bool(larger < _GRADIENT_FACTOR**0.5 * trial.updates.norm())
     return dataclasses.replace(described, numbers=spec.numbers, is_adaptive=is_adaptive)
+
+
+def is_initial_point(optimizer: torch.optim.Optimizer, name: str) -> bool:
+    """Whether a state is a point from which the optimizer computes the parameters: constant, and they follow it."""
+    optimizer = _with_full_rates(optimizer)
+    own = [vars(optimizer)[key] for key in vars(optimizer).keys() - {"state", "param_groups"}]
+    leaves = tree_leaves([own, *map(_options, optimizer.param_groups)])
+    if any(hasattr(each, "param_groups") or getattr(each, "ndim", 0) for each in leaves):
+        return False  # through an inner optimizer or a tensor, the steps could change the script's model
+    try:
+        with cpu_default_device(), torch.random.fork_rng(devices=()):
+            trial = _Trial(optimizer, shifted=name)
+            shifts = trial.updates - _Trial(optimizer).updates
+        pairs = [
+            (trial.optimizer.state[param], old) for param, old in zip(trial.params, trial.first_states, strict=True)
+        ]
+        is_constant = all(torch.equal(new[name], old[name] + 1) for new, old in pairs if name in old)
+    except Exception:  # the script's class may raise anything
+        return False
+    return is_constant and bool(shifts.min() >= 0 and shifts.max() > _MIN_SHIFT)
 
 
 def _with_full_rates(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 
 from hpcps.core.layout import Piece, Shard
+from hpcps.errors import ConfigError
 from hpcps.torch.model.flat import wire_dtype
+from hpcps.torch.model.parameter_copies import ParameterCopies
 from hpcps.torch.model.write_watch import WriteWatch
-from hpcps.torch.state.parameter_copies import ParameterCopies
 from hpcps.worker.client import Array
 
 __all__ = ["ShardParameters"]
 
 _SAMPLED_TENSORS = 8
 _SAMPLED_VALUES = 16
+_WATCHED_VALUES = 1024
+_MAX_UNDONE = 8
+"""Merges of a shard in a row. With few parameters, a step may undo one by chance."""
 
 
 class ShardParameters:
@@ -33,6 +38,10 @@ class ShardParameters:
         self._copies = ParameterCopies(optimizers)
         self._sample: list[torch.Tensor] = []
         self._watch: WriteWatch | None = None
+        self._optimizers = optimizers
+        self._merges: dict[Piece, tuple[torch.Tensor, torch.Tensor]] = {}
+        """Some values before and after each merge that no step has followed."""
+        self._num_undone: dict[Piece, int] = {}
 
     def read(self, shard: Shard) -> Array:
         """Return a copy of a shard's values on the host."""
@@ -63,6 +72,32 @@ class ShardParameters:
             for tensor in (param, *self._copies.of(param)):
                 _change(tensor, piece, given, _add)
 
+    @contextmanager
+    def merging(self, shard: Shard) -> Iterator[None]:
+        """Remember a merge for `check_merges`, unless the optimizers are torch's, which keep no copy."""
+        is_torch = [type(each).step.__module__.startswith("torch.optim.") for each in self._optimizers()]
+        piece = max(shard.pieces, key=lambda each: each.numel * self._params[each.tensor].requires_grad)
+        before = None if is_torch and all(is_torch) else self._watched(piece)
+        yield
+        if before is not None:
+            self._merges[piece] = before, self._watched(piece)
+
+    def check_merges(self, period: int) -> None:
+        """Raise `ConfigError` if the step after each merge returns to the values before it."""
+        max_frac = min(0.5, 0.15 * period)  # a group's own momentum takes back up to 1 / period of a merge in one step
+        for piece, (before, merged) in list(self._merges.items()):
+            if torch.equal(stepped := self._watched(piece), merged):
+                continue
+            del self._merges[piece]
+            is_undone = stepped.dist(before) < max_frac * merged.dist(before)
+            self._num_undone[piece] = self._num_undone.get(piece, 0) + 1 if is_undone else 0
+            if self._num_undone[piece] >= _MAX_UNDONE:
+                raise ConfigError(
+                    f"cannot train with local steps: the optimizer has undone {_MAX_UNDONE} merges in a row, so it"
+                    " computes the parameters from a copy that merges do not update, such as master weights; use"
+                    " --sync-mode sync, or keep that copy in optimizer.state[param]"
+                )
+
     def frozen(self) -> list[int]:
         """Return the indices of the parameters that get no gradient."""
         return [index for index, param in enumerate(self._params) if not param.requires_grad]
@@ -87,6 +122,9 @@ class ShardParameters:
 
     def _range(self, piece: Piece) -> torch.Tensor:
         return _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
+
+    def _watched(self, piece: Piece) -> torch.Tensor:
+        return self._range(piece)[:: piece.numel // _WATCHED_VALUES | 1].cpu().to(torch.float64, copy=True)
 
     def _sampled(self) -> list[torch.Tensor]:
         chosen = self._params[:: max(1, len(self._params) // _SAMPLED_TENSORS)]

@@ -2,7 +2,7 @@
 
 Some optimizers compute the parameters from such state instead of continuing from them: master weights, the initial
 point of MADGRAD, the ``z`` of schedule-free optimizers. A merge must move it too, or the next step would undo it.
-Such state is recognized by its correlation with the parameters, and by having their scale.
+Such state is recognized by its correlation with the parameters, and by having their scale; zeros, by their effect.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
+
+from hpcps.torch.model.optimizer_trial import is_initial_point
 
 __all__ = ["ParameterCopies"]
 
@@ -84,6 +86,8 @@ def _resembles_parameters(optimizer: Optimizer, name: str) -> bool:
             sums += pair @ pair.T
             num_values += pair.shape[1]
     (state_sum, product_sum), (_, param_sum) = sums.tolist()
+    if state_sum == 0:
+        return is_initial_point(optimizer, name)
     by_chance = _CHANCE_SIGMAS / math.sqrt(max(1, num_values))
     least = min(_SURE_CORRELATION, max(_MIN_CORRELATION, by_chance))
     has_scale = state_sum / _MAX_SCALE_FACTOR < product_sum < state_sum * _MAX_SCALE_FACTOR

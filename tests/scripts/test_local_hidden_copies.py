@@ -1,0 +1,136 @@
+"""Under local steps, an optimizer that computes the parameters from a copy keeps the merges or ends the job."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+from ddp_ranks import flat, with_hpcps
+from position_optimizers import DualAveraging
+from ranks import run_ranks, seeded
+from torch import nn
+from torch.nn.functional import mse_loss
+from torch.utils.data import DataLoader, TensorDataset
+
+import hpcps.torch as ht
+from hpcps.core.settings import nested_layer, resolve
+from hpcps.errors import ConfigError
+
+pytestmark = pytest.mark.slow
+SETTINGS = {"sync_mode": "hybrid", "sync_group_size": 1, "heterogeneous": False, "merge": {"max_delay_frac": 0}}
+_DRAW = torch.Generator().manual_seed(0)
+DATA = TensorDataset(*(0.5 * torch.randn(16 * 120, size, generator=_DRAW).double() for size in (24, 4)))
+
+
+class InAttribute(torch.optim.SGD):
+    def place(self):
+        return vars(self)
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        params = self.param_groups[0]["params"]
+        masters = self.place().setdefault("masters", [param.clone() for param in params])
+        for param, master in zip(params, masters, strict=True):
+            param.copy_(master.sub_(param.grad, alpha=0.1))
+
+
+class InGroup(InAttribute):
+    def place(self):
+        return self.param_groups[0]
+
+
+class Gradual(torch.optim.SGD):
+    """As in MADGRAD, the parameters approach the point that the state gives."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for param in self.param_groups[0]["params"]:
+            initial = self.state[param].setdefault("initial", param.clone())
+            total = self.state[param].setdefault("total", torch.zeros_like(param))
+            param.lerp_(initial - 0.1 * total.add_(param.grad), 0.1)
+
+
+class Clamping(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self, closure=None):
+        super().step()
+        for param in self.param_groups[0]["params"]:
+            self.state[param].setdefault("unused", torch.zeros_like(param))
+            param.clamp_(-self.bound, self.bound)
+
+
+def clamping(params, *, bound, **options):
+    optimizer = Clamping(params, lr=0.1, **options)
+    optimizer.bound = bound
+    return optimizer
+
+
+def make_model():
+    with seeded(0):
+        model = nn.Linear(24, 4, bias=False).double()
+    nn.init.zeros_(model.weight)
+    return model
+
+
+def train(model, optimizer, loader, backward=torch.Tensor.backward):
+    for x, y in loader:
+        optimizer.zero_grad()
+        backward(mse_loss(model(x), y))
+        optimizer.step()
+    return model
+
+
+def native(kind, period):
+    def worker(job):
+        model = make_model()
+        optimizer = ht.DistributedOptimizer(kind(model.parameters()), model, job)
+        train(model, optimizer, ht.DistributedLoader(DATA, 16, job, shuffle=False))
+        job.finish()
+        return flat(model)
+
+    config = resolve([nested_layer("test", SETTINGS | {"local_steps": period})]).config
+    return run_ranks(worker, num_workers=2, config=config).results
+
+
+def ddp(kind, period):
+    def script(rank):
+        model = rank.wrap(make_model())
+        return flat(train(model, kind(model.parameters()), rank.loader(DATA), rank.backward))
+
+    return with_hpcps(script, 2, **SETTINGS, local_steps=period).results
+
+
+both = pytest.mark.parametrize("run", [native, ddp])
+
+
+@pytest.mark.full(ci=1)
+@both
+@pytest.mark.parametrize(("kind", "period"), [(InAttribute, 8), (InGroup, 2)])
+def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
+    with pytest.raises(ConfigError, match="undone 8 merges.*--sync-mode sync"):
+        run(kind, period)
+
+
+@pytest.mark.full(ci=1)
+@both
+@pytest.mark.parametrize(("kind", "rate", "momentum"), [(DualAveraging, 0.1, 0), (Gradual, 0.01, 0.9)])
+def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(run, kind, rate, momentum):
+    expected = run(partial(torch.optim.SGD, lr=rate, momentum=momentum), 8)
+    torch.testing.assert_close(run(kind, 8), expected, rtol=0, atol=1e-9)
+
+
+def test_with_a_merge_after_every_step_any_copy_gives_the_result_of_one_process():
+    model = make_model()
+    expected = flat(train(model, InAttribute(model.parameters()), DataLoader(DATA, 16)))
+    torch.testing.assert_close(native(InAttribute, 1), [expected] * 2, rtol=0, atol=1e-9)
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("period", [2, 4])
+@pytest.mark.parametrize(
+    "options", [{"bound": 1e-3, "momentum": 0.99}, {"bound": 9, "weight_decay": 10}, {"bound": 9, "momentum": 0.99}]
+)
+def test_clamps_weight_decay_and_momentum_are_no_copy(options, period):
+    first, second = native(partial(clamping, **options), period)
+    assert torch.equal(first, second) and 0 < first.abs().max() <= options["bound"] * (1 + 1e-9)
