@@ -39,31 +39,38 @@ markdown_extensions:
 
 nav:
   - Home: index.md
-  - Tutorial: quickstart.md
+  - Tutorial: tutorial.md
+  - Set-up:
+      - how-to/install.md
+      - how-to/configure.md
+      - how-to/troubleshooting.md
+      - how-to/upgrade.md
   - Existing scripts:
-      - how-to/torchrun.md
       - how-to/ddp.md
+      - how-to/compare.md
       - how-to/accumulation.md
+      - how-to/not-balanced.md
       - how-to/supported-programs.md
   - Native scripts:
       - how-to/training.md
       - how-to/data.md
+      - how-to/evaluate.md
+      - how-to/micro-batches.md
       - how-to/mixed-precision.md
       - how-to/checkpoints.md
   - Recommenders:
       - how-to/embeddings.md
-      - how-to/convert.md
-      - how-to/table-optimizers.md
       - how-to/files.md
+      - how-to/table-optimizers.md
       - how-to/daily.md
   - Clusters:
-      - how-to/plan.md
       - how-to/slurm.md
       - how-to/mixed-cluster.md
-      - how-to/local-steps.md
-      - how-to/compression.md
+      - how-to/failures.md
       - how-to/monitoring.md
-      - how-to/troubleshooting.md
+      - how-to/plan.md
+      - how-to/compression.md
+      - how-to/local-steps.md
   - Concepts:
       - concepts/architecture.md
       - concepts/balancing.md
@@ -72,11 +79,13 @@ nav:
       - concepts/gpu.md
       - concepts/mpi.md
   - Reference:
+      - reference/limits.md
+      - reference/glossary.md
       - API: reference/api.md
       - reference/commands.md
       - reference/settings.md
+      - reference/formats.md
       - reference/patches.md
       - Examples: examples.md
       - performance.md
-      - how-to/upgrade.md
       - CONTRIBUTING.md

@@ -49,8 +49,8 @@ def generate() -> dict[Path, str]:
 def _settings() -> Iterator[str]:
     yield "# Settings"
     yield (
-        "Give a setting by `--set name=value`, in a TOML file, or to `hpcps.init`; the [quickstart](../quickstart.md"
-        "#change-settings)\nhas the precedence. Older names keep working."
+        "[Give a setting](../how-to/configure.md) by `--set name=value`, in a TOML file, or to `hpcps.init`."
+        " Older names keep working."
     )
     rows = {}
     for each in reference():
@@ -116,7 +116,7 @@ def _patches() -> Iterator[str]:
         "hpcps replaces these attributes in the process of a worker, and no others. A library is patched when the"
         " script imports it.\n`hpcps doctor` checks that the installed versions have each of them.\n"
         "Without `--ddp`, an audit hook also notes which files the script reads, to"
-        " [recognize new data](../how-to/daily.md#new-data-in-a-finished-directory)."
+        " [recognize new data](limits.md#checkpoints)."
     )
     uses = {
         Use.DDP: ("--ddp", "every job with `--ddp`"),

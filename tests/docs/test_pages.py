@@ -36,13 +36,13 @@ def command_lines() -> list[str]:
 
 
 def side_of_diff(sign: str) -> str:
-    return "".join(line[1:] for line in blocks("README.md", "diff")[0].splitlines(True) if line[0] in (" ", sign))
+    return "".join(line[1:] for line in blocks("docs/how-to/training.md", "diff")[0].splitlines(True) if line[0] in (" ", sign))
 
 
 SCRIPTS = {
     "before": side_of_diff("-"),
     "after": side_of_diff("+"),
-    "quickstart": blocks("docs/quickstart.md", "python")[0],
+    "readme": blocks("README.md", "python")[0],
 }
 
 
@@ -103,6 +103,12 @@ def test_links_resolve(document: str) -> None:
 def test_source_files_exist(document: str) -> None:
     paths = re.findall(r"`(\w+/[\w/]*(?:\.py|\.h|\.cpp|/))`", text_of(document))
     assert [path for path in paths if not any((root / path).exists() for root in (ROOT, ROOT / "hpcps"))] == []
+
+
+@pytest.mark.parametrize("document", [each for each in DOCUMENTS if "how-to" in each or "tutorial" in each])
+def test_a_guide_is_short(document: str) -> None:
+    words = [word for word in text_of(document).split() if re.search(r"\w", word)]
+    assert len(words) <= 800, "move corner cases to docs/reference/limits.md, or split the guide by task"
 
 
 def test_the_readme_links_every_page() -> None:
