@@ -27,7 +27,7 @@ from hpcps.runtime.job import Job
 BATCH, NUM_BATCHES = 8, 12
 PROGRAMS = {f"{page}-{at}": block for page in DOCUMENTS for at, block in enumerate(blocks(page, "python"))}
 OWN_TESTS = ("for_generator", "def scaled", "load_file", "read_run", "in micro_batches(", "init_process_group")
-"""Words of the blocks that need special files or models, or a launcher (``tests/mpi_launch/test_tutorial.py``)."""
+"""Words of the blocks that need special files or models, or a launcher (``tests/integrations/test_tutorial.py``)."""
 
 
 def program(word: str) -> str:
