@@ -1,4 +1,4 @@
-"""for_torchrun.py with the DDP adapter: three lines differ.
+"""for_torchrun.py with the DDP adapter: two lines differ.
 
 hpcps launch --worker-num 2 --emulate-speeds 3:1 examples/with_ddp.py
 """
@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from hpcps.integrations.ddp import balance, weighted  # 1
+from hpcps.integrations.ddp import balance  # 1
 
 dist.init_process_group("gloo")
 torch.manual_seed(0)
@@ -22,7 +22,7 @@ for epoch in range(2):
     for x, y in loader:
         optimizer.zero_grad()
         loss = torch.nn.functional.cross_entropy(model(x), y)
-        weighted(loss).backward()  # 3
+        loss.backward()
         optimizer.step()
 if dist.get_rank() == 0:
     print(f"accuracy {(model.module(points).argmax(1) == dataset.tensors[1]).float().mean():.4f}")
