@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -123,10 +123,6 @@ class Session(LoopHooks):
                 param.register_post_accumulate_grad_hook(partial(self._on_gradient, weakref.ref(state), index))
         if any(isinstance(layer, BatchNorm) for layer in model.module.modules()):
             self.loaders.min_batch_size = max(2, self.loaders.min_batch_size)
-
-    def compare_state(self, find: Callable[[], Iterable[Any]]) -> None:
-        """Check that the tensors among some objects stay equal on all workers, if they are in the first steps."""
-        self.checks.compare_state(find)
 
     # --- a batch ---------------------------------------------------------------------------------------
 

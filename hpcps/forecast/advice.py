@@ -85,7 +85,7 @@ def as_text(result: dict[str, Any]) -> str:
     for name, row in {"DDP": result["ddp"], **result["modes"]}.items():
         rate = f"{row['samples_per_s']:,.{0 if row['samples_per_s'] >= 100 else 2}f}"
         cells = f"{format_seconds(row['step_s']):>10}{rate:>12}{row['over_ddp']:>8.2f}{row.get('num_groups', ''):>8}"
-        cells += f"{row['step_factor']:>17.2f}" if row.get("step_factor", 1) != 1 else ""
+        cells += f"{row['step_factor']:>17.2f}" if row.get("step_factor", 1) != 1 else " " * 17
         lines.append(f"{name:8}{cells}{'  recommended' if name == result['recommended'] else ''}".rstrip())
     lines += ["", f"limit: {result['limit']}; balanced compute takes {format_seconds(result['compute_s'])}"]
     for key, what in (("slowest_workers", "slowest workers"), ("slowest_links", "workers on the slowest links")):

@@ -123,8 +123,12 @@ def any_session() -> Session | None:
 
 
 def check_model(model: torch.nn.Module) -> None:
-    """Raise `ConfigError` if there are several workers, and a model has no DDP module."""
-    if SESSION is not None and SESSION.job.num_workers > 1 and ddp_of(model) is None:
+    """Watch a model's DDP module; raise `ConfigError` if it has none, and there are several workers."""
+    if SESSION is None:
+        return
+    if (found := ddp_of(model)) is not None:
+        SESSION.add_model(found)  # it may be older than the patches
+    elif SESSION.job.num_workers > 1:
         raise ConfigError(
             f"cannot balance a {type(model).__name__}: need a DistributedDataParallel model; wrap the model first, and"
             " start a script with FSDP2 or DeepSpeed by hpcps launch --ddp"

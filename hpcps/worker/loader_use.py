@@ -40,6 +40,8 @@ class LoaderUse:
         self._was_uneven = False
         self._held: deque[int] = deque()
         """The sizes of the latest batches: as many as the script has fetched before an epoch's first gradient."""
+        if self._is_fetching and self._batch.assignment is None:
+            self._began_late = False  # a whole pass without gradients, as for the training accuracy, is no prefetching
         self._is_fetching = False
         """The latest epoch has no gradient yet."""
         self._began_late = False

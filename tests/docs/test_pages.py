@@ -36,7 +36,9 @@ def command_lines() -> list[str]:
 
 
 def side_of_diff(sign: str) -> str:
-    return "".join(line[1:] for line in blocks("docs/how-to/training.md", "diff")[0].splitlines(True) if line[0] in (" ", sign))
+    return "".join(
+        line[1:] for line in blocks("docs/how-to/training.md", "diff")[0].splitlines(True) if line[0] in (" ", sign)
+    )
 
 
 SCRIPTS = {

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError
+from hpcps.torch.model.optimizer_trial import is_initial_point
 
 pytestmark = pytest.mark.slow
 SETTINGS = {"sync_mode": "hybrid", "sync_group_size": 1, "heterogeneous": False, "merge": {"max_delay_frac": 0}}
@@ -118,6 +119,26 @@ def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
 def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(run, kind, rate, momentum):
     expected = run(partial(torch.optim.SGD, lr=rate, momentum=momentum), 8)
     torch.testing.assert_close(run(kind, 8), expected, rtol=0, atol=1e-9)
+
+
+class Delegating(DualAveraging):
+    def __init__(self, params):
+        super().__init__(params)
+        self.update = super().step
+
+    def step(self, closure=None):
+        self.update()
+
+
+@pytest.mark.parametrize(("kind", "is_found"), [(DualAveraging, True), (Delegating, False)])
+def test_the_search_for_an_initial_point_leaves_the_model_alone(kind, is_found):
+    model = make_model()
+    optimizer = kind(model.parameters())
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    optimizer.register_step_post_hook(lambda *_: None)
+    before = flat(train(model, optimizer, [DATA[:16]]))
+    assert is_initial_point(optimizer, "initial") == is_found
+    assert torch.equal(flat(model), before)
 
 
 def test_with_a_merge_after_every_step_any_copy_gives_the_result_of_one_process():

@@ -95,6 +95,12 @@ def peeking(loader):
     return loader
 
 
+def after_a_pass_without_gradients(loader):
+    yield from loader
+    list(loader)
+    yield DATA[:6]
+
+
 def filtered(outputs, y):
     is_kept = y[:, 0] < 1
     return classes(outputs[is_kept], y[is_kept])
@@ -108,6 +114,7 @@ def filtered(outputs, y):
         pytest.param({"fetch": skipping}, id="skips"),
         pytest.param({"fetch": skipping, "loss": "mean", "batch": 29}, id="skips, not inspected"),
         pytest.param({"fetch": skipping, "criterion": filtered, "batch": 20}, id="skips and filters"),
+        pytest.param({"fetch": after_a_pass_without_gradients, "loss": "mean", "batch": 29}, id="evaluates"),
         pytest.param({"fetch": peeking}, id="peeks"),
         pytest.param({"fetch": lambda loader: itertools.chain(skipping(loader), [DATA[:6]])}, id="own batch"),
     ],

@@ -56,7 +56,7 @@ class StateChecks:
         return self._shared_state if self._switch.is_on else None
 
     def compare_state(self, find: Callable[[], Iterable[Any]]) -> None:
-        """See `Session.compare_state`."""
+        """Check that the tensors among some objects stay equal on all workers, if they are in the first steps."""
         if self._switch.is_on and self._worker.config.sync_mode == "sync":  # groups differ on purpose
             census = self.census or Census()
             census.find = find

@@ -56,7 +56,7 @@ def join(process: ProcessState) -> Session:
         if len(set(Counter(hosts).values())) > 1:
             allow_unequal_hosts(hosts.count(hosts[index]))
         session = Session(job)
-        session.compare_state(process_objects)
+        session.checks.compare_state(process_objects)
         process.ddp_session = session
         unbuffer_output()
         if process.channel is not None:

@@ -137,10 +137,11 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
 def is_initial_point(optimizer: torch.optim.Optimizer, name: str) -> bool:
     """Whether a state is a point from which the optimizer computes the parameters: constant, and they follow it."""
     optimizer = _with_full_rates(optimizer)
-    own = [vars(optimizer)[key] for key in vars(optimizer).keys() - {"state", "param_groups"}]
+    replaced = {"step", *vars(torch.optim.Optimizer([torch.zeros(1, device="cpu")], {}))}  # a trial has its own
+    own = [vars(optimizer)[key] for key in vars(optimizer).keys() - replaced]
     leaves = tree_leaves([own, *map(_options, optimizer.param_groups)])
-    if any(hasattr(each, "param_groups") or getattr(each, "ndim", 0) for each in leaves):
-        return False  # through an inner optimizer or a tensor, the steps could change the script's model
+    if any(callable(each) or hasattr(each, "param_groups") or getattr(each, "ndim", 0) for each in leaves):
+        return False  # through a bound method, an inner optimizer or a tensor, the steps could change the real model
     try:
         with cpu_default_device(), torch.random.fork_rng(devices=()):
             trial = _Trial(optimizer, shifted=name)

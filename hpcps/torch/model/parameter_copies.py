@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 _TORCH_STATE = frozenset(
     {"acc_delta", "ax", "exp_avg", "exp_avg_sq", "exp_inf", "grad_avg", "max_exp_avg_sq", "momentum_buffer", "prev"}
-    | {"square_avg", "step_size", "sum", "variance"}
+    | {"eta", "mu", "mu_product", "square_avg", "step", "step_size", "sum", "variance"}
 )
 """The state of ``torch.optim``, whose optimizers all continue from the parameters."""
 _MAX_SAMPLED = 1 << 14

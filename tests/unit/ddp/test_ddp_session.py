@@ -323,7 +323,7 @@ def test_a_loss_without_its_weight_is_refused():
             loss = F.cross_entropy(model(x), y)
             rank.backward(loss) if step < 5 else loss.backward()
 
-    with pytest.raises(DataError, match=r"write weighted\(loss\).backward\(\)"):
+    with pytest.raises(DataError, match=r"the loss has no weight .* call loss.backward\(\)"):
         with_hpcps(script)
 
 

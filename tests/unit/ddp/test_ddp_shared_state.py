@@ -26,7 +26,7 @@ def train(update, *, num_skipped=0):
         state = {"head": Centering(), "optimizer": optimizer, "step": 0}
         state["loose"] = torch.zeros(NUM_CLASSES, dtype=torch.float64)
         if rank.session is not None:
-            rank.session.compare_state(lambda: [*model.modules(), *model.parameters(), *state.values()])
+            rank.session.checks.compare_state(lambda: [*model.modules(), *model.parameters(), *state.values()])
         for x, y in rank.loader(make_dataset(240)):
             optimizer.zero_grad()
             outputs = model(x)
@@ -119,7 +119,7 @@ def test_an_average_that_moves_to_every_micro_batch_after_the_trial_ends_the_job
     def before_step(rank, drawn, state):
         if not state["step"]:
             state["average"] = torch.zeros_like(next(state["model"].parameters()))
-            rank.session.compare_state(lambda: [state["average"]])
+            rank.session.checks.compare_state(lambda: [state["average"]])
         follow(state)
 
     def after(rank, loss, state):
@@ -135,7 +135,7 @@ def test_a_teacher_that_some_micro_batches_update_ends_the_moving_with_a_warning
         if not state["step"]:
             state["teacher"] = next(state["model"].parameters()).detach().clone()
             state["frozen"] = [torch.full((size,), 0.5) for size in range(2, 400)]
-            rank.session.compare_state(lambda: [state["teacher"], *state["frozen"]])
+            rank.session.checks.compare_state(lambda: [state["teacher"], *state["frozen"]])
         state["log"].append(state["count"])
 
     def after(rank, loss, state):
@@ -198,7 +198,7 @@ def test_a_gradient_that_is_changed_before_its_reduction_is_not_cut(between, is_
 def test_a_script_without_an_optimizer_is_cut_without_delay():
     def script(rank):
         model = rank.wrap(make_model())
-        rank.session.compare_state(lambda: [*model.modules()])
+        rank.session.checks.compare_state(lambda: [*model.modules()])
         for x, y in rank.loader(make_dataset(128)):
             rank.backward(F.cross_entropy(model(x), y))
 

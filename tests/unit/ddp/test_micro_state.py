@@ -39,7 +39,7 @@ def script(effect, *, step=LATE, place=1, num_steps=LATE + 1, dtype=torch.float6
             loose = torch.zeros(12, dtype=dtype)
             state["model"].module[1].hidden = (loose,)
             if rank.session is not None:
-                rank.session.compare_state(lambda: [loose, *state["drawn"]])
+                rank.session.checks.compare_state(lambda: [loose, *state["drawn"]])
 
     def loss_of(rank, model, batch, state):
         is_due = (state["step"], state["count"] - state["log"][-1]) == (step, place)
