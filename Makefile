@@ -135,7 +135,7 @@ test-rest: ## the coverage gate, and what CI runs of the same suites beyond the 
 test-full: venv ## every test and case, sanitizers, as root the labs, and chaos (unless CHAOS=no); resumes on an unchanged tree
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
 	@exec $(PY) tests/support/full_run.py \
-	    --settings '$(firstword -$(MAKEFLAGS)) $(VENV) $(MPI_DIR) $(PROGRAMS_DIR) $(STACK) $(SIZES) $(FUZZ_SECONDS) $(subst ',,$(ARGS))' \
+	    --settings '$(VENV) $(firstword -$(MAKEFLAGS)) $(MPI_DIR) $(PROGRAMS_DIR) $(STACK) $(SIZES) $(FUZZ_SECONDS) $(subst ',,$(ARGS))' \
 	    site $(CHECKS:test-pure=coverage test-pure) $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) \
 	    test-generated test-programs test-package asan tsan fuzz gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
 
