@@ -40,8 +40,6 @@ class LoaderUse:
         self._was_uneven = False
         self._held: deque[int] = deque()
         """The sizes of the latest batches: as many as the script has fetched before an epoch's first gradient."""
-        if self._is_fetching and self._batch.assignment is None:
-            self._began_late = False  # a whole pass without gradients, as for the training accuracy, is no prefetching
         self._is_fetching = False
         """The latest epoch has no gradient yet."""
         self._began_late = False
@@ -76,6 +74,8 @@ class LoaderUse:
 
     def note_gradient(self) -> None:
         """Record that the script has computed a gradient."""
+        if self._is_fetching and self._batch.assignment is None:
+            self._began_late = False  # a whole pass without gradients, as for the training accuracy, is no prefetching
         self._is_fetching = False
         if self._untrained:
             self.check()
