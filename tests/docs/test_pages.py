@@ -78,12 +78,13 @@ def test_command_lines_are_found() -> None:
 def test_command_lines_are_accepted(line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("train.py").touch()
+    Path("examples").symlink_to(ROOT / "examples")
     _, command, *words = shlex.split(line, comments=True)
     parser = importlib.import_module(f"hpcps.cli.{command}").make_parser()
     if command == "sbatch":
         assert sbatch.main(["--dry-run", *words], {}) == 0
-    elif "train.py" in words:
-        assert read_request(parser, words, {}).program[0] == "train.py"
+    elif scripts := [word for word in words if word == "train.py" or word.startswith("examples/")]:
+        assert read_request(parser, words, {}).program[0] == scripts[0]
     elif command == "launch" and words[0] in ("accelerate", "trl"):  # a console script, with flags of its own
         assert read_request(parser, words, {}).program == tuple(words)
     else:
