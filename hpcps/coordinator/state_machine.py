@@ -16,9 +16,10 @@ from hpcps.coordinator.assignments import Assignments
 from hpcps.coordinator.backlog import Backlog
 from hpcps.coordinator.balancing import Balancing
 from hpcps.coordinator.batches import Batch, Loader, Pass
-from hpcps.coordinator.consistency import ControlFlow, Orders, check_early_exit, check_same_data
+from hpcps.coordinator.consistency import ControlFlow, check_early_exit, check_same_data
 from hpcps.coordinator.lead_tracker import Beside, LeadTracker
 from hpcps.coordinator.leases import Leases
+from hpcps.coordinator.orders import Orders
 from hpcps.coordinator.position import CheckpointHook, LoaderPositions, Position
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report

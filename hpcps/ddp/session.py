@@ -23,8 +23,9 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.events import OptimizerEvent
 from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.balancing.balancer import Balancer
-from hpcps.ddp.balancing.switch import DATA_PARALLEL, BalancingSwitch, UnbalancedSteps, report_unbalanced
+from hpcps.ddp.balancing.switch import DATA_PARALLEL, BalancingSwitch
 from hpcps.ddp.balancing.timing import Timing
+from hpcps.ddp.balancing.unbalanced_steps import UnbalancedSteps, report_unbalanced
 from hpcps.ddp.checks.state_checks import StateChecks
 from hpcps.ddp.data.kept_batches import Reuse
 from hpcps.ddp.data.loaders import Loaders, Match, Status, is_replay

@@ -48,10 +48,12 @@ from hpcps.launch.sockets import warn_of_silent_peers
 from hpcps.launch.threads import binding_warning, choose_threads
 from hpcps.policy.placement import PlaceRoles, RolesDecision
 from hpcps.runtime.assembly import RankContext, build_single_process, build_worker, layout_of, run_server
+from hpcps.runtime.endpoints import locate_endpoints
 from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
-from hpcps.runtime.host_settings import SCRIPT, follow_hosts, locate_endpoints, with_absolute_paths
+from hpcps.runtime.host_settings import follow_hosts
 from hpcps.runtime.job import Job
+from hpcps.runtime.paths import SCRIPT, with_absolute_paths
 from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog

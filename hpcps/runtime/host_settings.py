@@ -1,27 +1,19 @@
-"""Fits settings to the hosts of a running job: paths, endpoints, and values per rank after a restart elsewhere."""
+"""Makes the settings that have a value per worker or server follow their hosts, after a restart on other hosts."""
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TypeVar
 
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import Emulation
-from hpcps.core.endpoints import host_of, match_name
-from hpcps.core.paths import absolute_path
-from hpcps.core.settings import Resolved
-from hpcps.errors import LaunchError
-from hpcps.launch.host_identity import HOSTNAMES_VARIABLE, is_own
 from hpcps.launch.layout import Layout
 
-__all__ = ["SCRIPT", "follow_hosts", "locate_endpoints", "with_absolute_paths"]
+__all__ = ["follow_hosts"]
 
 _T = TypeVar("_T")
-SCRIPT = "script"
-"""Source of the settings that the script passes to ``hpcps.init``."""
 
 
 def follow_hosts(config: RunConfig, *, first: Layout, now: Layout) -> RunConfig:
@@ -53,71 +45,3 @@ def _origins(first: Sequence[str], now: Sequence[str]) -> list[int] | None:
     for index, host in enumerate(first):
         indices[host].append(index)
     return [indices[host].popleft() for host in now]
-
-
-def locate_endpoints(
-    endpoints: Sequence[str],
-    environ: Mapping[str, str],
-    *,
-    hosts: Sequence[str],
-    rank: int,
-    gather: Callable[[str], list[str]],
-) -> tuple[str, ...]:
-    """Replace each endpoint by the hostname of its host. One that no host of the job claims stays as it is.
-
-    Args:
-        endpoints: names or addresses, with or without ports.
-        environ: the environment.
-        hosts: the hostname of each rank.
-        rank: this rank.
-        gather: returns the texts of all ranks, given this one's.
-
-    Raises:
-        LaunchError: several hosts claim an endpoint.
-
-    Collective: all ranks, same endpoints.
-    """
-    hostnames = set(hosts)
-    from_launch = json.loads(environ.get(HOSTNAMES_VARIABLE, "{}"))
-    found = {host: match_name(from_launch.get(host, host), hostnames) for host in map(host_of, endpoints)}
-    if unknown := [host for host, hostname in found.items() if hostname is None]:
-        asked = unknown if hosts.index(hosts[rank]) == rank else []  # one rank resolves the names for its host
-        own = [host for host in asked if host == environ.get("SLURMD_NODENAME") or is_own(host)]
-        for hostname, claims in zip(hosts, gather(" ".join(own)), strict=True):
-            for host in claims.split():
-                if found[host] is not None:
-                    raise LaunchError(
-                        f"cannot find the host of endpoint {host!r}: both {found[host]} and {hostname} have that name"
-                        " or address, need one host; write its hostname, or an address that only it has"
-                    )
-                found[host] = hostname
-    return tuple(found[host_of(endpoint)] or endpoint for endpoint in endpoints)
-
-
-def with_absolute_paths(resolved: Resolved, start_dir: str) -> RunConfig:
-    """The settings with absolute paths, and with ``checkpoint.default_dir`` applied.
-
-    Args:
-        resolved: the settings; the script's own paths are relative to the current directory.
-        start_dir: the directory that other paths are relative to; empty: the current one.
-    """
-    config = resolved.config
-
-    def path(name: str, text: str) -> str:
-        return absolute_path(text, "" if resolved.sources[name] == SCRIPT else start_dir)
-
-    board = config.log.tensorboard
-    default_dir = "" if config.ddp else path("checkpoint.default_dir", config.checkpoint.default_dir)
-    checkpoint_dir = path("checkpoint.dir", config.checkpoint.dir) or default_dir
-    start_from = path("checkpoint.start_from", config.checkpoint.start_from)
-    return replace(
-        config,
-        checkpoint=replace(config.checkpoint, dir=checkpoint_dir, default_dir=default_dir, start_from=start_from),
-        log=replace(
-            config.log,
-            dir=path("log.dir", config.log.dir),
-            tensorboard=board if "://" in board else path("log.tensorboard", board),
-        ),
-        tables=replace(config.tables, dir=path("tables.dir", config.tables.dir)),
-        emulate=replace(config.emulate, trace=path("emulate.trace", config.emulate.trace)),
-    )

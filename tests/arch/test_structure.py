@@ -13,7 +13,7 @@ OUTSIDE_A_JOB = ("core/config/", "cli/", "demo/")
 """These define the settings, or start jobs with them."""
 
 USERS = {
-    "emulate": "core/emulation.py runtime/host_settings.py",  # the latter only makes the trace's path absolute
+    "emulate": "core/emulation.py runtime/paths.py",  # the latter only makes the trace's path absolute
     "hpcps.core.emulation": "runtime/assembly.py runtime/bootstrap.py runtime/host_settings.py runtime/models.py",
     "probe": "",
     "compare_batches": "",

@@ -20,7 +20,8 @@ import numpy as np
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.data.packing import Packed, Packer, Unsendable, transfer
+from hpcps.ddp.data.packing import Packed, Packer, Unsendable
+from hpcps.ddp.data.transfer import transfer
 from hpcps.ddp.loss.inspection import leading_length
 from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict

@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import io
 import os
 import pickle
 import shlex
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -33,9 +35,6 @@ from hpcps.runtime.process_groups import ScriptConnections
 
 if TYPE_CHECKING:
     from hpcps.runtime.job import Job
-import io
-import zlib
-from collections.abc import Collection
 
 __all__ = ["Takeover", "Task", "call_with_rank", "run_program", "TaskCopy"]
 
