@@ -36,18 +36,12 @@ class Assignments:
         """The assignment of a worker's part of a batch, and of the following batches of its lease."""
         rank = request.rank
         grouping = batch.grouping
-        start, count, group_count, group_start, batch_start, batch_frac = batch.slice_of(rank)
         assignment = BatchAssignment(
             loader=request.loader,
             epoch=request.epoch,
             index=request.index,
             end=False,
-            start=start,
-            count=count,
-            group_count=group_count,
-            group_start=group_start,
-            batch_start=batch_start,
-            batch_frac=batch_frac,
+            **batch.slice_of(rank)._asdict(),
             generation=grouping.generation,
             groups=self._groups(grouping) if with_groups else [],
             period=grouping.period,
@@ -62,7 +56,7 @@ class Assignments:
         known = self._sent_terms.get(name)
         self._sent_terms[name] = part.terms
         member = bisect_left(grouping.group_of(rank).workers, rank)
-        return part.terms.attach(assignment, start=group_start, member=member, again=part.terms is known)
+        return part.terms.attach(assignment, start=assignment.group_start, member=member, again=part.terms is known)
 
     def of_end(self, request: AssignmentRequest, grouping: Grouping, *, with_groups: bool) -> BatchAssignment:
         """The assignment that ends a worker's epoch."""

@@ -79,7 +79,7 @@ class Batch:
         shift = self.shift
         start = part.starts[rank] + shift
         group_start = part.starts[group.workers[0]] + shift
-        return start, part.counts[rank], part.num_samples, group_start, self.start, part.share_frac
+        return Slice(start, part.counts[rank], part.num_samples, group_start, self.start, part.share_frac)
 
     def part_of(self, rank: int) -> Part:
         """The part of a worker's group."""

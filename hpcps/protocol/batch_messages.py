@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, TypeAlias
+from typing import Annotated, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -34,8 +34,17 @@ PROMPT_BATCHES = 12
 """The first batches of a DDP script. Each is split once all workers have requested it, and proposed at once."""
 
 _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
-Slice: TypeAlias = tuple[_Count, _Count, _Count, _Count, _Count, Annotated[float, msgspec.Meta(ge=0, le=1)]]
-"""A batch's ``start``, ``count``, ``group_count``, ``group_start``, ``batch_start`` and ``batch_frac``."""
+
+
+class Slice(NamedTuple):
+    """The fields of a `BatchAssignment` that differ between the batches of a lease."""
+
+    start: _Count
+    count: _Count  # type: ignore[assignment]
+    group_count: _Count
+    group_start: _Count
+    batch_start: _Count
+    batch_frac: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,7 @@ from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEv
 from hpcps.core.layout import Group, Grouping, Roles
 from hpcps.protocol.batch_messages import LocalStepsSupport
 from hpcps.protocol.control import DecisionReport
-from hpcps.worker.columns import Columns
+from hpcps.worker.columns import Rows, flatten
 from hpcps.worker.control_client import ControlClient
 
 __all__ = ["WorkerCollectives"]
@@ -95,11 +95,10 @@ class WorkerCollectives:
         self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
         return rows
 
-    def gather_named(self, what: str, **fields: float | list[Any]) -> Columns:
+    def gather_named(self, what: str, **fields: float | list[Any]) -> Rows:
         """All-gather named numbers, or lists of numbers, from all workers."""
-        columns = Columns(fields)
-        columns.rows = self.gather(columns.own, what)
-        return columns
+        row, row_format = flatten(fields)
+        return row_format.unpack(self.gather(row, what))
 
     def gather_group(self, row: Sequence[float], what: str) -> Array:
         """All-gather one row per member. In a group of all workers this counts as a collective of all workers."""

@@ -91,18 +91,12 @@ class Epoch(Generic[Work]):
         index = self.num_assigned
         if lease is None or not self.is_leased(index) or index == self.leave_index:
             return None
-        start, count, group_count, group_start, batch_start, batch_frac = lease.lease[index - lease.index - 1]
         return BatchAssignment(
             loader=self.loader,
             epoch=self.number,
             index=index,
             end=False,
-            start=start,
-            count=count,
-            group_count=group_count,
-            group_start=group_start,
-            batch_start=batch_start,
-            batch_frac=batch_frac,
+            **lease.lease[index - lease.index - 1]._asdict(),
             generation=lease.generation,
             groups=[],
             period=lease.period,

@@ -26,6 +26,7 @@ from hpcps.policy.racks import RACK_FACTOR, Rack, find_racks
 from hpcps.policy.routing import even_rates
 from hpcps.transport.base import NO_BYTES
 from hpcps.transport.probe import PROBE_S
+from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.control_client import ControlClient
 
 __all__ = ["PROBE_SENDERS", "LinkSurvey"]
@@ -33,6 +34,7 @@ __all__ = ["PROBE_SENDERS", "LinkSurvey"]
 PROBE_SENDERS = 4
 _MIN_PIECE_BYTES = 8 * KiB
 _UNKNOWN_BYTES_PER_S = 1e9
+_RATES = RowFormat("link", "sum")
 
 
 class LinkSurvey:
@@ -135,14 +137,14 @@ class LinkSurvey:
         known = [min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in self._known.get(topology, ())]
         slowest = min(known, default=self._emulated or self._channel.slowest_link_bytes_per_s or _UNKNOWN_BYTES_PER_S)
         found = self._probe(hosts, slowest)
-        if found[:, 0].min() < slowest / 3 and not is_stated:  # too few pieces for a good fit
-            slowest = found[:, 0].min()
+        if found["link"].min() < slowest / 3 and not is_stated:  # too few pieces for a good fit
+            slowest = found["link"].min()
             found = self._probe(hosts, slowest)
-        racks = self._find_racks(topology, found[:, 0].tolist(), _piece(slowest))
+        racks = self._find_racks(topology, found["link"].tolist(), _piece(slowest))
         for rack in racks:  # senders from another rack measured the uplink instead
             if len(members := list(rack.hosts)) > 1:
-                found[members] = self._probe([hosts[each] for each in members], found[members, 0].max())
-        links, sums = (even_rates(column) for column in found.T.tolist())
+                found[members] = self._probe([hosts[each] for each in members], found["link"][members].max())
+        links, sums = (even_rates(found[name].tolist()) for name in ("link", "sum"))
         rates = [HostRates(link_bytes_per_s=a, sum_bytes_per_s=b) for a, b in zip(links, sums, strict=True)]
         for number, rack in enumerate(racks):
             for host in rack.hosts:
@@ -169,7 +171,7 @@ class LinkSurvey:
         self._racks[name] = [list(rack.hosts) for rack in racks]
         return racks
 
-    def _probe(self, hosts: Sequence[int], slowest: float) -> Array:
+    def _probe(self, hosts: Sequence[int], slowest: float) -> Rows:
         """Measure link and sum rates, one row per host. Hosts take turns within parallel blocks of five to nine."""
         blocks = [each.tolist() for each in np.array_split(hosts, max(1, len(hosts) // (PROBE_SENDERS + 1)))]
         rates: dict[int, Array] = {}
@@ -182,7 +184,7 @@ class LinkSurvey:
             rates |= {
                 rotation[0]: body.view(np.float64) for rotation, body in zip(rotations, self.ask(asked), strict=True)
             }
-        return np.array([rates[host] for host in hosts])
+        return _RATES.unpack(np.array([rates[host] for host in hosts]))
 
 
 def _piece(link_bytes_per_s: float) -> int:

@@ -17,14 +17,13 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from operator import attrgetter
 from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from hpcps.errors import DataError
-from hpcps.worker.columns import Columns, Fields
+from hpcps.worker.columns import Fields, RowFormat, Rows, flatten
 
 __all__ = ["EMPTY_DENSITY", "Floats", "LocalBatch", "GroupSum", "MicroBatch", "Phase", "StepState"]
 
@@ -33,8 +32,7 @@ Floats = npt.NDArray[np.float64]
 EMPTY_DENSITY = 2.0**-60
 """The density of a batch whose targets are all ignored. It is negligible, but a step of such batches is still made."""
 _SHARED_FIELDS = ("computed", "group_weight", "lost_from", "weight", "kept_weight")
-"""The fields of `_Gradient` that a member puts into its row of the summary, before its batch's id."""
-_read_shared = attrgetter(*_SHARED_FIELDS)
+"""The fields of `_Gradient` that a member puts into its row of the summary."""
 
 
 class Phase(enum.Enum):
@@ -113,7 +111,6 @@ class GroupSum:
         present: per parameter, whether any member had a gradient.
         computed: per member, whether it contributed.
         facts: the numbers that each member put into the summary, by name.
-        rows: the same numbers as one row per member, which ends with `Reducer.facts`.
         divisor: turns the sum into the mean.
         bucket_divisors: (first bucket, divisor) pairs from bucket 0 on; a failed backward pass changes the divisor of
             the buckets that it did not send.
@@ -125,8 +122,7 @@ class GroupSum:
     step_weight: float = 0.0
     present: Sequence[bool] = ()
     computed: Sequence[bool] = ()
-    facts: Columns = field(default_factory=lambda: Columns({}))
-    rows: Floats = field(default_factory=lambda: np.empty((0, 0)))
+    facts: Rows = field(default_factory=lambda: np.empty(0))
     divisor: float = 1.0
     bucket_divisors: Sequence[tuple[int, float]] = ((0, 1.0),)
     accumulates: bool = False
@@ -235,7 +231,7 @@ class StepState:
         """A backward pass ends with a reduction; False inside ``no_sync``."""
         self.custom_weight: float | None = None
         """The script's weight for the next backward pass, if it set one."""
-        self._facts = Columns({})
+        self._format = RowFormat()
         self._aborted_syncs: bool | None = None
         """``syncs`` of the last backward pass, if it failed."""
 
@@ -417,8 +413,8 @@ class StepState:
             num_accumulating=gradient.first_batch_id not in (0, batch_id),
             num_sums=gradient.is_sum,
         )
-        self._facts = Columns(facts)
-        own = [*_read_shared(gradient), batch_id, *self._facts.own]
+        shared = {name: getattr(gradient, name) for name in _SHARED_FIELDS}
+        own, self._format = flatten({**shared, "batch_id": batch_id, **facts})
         head_elems = len(totals) + num_shared
         summary = np.zeros(head_elems + num_members * len(own))
         summary[:head_elems] = [*totals, *gradient.present[:num_shared]]
@@ -434,11 +430,9 @@ class StepState:
         totals = _Totals(*summary[: len(_Totals._fields)].tolist())
         weight = totals.weight
         is_sum = self.sums_loss or totals.num_sums > 0
-        rows = summary[len(totals) + num_shared :].reshape(num_members, -1)
-        names = (*_SHARED_FIELDS, "batch_id")
-        shared = dict(zip(names, rows[:, : len(names)].T.tolist(), strict=True))
-        self._facts.rows = rows[:, len(names) :]
-        self._check(shared["batch_id"], num_custom=totals.num_custom, num_weights=totals.num_weighted)
+        rows = self._format.unpack(summary[len(totals) + num_shared :].reshape(num_members, -1))
+        shared = {name: rows[name].tolist() for name in _SHARED_FIELDS}
+        self._check(rows["batch_id"].tolist(), num_custom=totals.num_custom, num_weights=totals.num_weighted)
         # A member may have skipped batches; the mean is over the contributions.
         full_weight = 1.0 if totals.num_custom else max(shared["group_weight"])
 
@@ -452,8 +446,7 @@ class StepState:
             step_weight=weight + max(shared["kept_weight"]) if weight > 0 else 0.0,  # an idle member kept nothing
             present=(summary[len(totals) :][:num_shared] > 0).tolist(),
             computed=[each > 0 for each in shared["computed"]],
-            facts=self._facts,
-            rows=self._facts.rows,
+            facts=rows,
             divisor=divisor(0.0),
             bucket_divisors=[(at, divisor(sum(lost for first, lost in failures if first <= at))) for at in firsts],
             accumulates=totals.num_accumulating > 0,

@@ -7,7 +7,7 @@ import numpy as np
 from hpcps.ddp.checks.guards import NUM_SAMPLED
 from hpcps.ddp.data.loaders import Match, ScriptLoader
 from hpcps.ddp.loss.weighting import NUM_COLUMNS
-from hpcps.ddp.row_format import RowFormat, Rows
+from hpcps.worker.columns import RowFormat, Rows
 
 __all__ = ["ROW", "is_unpooled", "lacks_rows", "mixes_splits"]
 

@@ -34,9 +34,9 @@ from hpcps.ddp.data.loaders import LoaderPass, Loaders, Match, ScriptLoader, Sta
 from hpcps.ddp.data.padding import agree_on_padding
 from hpcps.ddp.loss.weighting import LossReading, LossWeighting
 from hpcps.ddp.notices import Notices
-from hpcps.ddp.row_format import Rows
 from hpcps.errors import DataError
 from hpcps.worker.client import Array, RequestHandle
+from hpcps.worker.columns import Rows
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Balancer"]

@@ -24,9 +24,10 @@ from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.client import WorkerClient
+from hpcps.worker.columns import Rows, flatten
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import Staging, choose_exchange
-from hpcps.worker.step_state import Floats, GroupSum
+from hpcps.worker.step_state import GroupSum
 
 __all__ = ["Reduction", "choose_reduction", "describe_params", "make_reduction", "needs_torch"]
 
@@ -152,15 +153,15 @@ class Reduction:
         if self._reducer.may_overlap:
             self._start(stop)
 
-    def finish(self, *, batch_frac: float = 0.0, facts: Sequence[float] = (), is_divided: bool = False) -> Floats:
+    def finish(self, *, batch_frac: float = 0.0, num_arrived: Sequence[int] = (), is_divided: bool = False) -> Rows:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the group.
 
         Args:
             batch_frac: with several groups, this worker's fraction of the global batch.
-            facts: further numbers for the other members.
+            num_arrived: with local steps, `Merger.count_arrived`.
             is_divided: the gradients are already divided by the group's fraction, and need the members' plain mean.
 
-        Returns: a row for each member, which begins with both.
+        Returns: a row for each member, with the fields ``batch_frac`` and ``num_arrived``.
         """
         reducer = self._reducer
         client = self._client
@@ -170,14 +171,15 @@ class Reduction:
         reducer.prepare(self._readiness.arrivals)
         self._start(reducer.buckets.count)
         present = [param.grad is not None for param in reducer.params]
-        facts = [batch_frac, *facts, *reducer.facts()]
-        summary = np.zeros(len(present) + len(workers) * len(facts))
-        summary[: len(present)], rows = present, summary[len(present) :].reshape(len(workers), -1)
-        rows[workers.index(client.rank)] = facts
+        own, row_format = flatten({"batch_frac": batch_frac, "num_arrived": list(num_arrived), **reducer.facts()})
+        summary = np.zeros(len(present) + len(workers) * len(own))
+        summary[: len(present)], table = present, summary[len(present) :].reshape(len(workers), -1)
+        table[workers.index(client.rank)] = own
         reducer.wait([client.allreduce(summary)])
-        divisor = self._scale * len(workers) if is_divided else float(rows[:, 0].sum()) or 1.0
+        rows = row_format.unpack(table)
+        divisor = self._scale * len(workers) if is_divided else float(rows["batch_frac"].sum()) or 1.0
         is_used = (summary[: len(present)] > 0).tolist()
-        summed = GroupSum(present=is_used, rows=rows, divisor=divisor, bucket_divisors=((0, divisor),))
+        summed = GroupSum(present=is_used, facts=rows, divisor=divisor, bucket_divisors=((0, divisor),))
         pairs: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
         for index, is_present in enumerate(reducer.finish(summed, computed=True)):
             param = reducer.params[index]

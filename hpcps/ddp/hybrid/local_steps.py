@@ -182,11 +182,11 @@ class LocalSteps:
         if batch_frac is None:
             batch_frac = statistics.fmean(self._size_ratios or [1.0]) / self._worker.num_workers
         is_carried = self._carried.is_carried
-        rows = state.reduction.finish(batch_frac=batch_frac, facts=self._merger.count_arrived(), is_divided=is_carried)
-        batch_fracs, num_arrived, *_ = rows.T
+        num_arrived = self._merger.count_arrived()
+        rows = state.reduction.finish(batch_frac=batch_frac, num_arrived=num_arrived, is_divided=is_carried)
         if not is_carried:
-            self._batch_frac = float(batch_fracs.sum())
-        self._num_arrived = int(num_arrived.min())
+            self._batch_frac = float(rows["batch_frac"].sum())
+        self._num_arrived = int(rows["num_arrived"][:, 0].min())
         self._carried.begin(len(rows) / self._worker.num_workers / self._batch_frac if self._batch_frac else 1.0)
 
     def end_micro_batch(self) -> None:

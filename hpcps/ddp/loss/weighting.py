@@ -27,9 +27,8 @@ from hpcps.ddp.loss.gathers import refusal
 from hpcps.ddp.loss.inspection import first_tensor
 from hpcps.ddp.loss.late_changes import LateChanges
 from hpcps.ddp.loss.prediction import Prediction
-from hpcps.ddp.loss.weights import KEY, NUM_FACTS, Floats, Part, PartMatching, Weight
+from hpcps.ddp.loss.weights import FACTS, NUM_FACTS, Floats, Part, PartMatching, Weight
 from hpcps.ddp.notices import Notices
-from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.errors import DataError
 from hpcps.torch.intercept.patches import watch_exports
 from hpcps.torch.intercept.sites import script_site
@@ -41,6 +40,7 @@ from hpcps.torch.trace.blind_spots import BlindSpot
 from hpcps.torch.trace.loss_trace import note_export
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.trace.padding_check import ObservedBatch
+from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["NUM_COLUMNS", "LossReading", "LossWeighting", "Verdict"]
@@ -331,16 +331,16 @@ class LossWeighting:
             return []  # as under torchrun
         table = self._matching.unify(self._all_facts(loss, rows))
         found = []
-        for part, key in zip(loss.parts, table[self._worker.worker_index, :, KEY], strict=False):
-            is_part = table[:, :, KEY] == key
-            facts = np.where(is_part[:, :, None], table, 0.0).sum(axis=1)
+        for part, key in zip(loss.parts, table["key"][self._worker.worker_index], strict=False):
+            is_part = table["key"] == key
+            facts = FACTS.unpack(np.where(is_part[:, :, None], table[:, :, None].view(np.float64), 0.0).sum(axis=1))
             if weights.has_own_multiplier(facts, samples=samples):
                 self._own_multipliers.add(part.key)
             weight = weights.weigh(part, facts, samples=samples, keeps_multiplier=part.key in self._own_multipliers)
             if part.count is Count.NOTHING and weight.is_by_count and weight.is_known:
                 self._counted.add(part.key)
             found.append((part, weight))
-        have_other_parts = np.ptp(table[:, :, KEY], axis=0).any()
+        have_other_parts = np.ptp(table["key"], axis=0).any()
         if have_other_parts or self._own_multipliers:
             self._check.unverified.note_other_loss()
         self._say_unverified(loss.batch)
@@ -396,15 +396,15 @@ class LossWeighting:
             f"{objection.describe(self._site(objection))}. Pass --heterogeneous off to keep equal batch sizes"
         )
 
-    def _all_facts(self, loss: LossReading, rows: Rows) -> Floats:
-        """Return the facts of all parts, shape [workers, parts, NUM_FACTS]. Collective if there are many parts."""
+    def _all_facts(self, loss: LossReading, rows: Rows) -> Rows:
+        """Return the facts of all parts, shape [workers, parts]. Collective if there are many parts."""
         width = int(rows["num_parts"].max()) * NUM_FACTS
         table = rows["facts"][:, :width]
         if width > _NUM_INLINE * NUM_FACTS:
             row = [*loss.facts, *[0.0] * (width - len(loss.facts))]
             with self._worker.metrics.waiting():
                 table = self._worker.client.gather(row, "the other workers to reach backward")
-        return table.reshape(len(rows), width // NUM_FACTS, NUM_FACTS)
+        return FACTS.unpack(table.reshape(len(rows), width // NUM_FACTS, NUM_FACTS))
 
     def _explain(self, found: Sequence[tuple[Part, Weight]]) -> None:
         if self._check.reorders_inputs:

@@ -18,16 +18,16 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from hpcps.torch.device.host_bridge import read_together
-from hpcps.torch.loss.counts import Count, is_clamped, is_number
+from hpcps.torch.loss.counts import Count, is_empty, is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
+from hpcps.worker.columns import RowFormat, Rows
+from hpcps.worker.step_state import Floats
 
 __all__ = [
-    "FAMILY",
-    "KEY",
+    "FACTS",
     "NUM_FACTS",
     "Floats",
     "Part",
@@ -41,12 +41,9 @@ __all__ = [
     "PartMatching",
 ]
 
-Floats = npt.NDArray[np.float64]
-
-NUM_FACTS = 5
-"""Numbers per part: its key, its kind of reduction, what its mean is over, its divisor and its multiplier."""
-KEY = 0
-FAMILY = 1
+FACTS = RowFormat("key", "family", "count", "divisor", "multiplier")
+"""Of a part: its key, its kind of reduction, what its mean is over, its divisor and its multiplier."""
+NUM_FACTS = FACTS.width
 _SAME_FRAC = 1e-5
 """Relative difference below which two float32 constants count as equal."""
 
@@ -103,43 +100,42 @@ def facts_of(parts: Sequence[Part], *, num_samples: int, has_graph: bool) -> lis
     facts: list[float] = []
     for index, part in enumerate(parts):
         (count,), divisors, multipliers = values[3 * index : 3 * index + 3]
-        is_empty = has_graph and _has_clamped_count(part, divisors)
+        divisor = 0.0 if has_graph and _has_clamped_count(part, divisors) else math.prod(divisors)
         family = 2 * part.terms[0].kind.value + part.terms[0].is_mean
-        facts += [part.key, family, count, 0.0 if is_empty else math.prod(divisors), math.prod(multipliers)]
+        facts += [part.key, family, count, divisor, math.prod(multipliers)]
     return facts
 
 
-def has_own_multiplier(facts: Floats, *, samples: Floats) -> bool:
+def has_own_multiplier(facts: Rows, *, samples: Floats) -> bool:
     """Return whether the multipliers of a part differ between workers with equal batches, as random ones do."""
-    keys, _, _, _, multipliers = facts.T
-    return _is_constant(samples) and not _is_constant(multipliers[keys > 0])
+    return _is_constant(samples) and not _is_constant(facts["multiplier"][facts["key"] > 0])
 
 
-def have_common_part(table: Floats) -> bool:
+def have_common_part(table: Rows) -> bool:
     """Return whether the workers that have a loss share a part of it, other than a penalty on parameters."""
-    is_data = (table[:, :, KEY] > 0) & (table[:, :, FAMILY] // 2 != TermKind.PARAMETERS.value)
-    keys = [set(facts[own, KEY]) for facts, own in zip(table, is_data, strict=True) if own.any()]
+    is_data = (table["key"] > 0) & (table["family"] // 2 != TermKind.PARAMETERS.value)
+    keys = [set(facts["key"][own]) for facts, own in zip(table, is_data, strict=True) if own.any()]
     return not keys or bool(set.intersection(*keys))
 
 
-def weigh(part: Part, facts: Floats, *, samples: Floats, keeps_multiplier: bool = False) -> Weight:
+def weigh(part: Part, facts: Rows, *, samples: Floats, keeps_multiplier: bool = False) -> Weight:
     """Return the weight of a part.
 
     Args:
         part: this worker's part of the loss.
-        facts: its `facts_of` on all workers, shape [workers, NUM_FACTS]; zeros for a worker whose loss lacks it.
+        facts: its `facts_of` on all workers; zeros for a worker whose loss lacks it.
         samples: the local batch size of each worker.
         keeps_multiplier: the multiplier is known not to follow the batch size.
     """
-    keys, _, counts, divisors, multipliers = facts.T
-    has_part = keys > 0
+    divisors = facts["divisor"]
+    has_part = facts["key"] > 0
     by_samples = _relative(samples)
-    if not np.isfinite(facts).all():  # the gradient is not finite either, and a loss scaler skips the step
+    if not np.isfinite(facts.tolist()).all():  # the gradient is not finite either, and a loss scaler skips the step
         return Weight(np.ones_like(samples))
     if part.count in (Count.SAMPLES, Count.ELEMENTS) and not has_part.all():
         factors = by_samples
     else:
-        factors = _relative(counts) if part.count not in (Count.NOTHING, Count.DIVISOR) else np.ones_like(samples)
+        factors = np.ones_like(samples) if part.count in (Count.NOTHING, Count.DIVISOR) else _relative(facts["count"])
     is_known = True
     if part.count is not Count.DIVISOR and _follows(divisors[has_part], samples[has_part]):
         factors = factors * by_samples
@@ -147,7 +143,7 @@ def weigh(part: Part, facts: Floats, *, samples: Floats, keeps_multiplier: bool 
         is_whole = bool((divisors == np.round(divisors)).all())
         is_known = part.count is Count.DIVISOR or (part.count is Count.NOTHING and is_whole)
         factors = factors * _relative(divisors)
-    own = multipliers[has_part]
+    own = facts["multiplier"][has_part]
     if not _is_constant(own):  # the script may have weighted the term itself
         if _is_constant(own / np.maximum(factors[has_part], _SAME_FRAC)):
             factors = np.ones_like(factors)
@@ -175,7 +171,7 @@ def _has_clamped_count(part: Part, divisors: Sequence[float]) -> bool:
     """A Python number beside a counted tensor is a constant, as of accumulation steps."""
     pairs = zip(part.terms[0].divisors, divisors, strict=True)
     counts = [value for each, value in pairs if part.is_python_count or not is_number(each)]
-    return part.count is Count.DIVISOR and is_clamped(part.terms[0], min(counts or divisors, default=0))
+    return part.count is Count.DIVISOR and min(counts or divisors, default=2) <= 1 and is_empty(part.terms[0])
 
 
 def _describe(part: Part) -> str:
@@ -211,23 +207,23 @@ class PartMatching:
         self._owners: defaultdict[float, set[int]] = defaultdict(set)
         """The workers that have had each key."""
 
-    def unify(self, table: Floats) -> Floats:
-        """Return the facts of all workers, shape [workers, parts, NUM_FACTS], with one key for each part."""
-        for worker, keys in enumerate(table[:, :, KEY].tolist()):
+    def unify(self, table: Rows) -> Rows:
+        """Return the facts of all workers, shape [workers, parts], with one key for each part."""
+        for worker, keys in enumerate(table["key"].tolist()):
             for key in keys:
                 self._owners[key].add(worker)
-        if (table[:, :, KEY] == table[0, :, KEY]).all():
+        if (table["key"] == table["key"][0]).all():
             return table
         table = table.copy()
         families: defaultdict[float, dict[float, set[int]]] = defaultdict(dict)
         """By family, and by the first key of a part: the owners of all its keys."""
         unified: dict[float, float] = {}
-        for facts in table.reshape(-1, table.shape[2]):
-            key = facts[KEY]
+        for facts in table.reshape(-1):
+            key = facts["key"]
             if key and key not in unified:
                 owners = self._owners[key]
-                parts = families[facts[FAMILY]]
+                parts = families[facts["family"]]
                 unified[key] = next((first for first, others in parts.items() if owners.isdisjoint(others)), key)
                 parts.setdefault(unified[key], set()).update(owners)
-            facts[KEY] = unified.get(key, 0.0)
+            facts["key"] = unified.get(key, 0.0)
         return table

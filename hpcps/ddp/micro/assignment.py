@@ -23,10 +23,10 @@ from torch.nn.parallel import DistributedDataParallel
 from hpcps.ddp.data.packing import Packed, Packer, Unsendable
 from hpcps.ddp.data.transfer import transfer
 from hpcps.ddp.loss.inspection import leading_length
-from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
 from hpcps.torch.device.devices import accelerator, activation_headroom
 from hpcps.torch.trace.nested import tensors_in
+from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Assigner", "Assignment", "Offers", "features_of"]

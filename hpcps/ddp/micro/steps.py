@@ -28,12 +28,12 @@ from hpcps.ddp.micro.initial_check import MicroBatchCheck
 from hpcps.ddp.micro.late_effects import LATE, LateEffects
 from hpcps.ddp.micro.objections import Finding, Objection
 from hpcps.ddp.micro.running import MicroBatch, Step
-from hpcps.ddp.row_format import RowFormat, Rows
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.policy.dealing import Floats
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.sites import script_site
+from hpcps.worker.columns import RowFormat, Rows
 
 __all__ = ["WholeSteps", "accumulates_enough", "ddp_of", "with_last"]
 

@@ -453,7 +453,7 @@ class GroupGradients:
         if len(members) > 1 or not state.gradient.is_plain or self._sharded:
             self._start(reducer.buckets.count)
         own = self._trainer.begin_reduce()
-        facts = {**own, "losses": self.losses.facts(), "has_sparse": self.sparse.has_any, "reducer": reducer.facts()}
+        facts = {**own, "losses": self.losses.facts(), "has_sparse": self.sparse.has_any, **reducer.facts()}
         sizes = {"num_members": len(members), "num_shared": reducer.num_shared}
         summary = state.summary(facts, batch_id=batch_id, member=members.index(client.rank), **sizes)
         handles = [client.allreduce(summary)]

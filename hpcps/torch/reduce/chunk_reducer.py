@@ -26,7 +26,8 @@ from hpcps.torch.reduce.libraries import GroupLibraries, mpi_sums_on
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import Array, RequestHandle, WorkerClient
-from hpcps.worker.exchange import NUM_FACTS, Batch, GroupExchange
+from hpcps.worker.columns import Fields
+from hpcps.worker.exchange import Batch, GroupExchange
 from hpcps.worker.exchange_control import SegmentRule
 from hpcps.worker.step_state import GroupSum
 
@@ -157,8 +158,8 @@ class ChunkReducer(Reducer):
     def is_finite(self) -> bool:
         return all(read_together([segment.flat.isfinite().all() for segment in self._segments]))
 
-    def facts(self) -> list[float]:
-        return [self._new_params_digest(), *self._exchange.facts()]
+    def facts(self) -> Fields:
+        return {"new_params": self._new_params_digest(), "exchange": self._exchange.facts()}
 
     def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
         own = self._exchange.handle
@@ -175,8 +176,8 @@ class ChunkReducer(Reducer):
         self._present = present
 
     def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
-        wants_plan = self._exchange.end_round(summed.rows[:, -NUM_FACTS:])
-        digests = summed.rows[:, -NUM_FACTS - 1]
+        wants_plan = self._exchange.end_round(summed.facts["exchange"])
+        digests = summed.facts["new_params"]
         self._check_shared(digests, is_summed=False)
         present = [*summed.present, *self._sum_new()] if digests[0] else summed.present
         self._divide(summed)

@@ -12,6 +12,7 @@ from hpcps.torch.model.flat import wire_dtype
 from hpcps.torch.reduce.group_decisions import Decisions
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import RequestHandle, WorkerClient
+from hpcps.worker.columns import Fields
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["LocalReducer", "Reducer"]
@@ -76,9 +77,9 @@ class Reducer(abc.ABC):
         """Return the device memory that error-feedback residuals have taken since the first backward ended."""
         return 0
 
-    def facts(self) -> list[float]:
-        """Return values to share with the other members. They come back as the last columns of the summary rows."""
-        return []
+    def facts(self) -> Fields:
+        """Return values to share with the other members. They come back in `GroupSum.facts`."""
+        return {}
 
     def wait(self, handles: Sequence[RequestHandle] = ()) -> bool:
         """Wait for the started sums and for ``handles``. Returns whether it also waited for the device."""

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcps.ddp.row_format import RowFormat
+from hpcps.worker.columns import RowFormat, flatten
 
 ROW = RowFormat("size", "is_new", facts=3)
 
@@ -20,3 +20,10 @@ def test_fields_are_read_by_name_from_a_part_of_a_table():
 def test_an_unknown_field_or_a_long_vector_is_refused(fields, said):
     with pytest.raises(ValueError, match=said):
         ROW.pack(**fields)
+
+
+def test_an_implied_format_keeps_the_order_and_the_shapes_of_its_fields():
+    row, row_format = flatten({"one": [3], "none": [], "size": 4})
+    rows = row_format.unpack(np.array([row, [5, 6]]))
+    assert row == [3, 4]
+    assert [rows[name].tolist() for name in ("one", "none", "size")] == [[[3], [5]], [[], []], [4, 6]]
