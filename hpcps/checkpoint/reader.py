@@ -19,18 +19,17 @@ from types import MappingProxyType
 from typing import Any, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from hpcps.checkpoint.directory import Checkpoint
 from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.core.names import plain_name
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import read_file
+from hpcps.protocol.arrays import Array
 from hpcps.protocol.shard_upload import PUSH_RESIDUAL
 
 __all__ = ["CheckpointReader", "Parts", "SavedShard", "copy_shard", "file_layout", "tensor_mismatches"]
 
-Array: TypeAlias = npt.NDArray[Any]
 Parts: TypeAlias = list[tuple[int, Array]]
 """Ranges of an array that has one element for each of a shard's: their offsets and contents."""
 

@@ -1,4 +1,4 @@
-"""Encode and decode with any registered codec on the host. The signatures are those of `hpcps.kernels.load.Kernels`.
+"""Encode and decode with any registered codec on the host. The signatures are those of `hpcps.kernels.reference`.
 
 Built-in codecs go straight to the kernels. For a codec written in numpy (see `core.codecs`), this module adds error
 feedback and appends a status byte to the payload. An input with non-finite elements is sent as the status byte alone:

@@ -100,12 +100,8 @@ class Regrouping:
         """Batches assigned to each worker under the newest grouping."""
         self._known_generation = dict.fromkeys(workers, 0)
         """The generation that each worker knows."""
-        self._batches_per_step = 1
-
-    @property
-    def batches_per_step(self) -> int:
+        self.batches_per_step = 1
         """The largest number of batches that a script has accumulated into one step."""
-        return self._batches_per_step
 
     @property
     def grouping(self) -> Grouping:
@@ -173,7 +169,7 @@ class Regrouping:
         Raises:
             DataError: the worker reads two loaders at once before the groups are formed.
         """
-        self._batches_per_step = max(self._batches_per_step, batches_per_step)
+        self.batches_per_step = max(self.batches_per_step, batches_per_step)
         if self._inside.setdefault(rank, (loader, epoch)) != (loader, epoch) and not self._fixed:
             if not self._is_formed and self._local is None:
                 raise DataError(
@@ -238,7 +234,7 @@ class Regrouping:
         """
         num_steps = min(self._given.values())
         before = self.grouping
-        if self._fixed or num_steps == 0 or index % self._batches_per_step:
+        if self._fixed or num_steps == 0 or index % self.batches_per_step:
             return False
         if self._local is not None and not self._want_together:
             self._consider_local(facts if measured else early, num_steps, measured=measured)

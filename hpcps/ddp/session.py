@@ -76,7 +76,7 @@ class Session(LoopHooks):
         self._timing = Timing(worker)
         self._unbalanced = UnbalancedSteps(self.notices)
         self._assignments = AssignmentClient(job.loop)
-        self._weighting = LossWeighting(worker, notices=self.notices, discount=self._timing.discount)
+        self._weighting = LossWeighting(worker, notices=self.notices, discount=worker.metrics.discount)
         self.loaders.on_uneven = self._weighting.expect
         self._balancer = Balancer(
             worker, self.loaders, assignments=self._assignments, notices=self.notices, weighting=self._weighting
@@ -239,7 +239,7 @@ class Session(LoopHooks):
                     self._models.exchange.note_scaled()
         self.checks.begin_backward(self._batch, syncs=any(state.syncs for state in waiting))
         if self._place is not None:
-            self._timing.discount(self._place.begin_backward(losses))
+            self._worker.metrics.discount(self._place.begin_backward(losses))
         elif self._balances and self._is_quiet:
             self._balancer.pass_quietly(self._batch)
         elif self._balances and self._balancer.wants(self._batch):
@@ -414,7 +414,7 @@ class Session(LoopHooks):
         self._in_backward = []
         self._phase = self._phase.after(Event.BACKWARD_ENDS)
         if (place := self._place) is not None:
-            place.end_backward(self._timing.end_micro_batch(place.done_samples), synced=bool(synced))
+            place.end_backward(self._worker.metrics.end_micro_batch(place.done_samples), synced=bool(synced))
             if not (place.is_last or synced):
                 return
         self._timing.end_compute()

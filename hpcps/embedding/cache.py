@@ -130,7 +130,7 @@ class CachedRows(RowClient):
         for table, wanted in ids.items() if uses_network and not exact else ():
             # An id without a stored row has other values in training than in evaluation.
             if table in self._frozen or (may_be_stale and table not in stored_only):
-                since = 0 if table in self._frozen else self._step + early - self._client.config.staleness.bound
+                since = 0 if table in self._frozen else self._num_steps + early - self._client.config.staleness.bound
                 cached[table] = self._cache_of(table).find(wanted, since)
         self._num_hits += sum(len(rows) for _, rows in cached.values())
         missing = {table: wanted[~cached[table][0]] if table in cached else wanted for table, wanted in ids.items()}
@@ -147,7 +147,7 @@ class CachedRows(RowClient):
             merged[hits] = rows
             if table in found:
                 merged[~hits] = found[table]
-                self._cache_of(table).keep(missing[table], found[table], self._step)
+                self._cache_of(table).keep(missing[table], found[table], self._num_steps)
             found[table] = merged
         return found
 
@@ -156,10 +156,6 @@ class CachedRows(RowClient):
         hits = self._num_hits
         self._num_hits = 0
         return hits
-
-    @property
-    def _step(self) -> int:
-        return self._num_steps
 
     def _cache_of(self, table: int) -> HotRows:
         if table not in self._caches:

@@ -83,7 +83,10 @@ class RowGradients(GradientHooks):
             self.incomplete = set()
 
     def after_reduce(self) -> None:
-        self._mark()
+        for number, table in enumerate(self._tables):
+            if table.is_trained and table.module.weight.requires_grad:
+                mark_gradient(table.module.weight)
+                self._marked.add(number)
 
     def has_unapplied(self) -> bool:
         self._drop_cleared(self._numbers)
@@ -96,7 +99,7 @@ class RowGradients(GradientHooks):
         def restore() -> None:
             self._carried = carried
             self.incomplete = incomplete
-            self._mark()
+            self.after_reduce()
 
         return restore
 
@@ -131,12 +134,6 @@ class RowGradients(GradientHooks):
             ]
         self._drop(tables)
         return taken
-
-    def _mark(self) -> None:
-        for number, table in enumerate(self._tables):
-            if table.is_trained and table.module.weight.requires_grad:
-                mark_gradient(table.module.weight)
-                self._marked.add(number)
 
     def _drop_cleared(self, tables: Collection[int]) -> None:
         marked = self._marked.intersection(tables)

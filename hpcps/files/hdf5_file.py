@@ -15,18 +15,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, TypeAlias
+from typing import Any, BinaryIO
 
 import numpy as np
-import numpy.typing as npt
 
 from hpcps.core.units import MiB
 from hpcps.errors import StorageError
 from hpcps.kernels import checksum, checksum_pieces
+from hpcps.kernels.reference.columns import Array
 
 __all__ = ["FileInfo", "as_os_error", "hdf5_version", "allocate_dataset", "read_file", "write_file"]
 
-Array: TypeAlias = npt.NDArray[Any]
 
 _PIECE_BYTES = 4 * MiB
 _MAX_DIRTY_BYTES = 16 * MiB

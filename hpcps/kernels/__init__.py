@@ -3,8 +3,7 @@
 Numeric arrays are one-dimensional, contiguous, float32 or float64, and are never converted or copied. Payloads are
 one-dimensional, contiguous uint8 arrays with any alignment. A wrong array type raises ``TypeError``; a wrong size, or
 misaligned or overlapping memory, raises ``ValueError``; both before any effect. The extension releases the GIL, and its
-codecs and RowTable use several threads for large arrays. `hpcps.kernels.load.Kernels` documents the functions,
-`hpcps.kernels.reference.rows` the classes, and `hpcps.kernels.reference.lookups` the kernels on a whole batch.
+codecs and RowTable use several threads for large arrays. `hpcps.kernels.reference` documents the functions and classes.
 
 Environment variables, read once at import: ``HPCPS_NATIVE=off`` forces numpy; ``HPCPS_ISA`` (portable, avx2, auto)
 selects the extension's instruction set.
@@ -18,10 +17,6 @@ from typing import TYPE_CHECKING
 from hpcps.kernels.load import load_kernels
 from hpcps.kernels.reference.arrays import Bytes, RealArray
 from hpcps.kernels.reference.checksum import BLOCK_BYTES, finish_checksum
-
-if TYPE_CHECKING:
-    from hpcps.kernels.reference.lookups import find_in_tables, pool_rows, unpool_rows
-    from hpcps.kernels.reference.rows import RowMemory, RowTable
 
 __all__ = [
     "Bytes",
@@ -47,7 +42,11 @@ __all__ = [
     "fallback_reason",
 ]
 
-_kernels, _why_not = load_kernels()
+_loaded, _why_not = load_kernels()
+if TYPE_CHECKING:
+    from hpcps.kernels import reference as _kernels
+else:
+    _kernels = _loaded
 
 checksum = _kernels.checksum
 encode = _kernels.encode
@@ -60,12 +59,11 @@ find_ids = _kernels.find_ids
 unique_ids = _kernels.unique_ids
 Engine = getattr(_kernels, "Engine", None)
 """The class that `hpcps.transport.engine` describes. The numpy fallback has none."""
-if not TYPE_CHECKING:
-    RowMemory = _kernels.RowMemory
-    RowTable = _kernels.RowTable
-    find_in_tables = _kernels.find_in_tables
-    pool_rows = _kernels.pool_rows
-    unpool_rows = _kernels.unpool_rows
+RowMemory = _kernels.RowMemory
+RowTable = _kernels.RowTable
+find_in_tables = _kernels.find_in_tables
+pool_rows = _kernels.pool_rows
+unpool_rows = _kernels.unpool_rows
 
 
 def checksum_pieces(pieces: Iterable[Bytes]) -> int:

@@ -17,7 +17,7 @@ from hpcps.core.config import PartitionConfig
 from hpcps.core.units import format_seconds
 from hpcps.errors import PlanError
 
-__all__ = ["AssignSamples", "Assignment"]
+__all__ = ["Floats", "AssignSamples", "Assignment"]
 
 Floats = npt.NDArray[np.float64]
 

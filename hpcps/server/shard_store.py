@@ -110,7 +110,8 @@ class ShardStore:
         self._device = device
         self._states: dict[int, _ShardData] = {}
         self._restored_residuals: dict[int, dict[str, Array]] = {}
-        self._newest = -1
+        self.newest = -1
+        """Highest version of any shard on this server, -1 for none."""
         self._retired: list[tuple[Bytes, list[RequestHandle]]] = []
         """Retired value buffers, each with the pull responses that may still read it."""
         self._agreement = AgreementMeter()
@@ -129,11 +130,6 @@ class ShardStore:
     def keys(self) -> Collection[int]:
         """Keys of the shards on this server, unordered."""
         return self._states.keys()
-
-    @property
-    def newest(self) -> int:
-        """Highest version of any shard on this server, -1 for none."""
-        return self._newest
 
     # --- frames ------------------------------------------------------------------------------------
 
@@ -338,7 +334,7 @@ class ShardStore:
         state = self._states.pop(key)
         self._reset_responses(key)
         self._retired.append((state.memory, state.readers))
-        self._newest = max((each.version for each in self._states.values()), default=-1)
+        self.newest = max((each.version for each in self._states.values()), default=-1)
         self._update_agreement_shards()
         total = state.total.take_sum()
         self._free_pending(state)
@@ -433,7 +429,7 @@ class ShardStore:
 
     def _set_version(self, state: _ShardData, version: int) -> None:
         state.version = version
-        self._newest = max(self._newest, version)
+        self.newest = max(self.newest, version)
 
     def _copy_on_write(self, state: _ShardData) -> None:
         """Before an update, move the shard to another buffer if pull responses still read the current one."""

@@ -10,12 +10,11 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.config import PartitionConfig
-from hpcps.policy.assign import AssignSamples
+from hpcps.policy.assign import AssignSamples, Floats
 from hpcps.protocol.batch_messages import BatchAssignment
 
 __all__ = ["BatchWork", "SampleSelector"]
 
-Floats: TypeAlias = npt.NDArray[np.float64]
 Flags: TypeAlias = npt.NDArray[np.bool_]
 
 

@@ -135,7 +135,8 @@ class Merger:
         self._schedules: list[_Schedule] = []
         self._work: list[_Work] = []
         self._pushed_work: list[_Work] = []
-        self._has_stepped = False
+        self.has_stepped = False
+        """Whether the group has stepped since the last `merge`."""
         """A step has followed the last `merge`."""
         self._has_ended = False
         """`end_pushes` has followed the last `flush`."""
@@ -219,7 +220,7 @@ class Merger:
             self._assignments.end_step()
         schedule.num_steps += 1
         schedule.is_flushed = False
-        self._has_stepped = True
+        self.has_stepped = True
         for key in schedule.keys:
             work = self._work[key]
             work.num_steps += 1
@@ -291,8 +292,8 @@ class Merger:
         is_edited = self._parameters.changed_frac() > _REPLACED_FRAC
         self.flush()
         versions = [client.protocol.used(key) if client.responses.is_exact(key) else CURRENT for key in self._keys]
-        every = client.gather_named(_OTHERS, digest=digest, stepped=self._has_stepped, edited=is_edited, used=versions)
-        self._has_stepped = False
+        every = client.gather_named(_OTHERS, digest=digest, stepped=self.has_stepped, edited=is_edited, used=versions)
+        self.has_stepped = False
         are_equal = not np.ptp(every["digest"])
         # Without an edit, equal parameters may be those of one compressed response.
         if (are_equal and every["edited"].any()) or not every["stepped"].any():
@@ -316,11 +317,6 @@ class Merger:
         while behind := [key for key in self._keys if protocol.clocks[key] < protocol.clock]:
             self._round_trip(behind)
         protocol.on_regroup(protocol.clock)
-
-    @property
-    def has_stepped(self) -> bool:
-        """Whether the group has stepped since the last `merge`."""
-        return self._has_stepped
 
     def end_pushes(self) -> None:
         """Tell the servers that no window should wait for the group until it pushes again."""
@@ -348,7 +344,7 @@ class Merger:
         clocks = self._client.protocol.clocks
         every = self._client.gather_named(_OTHERS, steps=steps, clocks=clocks, has_ended=self._has_ended)
         self._has_ended = False
-        if not (every["has_ended"].any() or np.ptp(every.rows, axis=0).any()):
+        if not (every["has_ended"].any() or (every != every[0]).any()):
             return
         for schedule, num_steps in zip(self._schedules, every["steps"].max(axis=0), strict=True):
             schedule.num_steps = int(num_steps)

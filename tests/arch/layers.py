@@ -54,7 +54,7 @@ MAY_IMPORT = {
     " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
     " torch.metrics checkpoint embedding",
     "torch.data": "policy protocol worker torch.hdf5 torch.device torch.state torch.loss torch.gradient torch.step"
-    " torch.files runtime.job",
+    " torch.files runtime.job kernels",
     "root": "torch.hdf5 runtime",
     "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
     "ddp": "policy.partition policy.dealing launch.programs protocol worker torch runtime.job runtime.process"

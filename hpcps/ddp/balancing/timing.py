@@ -24,7 +24,6 @@ from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.wait_patches import unwatch_waits, watch_waits
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.stopwatch import Span
 
 __all__ = ["Timing"]
 
@@ -113,14 +112,6 @@ class Timing:
     def end_wait(self) -> None:
         """Start the clock again."""
         self._metrics.end_wait()
-
-    def discount(self, seconds: float) -> None:
-        """Record, before `end_compute`, that hpcps itself spent this much host time in the batch."""
-        self._metrics.discount(seconds)
-
-    def end_micro_batch(self, done_samples: int) -> Span:
-        """Run at the end of a backward pass in a step of whole micro-batches, and return the work since the last."""
-        return self._metrics.end_micro_batch(done_samples)
 
     def end_compute(self) -> None:
         """Run at the end of backward, before any wait for the reduction."""

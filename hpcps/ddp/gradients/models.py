@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Sequence
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hpcps.core.events import PathEvent
 from hpcps.ddp.gradients.reduction import Reduction, choose_reduction
 from hpcps.ddp.notices import Notices
+from hpcps.torch.intercept.autograd import graph_nodes
 from hpcps.torch.sharded.model import ShardedModel
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
@@ -144,13 +145,4 @@ class Models:
 
 
 def _reaches_sharded(losses: Sequence[torch.Tensor]) -> bool:
-    stack: list[Any] = [loss.grad_fn for loss in losses if loss.grad_fn is not None]
-    seen = set(stack)
-    while stack:
-        node = stack.pop()
-        if _SHARDED_OUTPUT in node.metadata:
-            return True
-        inputs = {each for each, _ in node.next_functions if each is not None} - seen
-        seen |= inputs
-        stack += inputs
-    return False
+    return any(_SHARDED_OUTPUT in node.metadata for node in graph_nodes(loss.grad_fn for loss in losses))

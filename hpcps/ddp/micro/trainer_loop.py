@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -21,37 +20,29 @@ from hpcps.ddp.session import Session
 from hpcps.torch.intercept.sites import definition_site
 from hpcps.torch.trace.op_trace import untraced
 
-__all__ = ["deferred_steps", "patch"]
+__all__ = ["patch"]
 
 
 def patch(module: Any, *, session: Session) -> None:
-    """Use `deferred_steps` in every ``Trainer.train``."""
+    """Reassign a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it."""
     original = module.Trainer.train
 
     @functools.wraps(original)
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        with deferred_steps(trainer, session):
+        num_accumulated = trainer.args.gradient_accumulation_steps
+        is_wanted = getattr(trainer, "_micro_batches", None)
+        if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
             return original(trainer, *args, **kwargs)
+        own = vars(trainer).get("training_step")
+        trainer.training_step = _DeferredStep(trainer, session)  # on the instance, so before every subclass
+        try:
+            return original(trainer, *args, **kwargs)
+        finally:
+            del trainer.training_step
+            if own is not None:
+                trainer.training_step = own
 
     patching.patch(module.Trainer, "train", lambda _: train)
-
-
-@contextmanager
-def deferred_steps(trainer: Any, session: Session) -> Iterator[None]:
-    """Reassign a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it."""
-    num_accumulated = trainer.args.gradient_accumulation_steps
-    is_wanted = getattr(trainer, "_micro_batches", None)
-    if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
-        yield
-        return
-    own = vars(trainer).get("training_step")
-    trainer.training_step = _DeferredStep(trainer, session)  # on the instance, so before every subclass
-    try:
-        yield
-    finally:
-        del trainer.training_step
-        if own is not None:
-            trainer.training_step = own
 
 
 class _DeferredStep:

@@ -16,16 +16,13 @@ import numpy as np
 from hpcps.kernels.gpu.arrays import ArrayModule, DeviceArray, address_of, to_host
 from hpcps.kernels.gpu.module import KernelModule, Launcher, num_tiles
 from hpcps.kernels.gpu.topk import DeviceTopk, PayloadScan
+from hpcps.kernels.reference.codecs import NAMES, TOPK_MAX_ELEMS, payload_bytes
 
 __all__ = ["DeviceCodecs", "Encoding"]
 
-_NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
-"""Indexed by wire number (`hpcps.core.codecs.Codec`)."""
 _FP32 = 1
 _TOPK = 6
-_BLOCK = 256
 _STATE_WORDS = 11
-_TOPK_MAX_ELEMS = 0xFFFFFFFF
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,9 +82,12 @@ class DeviceCodecs:
         if codec == _TOPK:
             self._topk.encode(x, out, residual_arg, keep, state)
             return Encoding(-1, state)
-        kernel = f"encode_{_NAMES[max(codec, _FP32)]}"  # for float32, none equals fp32
+        kernel = f"encode_{NAMES[max(codec, _FP32)]}"  # for float32, none equals fp32
         self._kernels.launch(kernel, num_tiles(x.size), x, residual_arg, out, np.int64(x.size), state)
-        return Encoding(_wire_bytes(codec, x.size, keep), state)
+        return Encoding(
+            16 + min(5 * keep, keep + x.size // 127) + 2 * keep if codec == _TOPK else payload_bytes(codec, x.size, 4),
+            state,
+        )
 
     def decode(self, codec: int, payload: DeviceArray, out: DeviceArray) -> None:
         """Decode a uint8 payload into the float32 array ``out``; raises like `decode_accumulate`."""
@@ -164,17 +164,9 @@ class DeviceCodecs:
 # --- checks -----------------------------------------------------------------------------------------------------------
 
 
-def _wire_bytes(codec: int, numel: int, keep: int) -> int:
-    """Return the payload size; for top-k, its maximum."""
-    num_blocks = -(-numel // _BLOCK)
-    if codec == _TOPK:
-        return 16 + min(5 * keep, keep + numel // 127) + 2 * keep
-    return (4 * numel, 4 * numel, 2 * numel, 2 * numel, num_blocks + numel, 4 * num_blocks + -(-numel // 8))[codec]
-
-
 def _check_codec(op: str, codec: int) -> None:
-    if not 0 <= codec < len(_NAMES):
-        raise ValueError(f"cannot {op}: unknown codec {codec}, need 0 to {len(_NAMES) - 1}; correct it")
+    if not 0 <= codec < len(NAMES):
+        raise ValueError(f"cannot {op}: unknown codec {codec}, need 0 to {len(NAMES) - 1}; correct it")
 
 
 def _check_array(what: str, array: DeviceArray, dtype: type) -> None:
@@ -197,11 +189,11 @@ def _check_encode(codec: int, x: DeviceArray, out: DeviceArray, residual: Device
     if codec == _TOPK:
         if not min(1, x.size) <= keep <= x.size:
             raise ValueError(f"cannot encode x as topk: keep is {keep}, need {min(1, x.size)} to {x.size}; correct it")
-        if x.size > _TOPK_MAX_ELEMS:
-            raise ValueError(f"cannot encode x as topk: {x.size} elements, need at most {_TOPK_MAX_ELEMS}; split it")
-    need = _wire_bytes(codec, x.size, keep)
+        if x.size > TOPK_MAX_ELEMS:
+            raise ValueError(f"cannot encode x as topk: {x.size} elements, need at most {TOPK_MAX_ELEMS}; split it")
+    need = 16 + min(5 * keep, keep + x.size // 127) + 2 * keep if codec == _TOPK else payload_bytes(codec, x.size, 4)
     if out.size < need:
-        raise ValueError(f"cannot encode out: {out.size} bytes, need {need} for {_NAMES[codec]}; make it larger")
+        raise ValueError(f"cannot encode out: {out.size} bytes, need {need} for {NAMES[codec]}; make it larger")
 
 
 def _which(op: str, index: int) -> str:
@@ -222,9 +214,9 @@ def _check_terms(
         _check_array(f"{op} {_which(op, index)}", payload, np.uint8)
         if codec == _TOPK:
             continue
-        need = _wire_bytes(codec, acc.size, 0)
+        need = payload_bytes(codec, acc.size, 4)
         if payload.size != need:
             raise ValueError(
-                f"cannot {op} {_which(op, index)}: {_NAMES[codec]} payload of {payload.size} bytes, need {need} for"
+                f"cannot {op} {_which(op, index)}: {NAMES[codec]} payload of {payload.size} bytes, need {need} for"
                 f" {acc.size} elements; the payload or its codec is wrong"
             )

@@ -12,6 +12,7 @@ import numpy as np
 
 from hpcps.kernels.gpu.arrays import ArrayModule, DeviceArray, to_host
 from hpcps.kernels.gpu.module import Launcher, num_tiles
+from hpcps.kernels.reference.topk import header_error
 
 __all__ = ["DeviceTopk", "PayloadScan"]
 
@@ -24,8 +25,6 @@ _STATE_SCANNED = 9
 _STATE_GAP_BYTES = 10
 _READ_SOUND, _READ_COUNT, _READ_SPAN, _READ_WORDS = 4, 6, 7, 8
 """Word indices in the kernel states; see ``cuda_src``."""
-_SMALLEST_EXPONENT = -126
-_LARGEST_EXPONENT = 112
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,25 +47,14 @@ class PayloadScan:
 
     def problem(self) -> str:
         """Wait for the device; return why the payload is invalid, or an empty string."""
-        what = f"topk payload of {self.payload.size} bytes"
-        if self.payload.size < _HEADER_BYTES:
-            return f"{what}, need at least {_HEADER_BYTES} for its header"
-        words = to_host(self.state).tolist()
-        count, gap_bytes, _, last = words[:_READ_SOUND]
-        exponent = int(np.uint32(words[2]).view(np.int32))
-        damaged = f"{what} for {self.numel} elements is damaged: "
-        if last:
-            return f"{damaged}its last header word is {last}, need 0"
-        if not _SMALLEST_EXPONENT <= exponent <= _LARGEST_EXPONENT:
-            return f"{damaged}exponent {exponent}, need {_SMALLEST_EXPONENT} to {_LARGEST_EXPONENT}"
-        if count > self.numel:
-            return f"{damaged}{count} values, need at most {self.numel}"
-        need = _HEADER_BYTES + gap_bytes + 2 * count
-        if self.payload.size != need:
-            return f"{what}, need {need} for {count} values in {gap_bytes} gap bytes"
-        if not words[_READ_SOUND]:
-            return f"{damaged}its {gap_bytes} gap bytes are not {count} gaps in {self.numel} elements"
-        return ""
+        words = to_host(self.state)
+        header = words[:_READ_SOUND].astype("<u4")
+        problem = header_error(header.view(np.uint8), self.payload.size, self.numel)
+        if problem or words[_READ_SOUND]:
+            return problem
+        count, gap_bytes, _, _ = header.tolist()
+        damaged = f"topk payload of {self.payload.size} bytes for {self.numel} elements is damaged: "
+        return f"{damaged}its {gap_bytes} gap bytes are not {count} gaps in {self.numel} elements"
 
 
 class DeviceTopk:

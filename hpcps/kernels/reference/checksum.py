@@ -31,12 +31,18 @@ _HALF_BITS = np.uint64(32)
 
 
 def checksum(data: npt.NDArray[np.uint8]) -> int:
-    """Return the 63-bit checksum of a byte array."""
+    """Return a non-cryptographic checksum from 0 to 2^63 - 1, which fits an int64 header field.
+
+    The value is the same on every machine and in every implementation; ``ext/checksum.cpp`` defines it.
+
+    Args:
+        data: one-dimensional uint8 array of any length and alignment.
+    """
     return finish_checksum(checksum_terms(data, 0), data.size)
 
 
 def checksum_terms(data: npt.NDArray[np.uint8], first_block: int) -> int:
-    """Return the sum of the terms of bytes that begin at this block of a longer input."""
+    """Return what bytes that begin at this 16-byte block of a longer input add to its `checksum`."""
     check_bytes(data, "checksum data")
     num_blocks, num_tail = divmod(data.size, BLOCK_BYTES)
     whole = data[: num_blocks * BLOCK_BYTES].view("<u8")

@@ -23,13 +23,23 @@ from hpcps.kernels.reference.arrays import (
 from hpcps.kernels.reference.dense import BLOCK, ENCODERS, int8_scales, num_blocks, read_int8, read_term
 from hpcps.kernels.reference.topk import decode_topk, encode_topk, max_bytes, topk_error
 
-__all__ = ["decode", "decode_accumulate", "encode", "num_threads", "set_num_threads"]
+__all__ = [
+    "NAMES",
+    "TOPK_MAX_ELEMS",
+    "payload_bytes",
+    "decode",
+    "decode_accumulate",
+    "encode",
+    "num_threads",
+    "set_num_threads",
+]
 
-_NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
-_NONE, _FP32, _FP16, _BF16, _INT8, _ONEBIT, _TOPK = range(len(_NAMES))
+NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
+"""Indexed by wire number (`hpcps.core.codecs.Codec`)."""
+_NONE, _FP32, _FP16, _BF16, _INT8, _ONEBIT, _TOPK = range(len(NAMES))
 _CHUNK_ELEMS = 1 << 14
 """Elements per pass: whole blocks, and few enough that temporaries stay in the L2 cache."""
-_TOPK_MAX_ELEMS = 0xFFFFFFFF
+TOPK_MAX_ELEMS = 0xFFFFFFFF
 _MAX_THREADS = 4096
 
 _num_threads = 1
@@ -38,7 +48,25 @@ _num_threads = 1
 def encode(
     codec: int, x: RealArray, out: Bytes, *, residual: RealArray | None = None, keep: int = 0
 ) -> tuple[int, int]:
-    """Encode x + residual and update the residual; return the payload size and the non-finite count."""
+    """Encode ``x + residual`` and store the encoding error in the residual.
+
+    The residual never becomes non-finite: where the sum, or its int8 or onebit block, is not finite, the residual
+    keeps its value (or becomes 0 if that was not finite either).
+
+    Args:
+        codec: wire number of a member of `hpcps.core.codecs.Codec`.
+        x: float32; none and fp32 also accept float64.
+        out: receives the payload; at least `hpcps.core.codecs.CodecSpec.wire_bytes` long.
+        residual: same dtype and length as x, updated in place; None for no error feedback.
+        keep: for topk only, 1 to the length of x. Exactly this many elements are sent, or all nonzero ones if there
+            are fewer: the largest magnitudes, with ties broken by index.
+
+    Returns: the payload size in bytes, and the number of non-finite elements in the sum.
+
+    Raises:
+        TypeError: wrong array type.
+        ValueError: unknown codec, mismatched lengths, or overlapping or misaligned memory.
+    """
     _check_encode(codec, x, out, residual, keep)
     with np.errstate(all="ignore"):
         if codec == _TOPK:
@@ -52,7 +80,7 @@ def encode(
             num_not_finite += v.size - int(np.count_nonzero(np.isfinite(v)))
             if residual is not None:
                 _store_residual(residual[begin : begin + v.size], v - decoded)
-    return _payload_bytes(codec, x.size, x.itemsize), num_not_finite
+    return payload_bytes(codec, x.size, x.itemsize), num_not_finite
 
 
 def _store_residual(residual: RealArray, error: RealArray) -> None:
@@ -65,7 +93,18 @@ def _store_residual(residual: RealArray, error: RealArray) -> None:
 
 
 def decode(codec: int, payload: Bytes, out: RealArray) -> None:
-    """Decode a payload into ``out``."""
+    """Decode a payload into ``out``.
+
+    Args:
+        codec: the payload's codec.
+        payload: exactly the payload's bytes.
+        out: the result, as long as the encoded array; float32, the encoded dtype for none, or either dtype for
+            fp32.
+
+    Raises:
+        TypeError: wrong array type.
+        ValueError: the payload is invalid for this length, or memory is overlapping or misaligned.
+    """
     _check_decode(codec, payload, out)
     if codec == _NONE or (codec == _FP32 and out.dtype == np.float32):
         out.view(np.uint8)[:] = payload  # multiplying by 1 would change the bits of some NaNs
@@ -77,7 +116,23 @@ def decode(codec: int, payload: Bytes, out: RealArray) -> None:
 def decode_accumulate(
     acc: RealArray, payloads: list[Any], codecs: Sequence[int], weights: Sequence[float], *, assign: bool = False
 ) -> None:
-    """Compute ``acc += sum of weights[i] * decoded(payloads[i])`` in order, or assign that sum."""
+    """Compute ``acc += sum of weights[i] * decoded(payloads[i])`` in order, in one pass over memory.
+
+    Weights are first rounded to acc's dtype; product and sum are rounded separately. Consecutive int8 payloads with
+    equal weights are first summed as integers in the blocks where their scales are equal.
+
+    Args:
+        acc: updated in place; float32, or float64 for none and fp32.
+        payloads: one or more payloads; each encodes as many elements as acc has.
+        codecs: one per payload.
+        weights: one per payload.
+        assign: overwrite acc instead of adding to it.
+
+    Raises:
+        TypeError: wrong array type.
+        ValueError: the lists differ in length, a payload is invalid (the message says which and why), or memory is
+            overlapping or misaligned. acc is unchanged.
+    """
     _check_accumulate(acc, payloads, codecs, weights)
     with np.errstate(all="ignore"):
         _accumulate(acc, payloads, codecs, [acc.dtype.type(weight) for weight in weights], assign)
@@ -140,31 +195,31 @@ def _int8_term(scale: Bytes, total: npt.NDArray[np.int32], weight: np.float32, n
     return (total.astype(np.float32) * factor[:, None]).reshape(-1)[:numel]
 
 
-def _payload_bytes(codec: int, numel: int, itemsize: int) -> int:
+def payload_bytes(codec: int, numel: int, itemsize: int) -> int:
     """Return the payload size of a dense codec."""
     blocks = num_blocks(numel)
     return (itemsize * numel, 4 * numel, 2 * numel, 2 * numel, blocks + numel, 4 * blocks + -(-numel // 8))[codec]
 
 
 def _check_codec(codec: int, what: str) -> None:
-    if not 0 <= codec < len(_NAMES):
+    if not 0 <= codec < len(NAMES):
         raise ValueError(
-            f"cannot {what}: unknown codec {int(codec)}, need 0 to {len(_NAMES) - 1}; see hpcps.core.codecs.Codec"
+            f"cannot {what}: unknown codec {int(codec)}, need 0 to {len(NAMES) - 1}; see hpcps.core.codecs.Codec"
         )
 
 
 def _check_dtype(array: RealArray, what: str, codec: int) -> None:
     if array.dtype == np.float64 and codec not in (_NONE, _FP32):
-        raise TypeError(f"cannot {what}: dtype float64, codec {_NAMES[codec]} needs float32; convert it first")
+        raise TypeError(f"cannot {what}: dtype float64, codec {NAMES[codec]} needs float32; convert it first")
 
 
 def _check_keep(codec: int, numel: int, keep: int) -> None:
     if codec != _TOPK:
         if keep:
-            raise ValueError(f"cannot encode x: keep is {keep}, codec {_NAMES[codec]} takes none; leave it out")
+            raise ValueError(f"cannot encode x: keep is {keep}, codec {NAMES[codec]} takes none; leave it out")
         return
-    if numel > _TOPK_MAX_ELEMS:
-        raise ValueError(f"cannot encode x: {numel} elements, topk takes at most {_TOPK_MAX_ELEMS}; cut it into shards")
+    if numel > TOPK_MAX_ELEMS:
+        raise ValueError(f"cannot encode x: {numel} elements, topk takes at most {TOPK_MAX_ELEMS}; cut it into shards")
     if not min(1, numel) <= keep <= numel:
         raise ValueError(
             f"cannot encode x: keep is {keep}, topk of {numel} elements needs {min(1, numel)} to {numel};"
@@ -179,10 +234,10 @@ def _check_encode(codec: int, x: RealArray, out: Bytes, residual: RealArray | No
     _check_keep(codec, x.size, keep)
     check_bytes(out, "encode out")
     check_writable(out, "encode out")
-    need = max_bytes(x.size, keep) if codec == _TOPK else _payload_bytes(codec, x.size, x.itemsize)
+    need = max_bytes(x.size, keep) if codec == _TOPK else payload_bytes(codec, x.size, x.itemsize)
     if out.size < need:
         raise ValueError(
-            f"cannot encode out: {out.size} bytes, need {need} for {x.size} elements with {_NAMES[codec]};"
+            f"cannot encode out: {out.size} bytes, need {need} for {x.size} elements with {NAMES[codec]};"
             " see CodecSpec.wire_bytes"
         )
     check_no_overlap(out, "encode out", x, "x")
@@ -196,8 +251,8 @@ def _check_payload(payload: Bytes, what: str, codec: int, written: RealArray) ->
     if codec == _TOPK:
         problem = topk_error(payload, written.size)
     else:
-        need = _payload_bytes(codec, written.size, written.itemsize)
-        problem = f"{_NAMES[codec]} payload of {payload.size} bytes, need {need} for {written.size} elements"
+        need = payload_bytes(codec, written.size, written.itemsize)
+        problem = f"{NAMES[codec]} payload of {payload.size} bytes, need {need} for {written.size} elements"
         problem = "" if payload.size == need else problem
     if problem:
         raise ValueError(f"cannot {what}: {problem}; the payload is damaged or of another array")
@@ -230,7 +285,11 @@ def _check_accumulate(acc: RealArray, payloads: list[Any], codecs: Sequence[int]
 
 
 def set_num_threads(number: int) -> None:
-    """Store the number; the numpy kernels always use one thread."""
+    """Set the maximum threads per codec call. Results do not depend on it, and the numpy kernels always use one.
+
+    Raises:
+        ValueError: the number is below 1 or above 4096.
+    """
     global _num_threads
     if not 1 <= number <= _MAX_THREADS:
         raise ValueError(
@@ -240,5 +299,5 @@ def set_num_threads(number: int) -> None:
 
 
 def num_threads() -> int:
-    """Return the number that was last set, initially 1."""
+    """Return the maximum threads per codec call: initially the size of the CPU affinity mask, or 1 in numpy."""
     return _num_threads

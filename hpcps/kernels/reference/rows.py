@@ -12,6 +12,7 @@ import numpy.typing as npt
 from hpcps.kernels.reference.arrays import Floats, check_no_overlap, check_typed, check_writable
 
 __all__ = [
+    "mix_bits",
     "Ids",
     "OPTIONS_OF",
     "RowMemory",
@@ -234,8 +235,8 @@ class RowTable:
         return len(self._rows) * (self._dim + self._state_dim + 6) * 4
 
     def _initial_values(self, ids: Ids) -> Floats:
-        start = _mix(self._seed + _mix(ids.astype(np.uint64)))
-        bits = _mix(start[:, None] + np.arange(1, self._dim // 2 + 2, dtype=np.uint64) * np.uint64(_STEP))
+        start = mix_bits(self._seed + mix_bits(ids.astype(np.uint64)))
+        bits = mix_bits(start[:, None] + np.arange(1, self._dim // 2 + 2, dtype=np.uint64) * np.uint64(_STEP))
         piece = [(bits >> np.uint64(shift) & np.uint64(0xFFFF)).astype(np.int32) for shift in (0, 16, 32, 48)]
         x = piece[0] + piece[1]
         y = piece[2] + piece[3]
@@ -260,7 +261,17 @@ class RowTable:
 
 
 def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
-    """See `hpcps.kernels.load.Kernels`."""
+    """Deduplicate a batch of ids and return the number of distinct ones.
+
+    Args:
+        ids: any int64 values.
+        unique: same size; receives the distinct ids at its start, in ascending order.
+        places: same size; receives the index of each id in ``unique``.
+
+    Raises:
+        TypeError: wrong array type.
+        ValueError: the sizes differ, or memory overlaps.
+    """
     for name, array in (("ids", ids), ("unique", unique), ("places", places)):
         check_typed(array, f"unique_ids {name}", np.int64)
     if not unique.size == places.size == ids.size < 2**31:
@@ -278,7 +289,17 @@ def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
 
 
 def find_ids(known: Ids, ids: Ids, places: Ids) -> None:
-    """See `hpcps.kernels.load.Kernels`."""
+    """Look up ids in a sorted array.
+
+    Args:
+        known: the ids to search, in ascending order.
+        ids: the ids to find, in any order; ascending is fastest.
+        places: receives the index of each id in ``known``, or -1.
+
+    Raises:
+        TypeError: wrong array type.
+        ValueError: the sizes differ, or memory overlaps.
+    """
     for name, array in (("known", known), ("ids", ids), ("places", places)):
         check_typed(array, f"find_ids {name}", np.int64)
     if places.size != ids.size:
@@ -291,7 +312,18 @@ def find_ids(known: Ids, ids: Ids, places: Ids) -> None:
 
 
 def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
-    """See `hpcps.kernels.load.Kernels`."""
+    """Sum the gradients of each row of a batch, in the given order.
+
+    Args:
+        places: the row of ``out`` for each id of the batch.
+        gradients: float32, ``dim`` per row; each row belongs to an equally long run of consecutive places.
+        out: float32, ``dim`` per row; receives the sums.
+        dim: elements per row.
+
+    Raises:
+        TypeError: wrong array type.
+        ValueError: mismatched sizes, a place out of range, or overlapping memory.
+    """
     check_typed(places, "sum_rows places", np.int64)
     check_typed(gradients, "sum_rows gradients", np.float32)
     check_typed(out, "sum_rows out", np.float32)
@@ -323,8 +355,8 @@ def _part_of(ids: Ids) -> npt.NDArray[np.uint64]:
     return part
 
 
-def _mix(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    """The output function of SplitMix64."""
+def mix_bits(x: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
+    """The output function of SplitMix64, which keeps 0."""
     x = (x ^ x >> np.uint64(30)) * np.uint64(0xBF58476D1CE4E5B9)
     x = (x ^ x >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
     return x ^ x >> np.uint64(31)

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from hpcps.kernels.reference.arrays import Bytes, Floats
 from hpcps.kernels.reference.dense import half_bits, of_half
 
-__all__ = ["decode_topk", "encode_topk", "max_bytes", "topk_error"]
+__all__ = ["header_error", "decode_topk", "encode_topk", "max_bytes", "topk_error"]
 
 Indices: TypeAlias = npt.NDArray[np.int64]
 
@@ -166,13 +166,13 @@ def _read_gaps(coded: Bytes) -> Indices:
     return gaps
 
 
-def topk_error(payload: Bytes, numel: int) -> str:
-    """Return why a payload is invalid for ``numel`` elements, or an empty string."""
-    what = f"topk payload of {payload.size} bytes"
-    if payload.size < _HEADER_BYTES:
+def header_error(header: Bytes, num_bytes: int, numel: int) -> str:
+    """Return why the header of a payload of ``num_bytes`` is invalid for ``numel`` elements, or an empty string."""
+    what = f"topk payload of {num_bytes} bytes"
+    if num_bytes < _HEADER_BYTES:
         return f"{what}, need at least {_HEADER_BYTES} for its header"
-    count, gap_bytes, _, last = payload[:_HEADER_BYTES].view("<u4").tolist()
-    exponent = int(payload[8:12].view("<i4")[0])
+    count, gap_bytes, _, last = header.view("<u4").tolist()
+    exponent = int(header[8:12].view("<i4")[0])
     damaged = f"{what} for {numel} elements is damaged: "
     if last:
         return f"{damaged}its last header word is {last}, need 0"
@@ -181,13 +181,18 @@ def topk_error(payload: Bytes, numel: int) -> str:
     if count > numel:
         return f"{damaged}{count} values, need at most {numel}"
     need = _HEADER_BYTES + gap_bytes + 2 * count
-    if payload.size != need:
+    if num_bytes != need:
         return f"{what}, need {need} for {count} values in {gap_bytes} gap bytes"
-    return _gap_error(payload[_HEADER_BYTES : _HEADER_BYTES + gap_bytes], count, numel, damaged)
+    return ""
 
 
-def _gap_error(coded: Bytes, count: int, numel: int, damaged: str) -> str:
-    not_gaps = f"{damaged}its {coded.size} gap bytes are not {count} gaps"
+def topk_error(payload: Bytes, numel: int) -> str:
+    """Return why a payload is invalid for ``numel`` elements, or an empty string."""
+    if problem := header_error(payload[:_HEADER_BYTES], payload.size, numel):
+        return problem
+    count, gap_bytes = payload[:8].view("<u4").tolist()
+    coded = payload[_HEADER_BYTES : _HEADER_BYTES + gap_bytes]
+    damaged = f"topk payload of {payload.size} bytes for {numel} elements is damaged: "
     last = np.flatnonzero(coded < _MORE)[:count]
     num_digits = np.diff(last, prepend=-1)
     too_long = np.flatnonzero(num_digits > _GAP_BYTES)
@@ -198,5 +203,5 @@ def _gap_error(coded: Bytes, count: int, numel: int, damaged: str) -> str:
     if beyond.size:
         return f"{damaged}element {elements[beyond[0]]}, need at most {numel - 1}"
     if whole < count or (int(last[-1]) + 1 if count else 0) != coded.size:
-        return not_gaps
+        return f"{damaged}its {coded.size} gap bytes are not {count} gaps"
     return ""

@@ -19,6 +19,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from hpcps.kernels.reference.rows import mix_bits
+
 __all__ = ["Buckets", "Digest", "Sketch", "project_rows", "sketch_of"]
 
 Numbers: TypeAlias = npt.NDArray[np.float64]
@@ -112,9 +114,9 @@ class Digest:
             return
         numbers = np.stack(list(sketch.values())) + 0.0  # without negative zeros
         salts = np.array([[2 * _hash_text(name) + 1] for name in sketch], np.uint64)
-        hashes = _mix(numbers.view(np.uint64)) * salts
+        hashes = mix_bits(numbers.view(np.uint64)) * salts
         is_whole = numbers == np.floor(numbers)
-        self._hashes += _mix(np.stack([hashes.sum(0), (hashes * is_whole).sum(0)])).sum(1)
+        self._hashes += mix_bits(np.stack([hashes.sum(0), (hashes * is_whole).sum(0)])).sum(1)
         scaled = np.arcsinh(numbers[~is_whole])
         self._sums += scaled.sum(), np.abs(scaled).sum()
 
@@ -127,13 +129,6 @@ class Digest:
         """Whether two states may differ only in the last bits of floats, which depend on the CPU."""
         tolerance = 1e-6 * one["sums"][1]
         return one["whole"] == other["whole"] and np.allclose(one["sums"], other["sums"], rtol=0, atol=tolerance)
-
-
-def _mix(bits: Any) -> Any:
-    """The finalizer of SplitMix64, which keeps 0."""
-    bits = (bits ^ bits >> np.uint64(30)) * np.uint64(0xBF58476D1CE4E5B9)
-    bits = (bits ^ bits >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
-    return bits ^ bits >> np.uint64(31)
 
 
 def _stride(num_elems: int) -> int:

@@ -7,15 +7,13 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from hpcps.kernels.columns import gather_runs
+from hpcps.kernels.reference.columns import Array
 from hpcps.torch.files.columns import Jagged
 
 __all__ = ["Array", "Lists", "Table", "concat", "gather", "num_rows", "select", "to_tensors"]
-
-Array: TypeAlias = npt.NDArray[Any]
 
 
 @dataclass(frozen=True, slots=True)

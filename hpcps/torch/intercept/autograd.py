@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from types import MethodType
 from typing import Any, TypeVar, cast
@@ -12,7 +12,7 @@ import torch
 
 from hpcps import kernels
 
-__all__ = ["add_weighted_", "at_end_of_backward", "uncompiled"]
+__all__ = ["graph_nodes", "add_weighted_", "at_end_of_backward", "uncompiled"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _MIN_KERNEL_ELEMS = 1 << 18
@@ -82,3 +82,15 @@ def _suits_kernel(total: torch.Tensor, gradient: torch.Tensor) -> bool:
         for each in (total, gradient)
     )
     return is_plain and kernels.available() and kernels.num_threads() >= torch.get_num_threads()
+
+
+def graph_nodes(roots: Iterable[Any]) -> Iterator[Any]:
+    """Yield some autograd nodes, except None, and once each node behind them."""
+    stack = [node for node in roots if node is not None]
+    seen = set(stack)
+    while stack:
+        node = stack.pop()
+        yield node
+        inputs = {each for each, _ in node.next_functions if each is not None} - seen
+        seen |= inputs
+        stack += inputs

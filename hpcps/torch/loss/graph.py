@@ -15,6 +15,8 @@ from typing import Any, TypeAlias
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.torch.intercept.autograd import graph_nodes
+
 __all__ = ["Constant", "Edge", "LossTerm", "Node", "TermKind", "input_edges", "operation", "reaches", "read_terms"]
 
 Constant: TypeAlias = torch.Tensor | float
@@ -124,17 +126,9 @@ def read_terms(loss: torch.Tensor, gradient: torch.Tensor | None = None) -> list
 def reaches(terms: Sequence[LossTerm], params: Sequence[torch.Tensor]) -> bool:
     """Return whether the gradient of some terms may reach one of these parameters."""
     wanted = set(map(id, params))
-    stack = [term.node for term in terms]
-    seen = set(stack)
-    while stack:
-        node = stack.pop()
-        # A custom function may hide its parameters, as reentrant checkpointing does.
-        if hasattr(node, "_forward_cls") or id(getattr(node, "variable", None)) in wanted:
-            return True
-        inputs = {edge[0] for _, edge in input_edges(node)} - seen
-        seen |= inputs
-        stack += inputs
-    return False
+    nodes = graph_nodes(term.node for term in terms)
+    # A custom function may hide its parameters, as reentrant checkpointing does.
+    return any(hasattr(node, "_forward_cls") or id(getattr(node, "variable", None)) in wanted for node in nodes)
 
 
 def _walk(root: LossTerm, *, stops: set[Edge]) -> tuple[list[LossTerm], set[Edge]]:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import torch
 
+from hpcps.torch.intercept.autograd import graph_nodes
 from hpcps.torch.intercept.sites import definition_site, script_site
 from hpcps.torch.trace.blind_spots import BlindSpot, BlindSpots
 from hpcps.torch.trace.op_trace import OpTrace
@@ -55,18 +55,12 @@ class Unverified:
 
     def note_graph(self, losses: Sequence[torch.Tensor]) -> None:
         """Record the compiled code and the custom functions behind some losses. torch's own are known."""
-        stack: list[Any] = [loss.grad_fn for loss in losses if loss.grad_fn is not None]
-        seen = set(stack)
-        while stack:
-            node = stack.pop()
+        for node in graph_nodes(loss.grad_fn for loss in losses):
             kind = getattr(node, "_forward_cls", None)
             if kind is not None and hasattr(kind, "_aot_id"):
                 self.add(BlindSpot.HIDDEN, f"the compiled code behind the loss at {script_site()}")
             elif kind is not None and not kind.__module__.startswith(("torch.", "hpcps.")):
                 self.add(BlindSpot.HIDDEN, f"{kind.__name__} at {definition_site(kind.forward)}")
-            inputs = {each for each, _ in node.next_functions if each is not None} - seen
-            seen |= inputs
-            stack += inputs
 
     def note_input(self, first: torch.Tensor | None, step: int) -> None:
         """Record the first input of an uneven batch, to notice a buffer that begins to fill between two checks."""

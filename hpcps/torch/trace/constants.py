@@ -25,16 +25,12 @@ class Constants:
 
     def __init__(self) -> None:
         self.of_this_batch: set[int] = set()
-        self._outside: set[int] = set()
+        self.outside: set[int] = set()
         self._sources: dict[int, int] = {}
         """For each unchanged copy of a tensor from outside: that tensor."""
         self._first_uses: dict[object, int] = {}
         """The first batch of each literal, and of each use between two batches."""
         self._num_batches = 0
-
-    def add_outside(self, storage: int) -> None:
-        """Record a storage that no operator of the trace has filled."""
-        self._outside.add(storage)
 
     def forget(self, storage: int) -> None:
         """Record that a tensor from outside has other values than at its earlier uses."""
@@ -63,7 +59,7 @@ class Constants:
         found = []
         for view in views:
             source = self._sources.get(view.storage, view.storage)
-            is_outside = source in self._outside or source not in known
+            is_outside = source in self.outside or source not in known
             if is_outside and self._is_repeated((source, op.name, tuple(each.shape[-1:] for each in views))):
                 found += [source, view.storage]
         return found
@@ -73,20 +69,20 @@ class Constants:
         storages = [each.view.storage for each in operands if not each.view.is_parameter]
         data = {each.view.storage for each in operands if each.label.kind is not Kind.SHARED}
         # A running average that began outside the trace is as constant as its first value.
-        is_derived = op.is_pointwise and op.node < 0 and data and data <= self._outside and data <= self.of_this_batch
+        is_derived = op.is_pointwise and op.node < 0 and data and data <= self.outside and data <= self.of_this_batch
         outputs = [view.storage for view in op.outputs]
         for storage in outputs:
             self._sources.pop(storage, None)
-            self._outside.discard(storage)
+            self.outside.discard(storage)
         if op.name in _MOVES:  # that alone is no use: it may prefetch the next batch
             for source in storages:
-                if source in self._outside or source in self._sources:
+                if source in self.outside or source in self._sources:
                     self._sources[outputs[0]] = self._sources.get(source, source)
         elif is_in_batch and op.name != "copy":
             self.of_this_batch.update(self._sources[each] for each in storages if each in self._sources)
             self.of_this_batch.update(storages if has_new else ())
         if is_derived:
-            self._outside.update(outputs)
+            self.outside.update(outputs)
             self.of_this_batch.update(outputs)
 
     def _is_repeated(self, use: object) -> bool:

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.torch.intercept.autograd import at_end_of_backward
+from hpcps.torch.intercept.autograd import at_end_of_backward, graph_nodes
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.trace.sample_flow import is_multiple
@@ -80,7 +80,7 @@ class ObservedBatch:
     def _watch(self, losses: Sequence[torch.Tensor]) -> None:
         names = set()
         watched = set()
-        for node in _nodes(losses):
+        for node in graph_nodes(loss.grad_fn for loss in losses):
             name = type(node).__name__.rstrip("0123456789").removesuffix("Backward")
             names.add(name)
             self.divides_by_width |= self._uses_width(node, name)
@@ -141,17 +141,6 @@ def _width(inputs: object, size: int) -> int:
     shapes = [each.shape for each in tensors_in(inputs) if each.dim() > 1 and each.shape[1:] != (1,)]
     widths = {shape[1] if shape[0] == size else 0 for shape in shapes}
     return widths.pop() if len(widths) == 1 and min(widths) > 2 else 0
-
-
-def _nodes(losses: Sequence[torch.Tensor]) -> Iterator[Any]:
-    stack = [loss.grad_fn for loss in losses if loss.grad_fn is not None]
-    seen = set(stack)
-    while stack:
-        node = stack.pop()
-        yield node
-        inputs = {each for each, _ in node.next_functions if each is not None} - seen
-        seen |= inputs
-        stack += inputs
 
 
 def _numbers(node: Any) -> Iterator[float]:

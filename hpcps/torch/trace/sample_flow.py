@@ -128,7 +128,7 @@ class SampleFlow:
         if view.is_parameter:
             return SHARED
         if view.storage not in self._labels:
-            self._constants.add_outside(view.storage)
+            self._constants.outside.add(view.storage)
             seed = self._by_shape(view)
             is_helper = self._depth and seed.kind is Kind.ROWS and not view.requires_grad  # a mask or a table
             self._store(view, seed._replace(is_guess=True) if is_helper else seed)
