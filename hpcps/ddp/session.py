@@ -38,7 +38,7 @@ from hpcps.ddp.loss.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.loss.inspection import BatchNorm, first_tensor, is_scaled, leading_length
 from hpcps.ddp.loss.weighting import LossWeighting
 from hpcps.ddp.micro.collectives import unintercepted
-from hpcps.ddp.micro.slot import MicroBatchSlot
+from hpcps.ddp.micro.running import MicroBatch
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.phases import Event, Phase
 from hpcps.errors import DataError
@@ -95,7 +95,7 @@ class Session(LoopHooks):
         """The latest forward pass was captured into a graph, which will be replayed without hpcps."""
         self._in_backward: list[ModelState] = []
         self._weights: list[RemovableHandle] = []
-        self._place: MicroBatchSlot | None = None
+        self._place: MicroBatch | None = None
         self._step: object = None
         """The step of the last micro-batch that had a training forward pass."""
         job.loop.hooks.append(self)
@@ -153,7 +153,7 @@ class Session(LoopHooks):
         is_possible = model in self._models.states and not (model._join_config.enable or self._models.has_sharded)
         return is_wanted and is_possible and self._place is None
 
-    def set_place(self, place: MicroBatchSlot | None) -> None:
+    def set_place(self, place: MicroBatch | None) -> None:
         """Announce the whole micro-batch that the script gets next; None when it is done with it."""
         self._place = place
 
@@ -270,7 +270,7 @@ class Session(LoopHooks):
         if not tensor.dim() or self._is_closed or self._place is not None:
             return None
         if self._balances:
-            self._weighting.before_gather()
+            self._weighting.check.before_gather()
         lengths = uneven_lengths(self._worker, tensor, name=name) if self._is_uneven else None
         if lengths is None:
             return None

@@ -72,7 +72,8 @@ class PlaceRoles:
                 is not in the job or has no free rank.
         """
         if cluster.world_size == 1:
-            asked = f" (requested: {self.server_num} servers, {self.worker_num} workers)" if self._asks_for_more else ""
+            asks_for_more = self.server_num > 1 or self.worker_num > 1
+            asked = f" (requested: {self.server_num} servers, {self.worker_num} workers)" if asks_for_more else ""
             return RolesDecision(
                 roles=Roles(servers=(0,), workers=(0,)), reason=f"one rank: server and worker in one process{asked}"
             )
@@ -100,10 +101,6 @@ class PlaceRoles:
         _check_workers(roles, cluster, worker_hosts)
         names = ", ".join(f"rank {rank} on {cluster.places[rank].host}" for rank in roles.servers)
         return RolesDecision(roles=roles, reason=f"servers: {names} ({how})")
-
-    @property
-    def _asks_for_more(self) -> bool:
-        return self.server_num > 1 or self.worker_num > 1
 
     def _check_sum(self, world_size: int) -> None:
         if self.worker_num == 0 and world_size <= self.server_num:

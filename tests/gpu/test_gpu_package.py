@@ -205,7 +205,7 @@ def test_state_word_offsets_match_python():
 
 
 def test_codec_ids_match_the_wire_format():
-    assert [name.upper() for name in codecs._NAMES] == [codec.name for codec in Codec]
+    assert [name.upper() for name in codecs.NAMES] == [codec.name for codec in Codec]
     numbers = dict(re.findall(r"HPCPS_(NONE|FP32|FP16|BF16|INT8|ONEBIT) = (\d)", kernel_source()))
     assert {name: int(number) for name, number in numbers.items()} == {
         codec.name: int(codec) for codec in Codec if codec.name in numbers

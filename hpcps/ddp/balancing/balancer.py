@@ -35,6 +35,7 @@ from hpcps.ddp.data.padding import agree_on_padding
 from hpcps.ddp.loss.weighting import LossReading, LossWeighting
 from hpcps.ddp.notices import Notices
 from hpcps.errors import DataError
+from hpcps.torch.trace.blind_spots import BlindSpot
 from hpcps.worker.client import Array, RequestHandle
 from hpcps.worker.columns import Rows
 from hpcps.worker.context import WorkerContext
@@ -139,7 +140,7 @@ class Balancer:
             self._deferred = agreement
             return self._weighting.apply_predicted(loss)
         self._start(agreement)
-        if self._has_several_groups and self._weighting.never_predicts:
+        if self._has_several_groups and self._weighting.prediction.has_failed:
             self._notices.say_groups_wait(
                 "the weights of its loss depend on all workers' batches, as those of tokens do"
             )
@@ -437,7 +438,7 @@ class Balancer:
                 found = check_collation(collate, loader.dataset, indices=indices, context=loader.child_context)
         found = Collation(int(self._exchange([found]).max()))
         if found is Collation.UNKNOWN:
-            self._weighting.note_hidden(f"the collate_fn of the loader at {loader.site}")
+            self._weighting.check.unverified.add(BlindSpot.HIDDEN, f"the collate_fn of the loader at {loader.site}")
         return found is Collation.COMBINED
 
     def _send(self, **fields: Any) -> tuple[Array, RequestHandle]:

@@ -117,16 +117,13 @@ class RankEpoch:
         return _Resumable(parts, self._own, self._replay)
 
 
-class _Resumable:
+class _Resumable(Iterator[list[Any]]):
     """torchdata saves the iterator of a batch sampler, and restores a new one before its first batch."""
 
     def __init__(self, parts: Iterator[list[Any]], own: Any, replay: _Replay) -> None:
         self._parts = parts
         self._own = own
         self._replay = replay
-
-    def __iter__(self) -> _Resumable:
-        return self
 
     def __next__(self) -> list[Any]:
         return next(self._parts)

@@ -101,9 +101,9 @@ class LossWeighting:
         self._worker = worker
         self._notices = notices
         self._setting = worker.config.loss
-        self._check = LossCheck(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
-        self.late = LateChanges(self._check, notices)
-        self._prediction = Prediction()
+        self.check = LossCheck(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
+        self.late = LateChanges(self.check, notices)
+        self.prediction = Prediction()
         self._matching = PartMatching()
         self._checked_loader: Callable[[], object] = lambda: None
         self._observed: ObservedBatch | None = None
@@ -118,14 +118,9 @@ class LossWeighting:
         self._verified = b""
         """What the last predicted weights were checked against; a steady run repeats it in every step."""
 
-    @property
-    def never_predicts(self) -> bool:
-        """Whether every backward pass has to wait for the other workers' losses."""
-        return self._prediction.has_failed
-
     def note_new_model(self) -> None:
         """Learn the weights again, because another model may have another loss."""
-        self._prediction = Prediction()
+        self.prediction = Prediction()
         self._matching = PartMatching()
         self._own_multipliers.clear()
         self._counted.clear()
@@ -134,7 +129,7 @@ class LossWeighting:
     def begin_forward(self, inputs: object, batch: Match | None) -> None:
         """Run before a training forward pass; ``batch`` is None if its loss will not be read."""
         if batch is None:
-            self._check.stop()
+            self.check.stop()
             self.late.begin_forward(inputs, None)
             return
         loader = batch.source.loader if batch.source is not None else None
@@ -142,63 +137,55 @@ class LossWeighting:
             self._checked_loader = weakref.ref(loader)
             watch_exports(note_export)
             if not batch.is_uneven and loader.status is Status.UNDECIDED:  # the next phase may have another loss
-                self._check.restart()
+                self.check.restart()
                 self.late.restart()
                 self.note_new_model()
         self._observed = None
         if loader is not None and loader.status is Status.UNDECIDED:
             self._observed = loader.observe(inputs, batch)
-        self._check.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
+        self.check.begin_forward(inputs, batch, node_counts=loader.node_counts if loader is not None else ())
         self.late.begin_forward(inputs, batch)
         if batch.is_uneven and batch.is_new:
-            self._check.unverified.note_input(first_tensor(inputs), self._worker.metrics.num_steps)
+            self.check.unverified.note_input(first_tensor(inputs), self._worker.metrics.num_steps)
         self._say_unverified(batch)
-
-    def note_hidden(self, code: str) -> None:
-        """Name some code that may combine samples, once batches are uneven."""
-        self._check.unverified.add(BlindSpot.HIDDEN, code)
 
     def expect(self, size: int, size_ratio: float) -> None:
         """Run when an uneven batch is drawn."""
-        self._check.expect(size, size_ratio)
+        self.check.expect(size, size_ratio)
         self.late.expect()
 
     def end_forward(self, outputs: object) -> None:
         """Run after any forward pass."""
-        self._check.end_forward(outputs)
+        self.check.end_forward(outputs)
         self.late.end_forward()
-
-    def before_gather(self) -> None:
-        """Run before the script's gather."""
-        self._check.before_gather()
 
     def after_uneven_gather(self, parts: Sequence[torch.Tensor], *, name: str, has_new_batch: bool) -> None:
         """Run after a gather of tensors whose lengths differ; see `LossCheck.after_uneven_gather`."""
         self._gather_name = name
-        self._check.after_uneven_gather(parts, has_new_batch=has_new_batch)
+        self.check.after_uneven_gather(parts, has_new_batch=has_new_batch)
         self.late.after_uneven_gather(parts)
 
     def read(
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> LossReading:
         """Run before a backward pass from these losses, which starts with these gradients."""
-        self._check.end_gathers(losses, batch)
+        self.check.end_gathers(losses, batch)
         self.late.pause()
         if self._observed is not None:
             with untraced():
                 self._observed.watch(losses)
-        is_predicted = self._prediction.is_used(is_uneven=batch.is_uneven) and not batch.needs_sizes
+        is_predicted = self.prediction.is_used(is_uneven=batch.is_uneven) and not batch.needs_sizes
         reading = LossReading(batch, is_predicted=is_predicted)
         # After skipped batches, a worker whose size the partition keeps may take an uneven batch for an earlier one.
         may_be_uneven = batch.is_uneven or (batch.source is not None and batch.source.order != 0)
-        if reading.is_predicted and not (may_be_uneven or self._check.is_running):
+        if reading.is_predicted and not (may_be_uneven or self.check.is_running):
             self.late.read(losses, (), batch)
             return reading  # the gradient is torchrun's as it stands
         self._backward_site = script_site()
         with untraced():
             reading.parts = self._read_parts(losses, gradients, batch)
             self.late.read(losses, reading.parts, batch)
-            if not self._check.has_passed and self._setting == "auto":
+            if not self.check.has_passed and self._setting == "auto":
                 self._checked_weights = weights.describe(reading.parts)
             # Only with a single sample can a clamped count pass for one that follows the batch size.
             if not reading.is_predicted or batch.size == 1:
@@ -207,7 +194,7 @@ class LossWeighting:
 
     def columns(self, loss: LossReading) -> list[float]:
         """Return this worker's `NUM_COLUMNS` numbers for the agreement."""
-        check = self._check
+        check = self.check
         if loss.parts and not loss.facts:  # after backward
             with untraced():
                 loss.facts = weights.facts_of(loss.parts, num_samples=loss.batch.size, has_graph=False)
@@ -239,15 +226,15 @@ class LossWeighting:
             return Verdict(False, objection.describe(self._site(objection)))
         may_be_local = rows["has_read"].any() and digests.all()
         if (may_be_local or (digests.all() and np.ptp(digests))) and (place := self._local_number()) is not None:
-            site = self._check.used_numbers.sites.get(place, self._backward_site)
+            site = self.check.used_numbers.sites.get(place, self._backward_site)
             if may_be_local:
                 return Verdict(False, Objection.NUMBER.describe(site))
-            self._check.unverified.add(BlindSpot.NUMBER, site)
+            self.check.unverified.add(BlindSpot.NUMBER, site)
         # A number that is computed from a statistic differs between workers only if that statistic does.
-        statistics = self._rows(self._check.statistics_digests).T if may_be_local else ()
+        statistics = self._rows(self.check.statistics_digests).T if may_be_local else ()
         equal = [index for index, each in enumerate(statistics) if each[0] and not np.ptp(each)]
-        if equal and not self._check.compare_further():
-            self._check.doubt_statistics(equal)
+        if equal and not self.check.compare_further():
+            self.check.doubt_statistics(equal)
             self.late.watch_numbers()
         return Verdict(bool(rows["has_passed"].all()), "")
 
@@ -264,7 +251,7 @@ class LossWeighting:
 
     def apply_predicted(self, loss: LossReading) -> list[RemovableHandle]:
         """Like `apply`, without the other workers."""
-        return _scale([(part, self._prediction.factor(part, size_ratio=loss.batch.size_ratio)) for part in loss.parts])
+        return _scale([(part, self.prediction.factor(part, size_ratio=loss.batch.size_ratio)) for part in loss.parts])
 
     def verify(self, loss: LossReading, columns: Floats, *, samples: Floats, size_ratios: Floats) -> None:
         """Check predicted weights after backward. Collective over the workers.
@@ -278,7 +265,7 @@ class LossWeighting:
             return
         self._verified = inputs
         found = self._weigh(loss, rows, samples=samples, size_ratios=size_ratios)
-        used = [(self._prediction.factor(part, size_ratio=loss.batch.size_ratio), weight) for part, weight in found]
+        used = [(self.prediction.factor(part, size_ratio=loss.batch.size_ratio), weight) for part, weight in found]
         index = self._worker.worker_index
         if any(not weights.is_close(np.array(factor), weight.factors[index]) for factor, weight in used):
             self._notices.warn(
@@ -294,7 +281,7 @@ class LossWeighting:
 
     def close(self) -> None:
         """End a running check."""
-        self._check.stop()
+        self.check.stop()
         self.late.close()
 
     def last_verdict(self, column: Floats) -> None:
@@ -303,7 +290,7 @@ class LossWeighting:
         Collective over the workers, whose scripts have all ended.
         """
         self.late.compare_numbers(column, self._rows)
-        objection = self._check.objection
+        objection = self.check.objection
         if objection in (Objection.LATE_GATHER, Objection.LATE_NUMBER) and not self._has_objected:
             self._notices.warn(objection.describe(self._site(objection)), is_local=True)
 
@@ -311,13 +298,13 @@ class LossWeighting:
         self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None], batch: Match
     ) -> list[Part]:
         if self._setting != "auto":
-            self._check.rules(losses, (), batch)
+            self.check.rules(losses, (), batch)
             whole = [LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn) for loss in losses if loss.grad_fn is not None]
             return [Part(1, Count.SAMPLES, whole)] if whole and self._setting == "mean" else []
         given = [*gradients, *[None] * (len(losses) - len(gradients))]
         terms = [term for pair in zip(losses, given, strict=True) for term in read_terms(*pair) if not term.is_zero]
-        parts = _parts(terms, self._check.rules(losses, terms, batch))
-        parts = [_over_items(each, self._check.num_items) if each.count is Count.ITEMS else each for each in parts]
+        parts = _parts(terms, self.check.rules(losses, terms, batch))
+        parts = [_over_items(each, self.check.num_items) if each.count is Count.ITEMS else each for each in parts]
         counted = self._counted
         return [
             replace(each, count=Count.DIVISOR, is_python_count=True) if each.key in counted else each for each in parts
@@ -342,30 +329,30 @@ class LossWeighting:
             found.append((part, weight))
         have_other_parts = np.ptp(table["key"], axis=0).any()
         if have_other_parts or self._own_multipliers:
-            self._check.unverified.note_other_loss()
+            self.check.unverified.note_other_loss()
         self._say_unverified(loss.batch)
         if have_other_parts:
-            self._prediction.has_failed = True
+            self.prediction.has_failed = True
         else:
-            self._prediction.note(found, samples=samples, size_ratios=size_ratios, is_uneven=loss.batch.is_uneven)
+            self.prediction.note(found, samples=samples, size_ratios=size_ratios, is_uneven=loss.batch.is_uneven)
         # Workers that reduce the same loss in different ways would weight it as two losses.
         is_matched = rows["has_passed"].all() or weights.have_common_part(table)
         if not (is_matched and all(weight.is_known for _, weight in found)):
             if loss.batch.is_uneven:
                 raise self._too_late(Objection.UNKNOWN)
-            self._check.add_objection(Objection.UNKNOWN)
+            self.check.add_objection(Objection.UNKNOWN)
             return []
         self._explain(found)
         return found
 
     def _say_unverified(self, batch: Match) -> None:
         if batch.is_uneven and self._setting == "auto":
-            for claim in self._check.unverified.take(self._worker.metrics.num_steps):
+            for claim in self.check.unverified.take(self._worker.metrics.num_steps):
                 self._notices.say_unverified(claim)
 
     def _local_number(self) -> int | None:
         """Return the place of a Python number that comes from a local batch. Collective over the workers."""
-        return local_number(self._rows(self._check.used_numbers.row()).tolist())
+        return local_number(self._rows(self.check.used_numbers.row()).tolist())
 
     def _rows(self, row: Sequence[float]) -> Floats:
         """Return every worker's row, padded with zeros. Collective over the workers."""
@@ -388,7 +375,7 @@ class LossWeighting:
 
     def _site(self, objection: Objection) -> str:
         """Return the script's line of an objection that this worker has raised; else that of the backward pass."""
-        return (self._check.site if self._check.objection is objection else "") or self._backward_site
+        return (self.check.site if self.check.objection is objection else "") or self._backward_site
 
     def _too_late(self, objection: Objection) -> DataError:
         return DataError(
@@ -407,9 +394,9 @@ class LossWeighting:
         return FACTS.unpack(table.reshape(len(rows), width // NUM_FACTS, NUM_FACTS))
 
     def _explain(self, found: Sequence[tuple[Part, Weight]]) -> None:
-        if self._check.reorders_inputs:
+        if self.check.reorders_inputs:
             self._notices.say("results are not identical to torchrun's: the script mixes the samples of a local batch")
-        if self._check.has_batch_norm:
+        if self.check.has_batch_norm:
             self._notices.say_differs("BatchNorm")
         if any(weight.is_by_count for _, weight in found):
             self._notices.warn(

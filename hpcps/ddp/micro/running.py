@@ -84,9 +84,16 @@ class Step:
 
 
 class MicroBatch:
-    """The `MicroBatchSlot` of a micro-batch, and the context in which it runs.
+    """A whole micro-batch in this worker's step. Its loss needs no weight, and the step is timed as one batch.
 
     Attributes:
+        step: the same object for all micro-batches of a step.
+        size: its samples.
+        step_samples: samples of all the worker's micro-batches in the step.
+        done_samples: samples of its micro-batches up to and including this one.
+        is_last: its backward pass reduces the gradient.
+        shape: the loader size of the step of all workers; None while it is undecided whether the loader will be split
+            instead.
         work: the timed spans up to the end of each of its backward passes.
         overhead_s: the part of it that hpcps has spent.
         is_traced: its operators are recorded, so its time does not show the worker's speed.
@@ -94,7 +101,7 @@ class MicroBatch:
     """
 
     def __init__(self, step: Step, *, size: int, is_last: bool) -> None:
-        self.step: object = step
+        self.step = step
         self.size = size
         self.step_samples = step.num_samples
         self.done_samples: int = size + (step.batches[-1].done_samples if step.batches else 0)
@@ -104,7 +111,6 @@ class MicroBatch:
         self.overhead_s = 0.0
         self.is_traced = step.traces_next
         self.calls: tuple[list[str], list[str]] = [], []
-        self._step = step
         self._index = len(step.batches)
         self._flow = step.flow if self.is_traced else None
         self._loop_watch = None if self._index else step.watch
@@ -121,7 +127,7 @@ class MicroBatch:
 
     def begin(self, batch: object) -> None:
         """Run before the script gets the batch."""
-        step = self._step
+        step = self.step
         if step.state is not None and self.is_last:
             step.state.compare()
         if step.check is not None:
@@ -140,7 +146,7 @@ class MicroBatch:
         if self._loop_watch is not None:
             self._loop_watch.stop()
         began_s = time.monotonic()
-        check = self._step.check
+        check = self.step.check
         if check is not None and not self.is_last:
             self._check_unseen(check)
         if self._flow is not None and check is not None:
@@ -149,43 +155,46 @@ class MicroBatch:
             self._flow.read()
         if self._late_flow is not None:
             self._late_flow.read()
-        if self._step.leftovers is not None:
+        if self.step.leftovers is not None:
             ops = self._flow.take_ops() if self._flow is not None else ()
-            self._step.leftovers.end_batch(ops, index=self._index - self._step.traced.start, is_last=self.is_last)
-            self._step.overhead_s += time.monotonic() - began_s
+            self.step.leftovers.end_batch(ops, index=self._index - self.step.traced.start, is_last=self.is_last)
+            self.step.overhead_s += time.monotonic() - began_s
         if self._flow is not None:
-            self._step.overhead_s += self._flow.take_overhead_s()
+            self.step.overhead_s += self._flow.take_overhead_s()
         self._flow = None
         self._late_flow = None
 
     def leave(self) -> None:
         """Run after `end`, unless the script has left its loop. Collective over the workers that run it together."""
-        if self._step.all_call is not None and self._is_together and not self._is_alone:
-            self._step.all_call(False)
+        if self.step.all_call is not None and self._is_together and not self._is_alone:
+            self.step.all_call(False)
 
     def begin_forward(self, inputs: object, *, syncs: bool) -> None:
+        """Run before a training forward pass, whose backward pass reduces the gradient if it ``syncs``."""
         self._has_forward = True
         if self._loop_watch is not None:
             self._loop_watch.stop()
         self._inputs = inputs if self._flow is not None else None
-        if self._step.leftovers is not None and self._flow is not None and self._index:
-            self._step.leftovers.begin_forward()
+        if self.step.leftovers is not None and self._flow is not None and self._index:
+            self.step.leftovers.begin_forward()
         if syncs and not self.is_last:
             self._object(Objection.SYNCS)
 
     def end_forward(self, outputs: object) -> None:
+        """Run after any forward pass."""
         if self._flow is not None and self._inputs is not None:
             self._flow.note_model(self._inputs, outputs)
-            if self._step.leftovers is not None and self._index:
-                self._step.leftovers.end_forward(script_site())
+            if self.step.leftovers is not None and self._index:
+                self.step.leftovers.end_forward(script_site())
         self._inputs = None
-        if self._step.state is not None:
-            self._step.state.end_forward()
+        if self.step.state is not None:
+            self.step.state.end_forward()
         if self._loop_watch is not None:
             self._loop_watch.enter_body(is_after_backward=bool(self.work))
 
     def begin_backward(self, losses: Sequence[torch.Tensor]) -> float:
-        step = self._step
+        """Run before a backward pass. Returns the seconds that hpcps itself has spent since the last call."""
+        step = self.step
         flow = self._flow
         if self._loop_watch is not None:
             with keeping_stopped_traces():
@@ -209,22 +218,24 @@ class MicroBatch:
         return overhead_s
 
     def end_backward(self, work: Span, *, synced: bool) -> None:
+        """Run at its end, with the work since the end of the previous one."""
         self.work.append(work)
-        self._step.has_synced |= synced and self.is_last
-        if self._step.leftovers is not None:
-            self._step.leftovers.end_backward()
+        self.step.has_synced |= synced and self.is_last
+        if self.step.leftovers is not None:
+            self.step.leftovers.end_backward()
 
     def after_backward(self) -> None:
+        """Run when it has returned to the script."""
         if self._loop_watch is not None:
             self._loop_watch.enter_body(is_after_backward=True)
 
     @property
     def _is_together(self) -> bool:
         """Whether all workers are in this micro-batch."""
-        return self._step.has_synced or self._step.sites is None
+        return self.step.has_synced or self.step.sites is None
 
     def _on_collective(self, call: Collective) -> Any:
-        step = self._step
+        step = self.step
         if self._is_together and not self._is_alone_in(call):
             return call.run() if step.has_synced else self._watch(call)
         if step.sites is None:
@@ -249,7 +260,7 @@ class MicroBatch:
 
     def _is_alone_in(self, call: Collective) -> bool:
         """Whether another worker has left this micro-batch without the collective. Collective over the workers."""
-        step = self._step
+        step = self.step
         if step.all_call is None or call.group.size() != step.group.size() or call.name.startswith(("send", "recv")):
             return False
         self._is_alone = self._is_alone or not step.all_call(True)
@@ -257,28 +268,28 @@ class MicroBatch:
 
     def _watch(self, call: Collective) -> Any:
         self.calls[bool(self.work)].append(call.site)
-        if self._step.check is not None:
-            self._step.check.sites.setdefault(call.site, script_site())
+        if self.step.check is not None:
+            self.step.check.sites.setdefault(call.site, script_site())
         if not call.has_local_result:
             self._object(Objection.IRREGULAR)
-        before = num_collectives(self._step.group)
+        before = num_collectives(self.step.group)
         handle = call.run()
-        self._num_collectives += num_collectives(self._step.group) - before
+        self._num_collectives += num_collectives(self.step.group) - before
         if self._flow is not None:
             self._flow.note_collective(call.outputs)
         return handle
 
     def _check_unseen(self, check: MicroBatchCheck) -> None:
         """Find collectives from backward, compiled code or C++. DDP has its own in the first forward pass of a step."""
-        found = num_collectives(self._step.group)
+        found = num_collectives(self.step.group)
         if found != self._num_collectives and (self._index or self.work):
             check.object(Objection.IRREGULAR, self._backward_site)
         self._num_collectives = found
 
     def _object(self, objection: Objection) -> None:
-        if self._step.check is not None:
-            self._step.check.object(objection, script_site())
-        elif self._step.sites is not None:
+        if self.step.check is not None:
+            self.step.check.object(objection, script_site())
+        elif self.step.sites is not None:
             raise _too_late(Finding(objection, script_site()).cause)
 
 
