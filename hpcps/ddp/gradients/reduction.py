@@ -153,7 +153,7 @@ class Reduction:
         if self._reducer.may_overlap:
             self._start(stop)
 
-    def finish(self, *, batch_frac: float = 0.0, num_arrived: Sequence[int] = (), is_divided: bool = False) -> Rows:
+    def finish(self, *, batch_frac: float = 0.0, num_arrived: Sequence[float] = (), is_divided: bool = False) -> Rows:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the group.
 
         Args:
