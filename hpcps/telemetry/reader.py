@@ -199,7 +199,8 @@ class RunReader:
         if not files:
             raise DataError(
                 f"cannot read run {str(self._folder)!r}: got no event, need files events-r000.jsonl and so on; pass the"
-                " run's --log-dir. A single process writes events only if it is started with --log-dir"
+                " run's --log-dir, or wait until its job has started. A single process writes events only if it is"
+                " started with --log-dir"
             )
         newest = max((file.run for file in files), key=lambda run: run.began_s)
         files = [file for file in files if _is_same_run(file.run, newest)]

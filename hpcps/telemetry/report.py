@@ -21,7 +21,7 @@ MAX_ROWS = 16
 """Maximum number of workers in the text report."""
 _PATH_USES = {
     ("reduction", "workers"): "how workers sum their gradients",
-    ("transport", "workers"): "how gradients reach the servers that help to sum them",
+    ("transport", "workers"): "how gradients travel between ranks",
     ("reduction", "servers"): "how a sync group sums its gradients before a push",
     ("transport", "servers"): "how pushes reach the servers",
 }

@@ -420,7 +420,10 @@ class Balancer:
             return Obstacle.COLLATES
         loader.status = Status.BALANCED
         self.weighs = True
-        self._notices.say(f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples")
+        self._notices.say(
+            f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples;"
+            " divide a rank's training metrics by the samples that it has seen, not by len(sampler) or batch_size"
+        )
         self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
         if padding.split is not None:
             self._notices.say("the batches are padded, and are split by length as well as speed")

@@ -115,7 +115,7 @@ class FileDataset(Dataset[Any]):
 
     @staticmethod
     def hash(values: Sequence[str | int | None]) -> torch.Tensor:
-        """Return the ids that the kind ``"hash"`` gives to some values, for serving. An empty value gets id 0."""
+        """Return the ids that the kind ``"hash"`` gives to some values, before any ``modulo``; 0 for an empty one."""
         _require_pyarrow()
         import pyarrow as pa
 
