@@ -1,4 +1,4 @@
-"""Incremental exports: the difference between two exported models. ``docs/how-to/daily.md`` has the format.
+"""Incremental exports: the difference between two exported models. ``docs/reference/formats.md`` has the format.
 
 It is found by comparing rows, so training records nothing, and it needs no earlier checkpoint.
 """

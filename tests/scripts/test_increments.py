@@ -20,9 +20,9 @@ from hpcps.checkpoint import saved_table
 from hpcps.checkpoint.export_file import read_export, write_tensors
 from hpcps.checkpoint.sorted_rows import compare_keyed, merge_keyed, sorted_runs
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "how-to" / "daily.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "formats.md"
 SERVING: dict[str, Any] = {}
-exec(re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[-1], SERVING)
+exec(re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[0], SERVING)
 MODELS = [
     partial(Model, list(TABLES)),
     partial(Model, ["page", "item", "user", "frozen", "frozen_hashed"], 1),

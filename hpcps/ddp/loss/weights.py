@@ -182,7 +182,7 @@ def _describe(part: Part) -> str:
     if part.count in (Count.SAMPLES, Count.ELEMENTS, Count.TARGETS):
         return f"{name} is a mean, and is weighted by its {part.count.name.lower()}"
     if term.divisors:
-        return f"{name} is a sum over a divisor, and is weighted by the divisor where workers differ in it"
+        return f"{name} has a divided sum, which is weighted by its divisor if that differs between workers"
     return f"{name} is a sum, and needs no weight"
 
 

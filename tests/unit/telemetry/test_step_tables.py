@@ -130,6 +130,6 @@ def test_a_full_disk_ends_the_events_and_not_the_job(
         monkeypatch.setattr(os, "pwrite", full)
         train(log, range(13, 20))
     assert caplog.messages == [
-        f"cannot write events to {tmp_path}: No space left on device; training continues without"
+        f"cannot write events to {tmp_path}: No space left on device; training continues without them"
     ]
     assert len(read_run(tmp_path).steps) == 12
