@@ -140,9 +140,11 @@ class FailureDetector:
     def close(self, *, restart: bool = False) -> None:
         """Disconnect, because all ranks have finished or, with ``restart``, because one was lost."""
         self._done = True
+        if self._monitor is not None and restart:
+            self._monitor.is_lost = True  # before its thread reads the line below, and reports this rank as lost
         self._write(_LOST if restart else _BYE)
         if self._monitor is not None:
-            self._monitor.close(restart=restart)
+            self._monitor.close()
 
     def _write(self, line: bytes) -> None:
         if self._socket is not None:
@@ -206,7 +208,7 @@ class _Monitor:
         """A rank has announced its exit, so all others will exit too."""
         self.has_said_bye = threading.Event()
         """The ranks have been told so, and will not report the monitor's rank as lost."""
-        self._is_lost = False
+        self.is_lost = False
         """A rank was lost, and all others disconnect to restart."""
         self._is_aborting = False
         """A rank was lost, and the launcher's signals to the others are only the consequence."""
@@ -220,9 +222,8 @@ class _Monitor:
         self._thread = threading.Thread(target=self._run_loop, name="hpcps-monitor", daemon=True)
         self._thread.start()
 
-    def close(self, *, restart: bool) -> None:
+    def close(self) -> None:
         """Stop, because all ranks have finished or restart."""
-        self._is_lost |= restart
         with contextlib.suppress(RuntimeError):  # it has stopped already
             self._loop.call_soon_threadsafe(self._done.set)
         self._thread.join(CONNECT_S)
@@ -241,7 +242,7 @@ class _Monitor:
             self._report_waits(self._hang_detector.poll(self._positions, time.monotonic()))
             self._positions = {}
             self._broadcast(_WHERE)
-        self._broadcast(_LOST if self._is_lost else _BYE)
+        self._broadcast(_LOST if self.is_lost else _BYE)
         server.close()
         while len(asyncio.all_tasks()) > 1:  # each connection has a task; the ranks disconnect by themselves
             for stranger in self._connections.difference(self._writers.values()):
@@ -276,7 +277,7 @@ class _Monitor:
         except OSError:  # the host is unresponsive, so the launcher will not end the job
             launcher_s = _OUTPUT_S
         del self._writers[rank]
-        if self._done.is_set() or self._is_lost:
+        if self._done.is_set() or self.is_lost:
             return
         if line == _BYE:
             if not self._is_ending:
@@ -284,7 +285,7 @@ class _Monitor:
             self._is_ending = True
             self.has_said_bye.set()
         elif self._job.restart is not None and not self._is_ending:
-            self._is_lost = True
+            self.is_lost = True
             self._broadcast(_LOST)
             if line != _LOST:
                 logger.error(_RESTARTING, self._names[rank], self._job.resume_hint())

@@ -185,3 +185,26 @@ def test_an_unknown_client_is_disconnected_when_the_job_ends(
         assert stranger.recv(100) == greeting_of(token)
         assert stranger.recv(1) == b""
     assert not log.records
+
+
+def test_a_monitor_that_reads_its_own_restart_before_it_stops_logs_nothing(log, monkeypatch) -> None:
+    detector = FailureDetector(0, NAMES[:1], hosts=["a"], first=0)
+    monitor = detector._monitor
+    has_read = threading.Event()
+    serve = monitor._serve
+    close = monitor.close
+
+    async def serve_and_tell(*args) -> None:
+        await serve(*args)
+        has_read.set()
+
+    def close_late() -> None:
+        assert has_read.wait(60)
+        close()
+
+    monkeypatch.setattr(monitor, "_serve", serve_and_tell)
+    monkeypatch.setattr(monitor, "close", close_late)
+    hooks = JobHooks(deadline_s=60, heartbeat_timeout_s=5, is_server=True, waits_for=str, resume_hint=str, end=print)
+    detector.join(detector.address, hooks)
+    detector.close(restart=True)
+    assert not log.records
