@@ -52,6 +52,24 @@ class Gradual(torch.optim.SGD):
             param.lerp_(initial - 0.1 * total.add_(param.grad), 0.1)
 
 
+class GradualInAttribute(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self, closure=None):
+        (param,) = self.param_groups[0]["params"]
+        target = vars(self).setdefault("target", param.clone())
+        param.lerp_(target.sub_(param.grad, alpha=0.1), 0.1)
+
+
+class Anchored(torch.optim.SGD):
+    """Decays the parameters toward their initial values, which merges must not change."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        (param,) = self.param_groups[0]["params"]
+        param.grad.add_(param - vars(self).setdefault("anchor", param.clone()), alpha=0.1)
+        super().step()
+
+
 class Clamping(torch.optim.SGD):
     @torch.no_grad()
     def step(self, closure=None):
@@ -107,7 +125,9 @@ both = pytest.mark.parametrize("run", [native, ddp])
 
 @pytest.mark.full(ci=1)
 @both
-@pytest.mark.parametrize(("kind", "period"), [(InAttribute, 8), (InGroup, 2)])
+@pytest.mark.parametrize(
+    ("kind", "period"), [(InAttribute, 8), (InGroup, 2), (GradualInAttribute, 8), (GradualInAttribute, 2)]
+)
 def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
     with pytest.raises(ConfigError, match="undone 8 merges.*--sync-mode sync"):
         run(kind, period)
@@ -119,6 +139,13 @@ def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
 def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(run, kind, rate, momentum):
     expected = run(partial(torch.optim.SGD, lr=rate, momentum=momentum), 8)
     torch.testing.assert_close(run(kind, 8), expected, rtol=0, atol=1e-9)
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("period", [2, 8])
+def test_an_anchor_outside_the_state_gives_the_result_of_weight_decay(period):
+    expected = native(partial(torch.optim.SGD, lr=0.01, momentum=0.9, weight_decay=0.1), period)
+    torch.testing.assert_close(native(partial(Anchored, lr=0.01, momentum=0.9), period), expected, rtol=0, atol=1e-9)
 
 
 class Delegating(DualAveraging):

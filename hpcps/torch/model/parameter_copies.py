@@ -17,8 +17,9 @@ import torch
 from torch.optim import Optimizer
 
 from hpcps.torch.model.optimizer_trial import is_initial_point
+from hpcps.torch.state.undo import walk
 
-__all__ = ["ParameterCopies"]
+__all__ = ["ParameterCopies", "has_hidden_tensors"]
 
 logger = logging.getLogger(__name__)
 
@@ -62,6 +63,13 @@ class ParameterCopies:
                 if is_copy[name]:
                     copies[value.data_ptr()] = value
         return list(copies.values())
+
+
+def has_hidden_tensors(optimizer: Optimizer) -> bool:
+    """Whether an optimizer keeps tensors in its attributes or parameter groups, where a merge cannot update a copy."""
+    visible = {id(each) for each in walk([optimizer.state, [group["params"] for group in optimizer.param_groups]])}
+    tensors = (each for each in walk(vars(optimizer)) if torch.is_tensor(each) and id(each) not in visible)
+    return any(each.numel() > 1 and each.is_floating_point() for each in tensors)
 
 
 def _shaped_state(optimizer: Optimizer, param: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:

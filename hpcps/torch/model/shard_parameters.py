@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -10,7 +11,7 @@ import torch
 from hpcps.core.layout import Piece, Shard
 from hpcps.errors import ConfigError
 from hpcps.torch.model.flat import wire_dtype
-from hpcps.torch.model.parameter_copies import ParameterCopies
+from hpcps.torch.model.parameter_copies import ParameterCopies, has_hidden_tensors
 from hpcps.torch.model.write_watch import WriteWatch
 from hpcps.worker.client import Array
 
@@ -21,6 +22,9 @@ _SAMPLED_VALUES = 16
 _WATCHED_VALUES = 1024
 _MAX_UNDONE = 8
 """Merges of a shard in a row. With few parameters, a step may undo one by chance."""
+_MOMENTUM_STEPS = 24
+"""After this many steps, a momentum of 0.9 no longer makes two merges alike."""
+_MIN_REPEAT_COSINE = 0.5
 
 
 class ShardParameters:
@@ -42,6 +46,8 @@ class ShardParameters:
         self._merges: dict[Piece, tuple[torch.Tensor, torch.Tensor]] = {}
         """Some values before and after each merge that no step has followed."""
         self._num_undone: dict[Piece, int] = {}
+        self._corrections: dict[Piece, deque[torch.Tensor]] = defaultdict(deque)
+        """What the merges of the last ``_MOMENTUM_STEPS`` steps have added to those values."""
 
     def read(self, shard: Shard) -> Array:
         """Return a copy of a shard's values on the host."""
@@ -83,13 +89,14 @@ class ShardParameters:
             self._merges[piece] = before, self._watched(piece)
 
     def check_merges(self, period: int) -> None:
-        """Raise `ConfigError` if the step after each merge returns to the values before it."""
+        """Raise `ConfigError` if the steps after each merge return to the values before it, at once or gradually."""
         max_frac = min(0.5, 0.15 * period)  # a group's own momentum takes back up to 1 / period of a merge in one step
         for piece, (before, merged) in list(self._merges.items()):
             if torch.equal(stepped := self._watched(piece), merged):
                 continue
             del self._merges[piece]
-            is_undone = stepped.dist(before) < max_frac * merged.dist(before)
+            is_repeated = self._is_repeated(piece, merged - before, period)
+            is_undone = is_repeated or stepped.dist(before) < max_frac * merged.dist(before)
             self._num_undone[piece] = self._num_undone.get(piece, 0) + 1 if is_undone else 0
             if self._num_undone[piece] >= _MAX_UNDONE:
                 raise ConfigError(
@@ -119,6 +126,19 @@ class ShardParameters:
         pairs = list(zip(self._sample, self._sampled(), strict=True))
         num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
         return num_changed / max(1, sum(old.numel() for old, _ in pairs))
+
+    def _is_repeated(self, piece: Piece, correction: torch.Tensor, period: int) -> bool:
+        """Whether a merge corrects the same as an earlier one, and an optimizer may have a copy that pulls back.
+
+        Repetition alone is no proof: a high momentum causes it too.
+        """
+        corrections = self._corrections[piece]
+        corrections.append(correction)
+        if (len(corrections) - 1) * period < _MOMENTUM_STEPS:
+            return False
+        earlier = corrections.popleft()
+        is_alike = bool(earlier @ correction > _MIN_REPEAT_COSINE * earlier.norm() * correction.norm())
+        return is_alike and any(map(has_hidden_tensors, self._optimizers()))
 
     def _range(self, piece: Piece) -> torch.Tensor:
         return _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
