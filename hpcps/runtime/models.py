@@ -114,8 +114,7 @@ def _attach(job: Job, steps: Steps) -> None:
     if job.num_workers == 1:
         return
     watch_clipping(steps.assigned.before_clip)
-    if all(model.loss == "auto" for model in steps.models):
-        steps.gradients.losses.start()
+    steps.gradients.losses.start(is_auto=all(model.loss == "auto" for model in steps.models))
     modules = torch.nn.ModuleList([model.module for model in steps.models]).modules()
     if layers := [module for module in modules if isinstance(module, torch.nn.SyncBatchNorm)]:
         norms = SyncBatchNorms(layers, job.loop, steps.gradients)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
+from collections.abc import Callable
 
 from hpcps.worker.current_batch import CurrentBatch, WorkerEpoch
 from hpcps.worker.loss_checks import LossReport, is_misfit
@@ -38,6 +40,8 @@ class LoaderUse:
         self._untrained: list[WorkerEpoch] = []
         """Epochs without a gradient so far."""
         self._was_uneven = False
+        self._sizes: set[int] = set()
+        """All local batch sizes so far."""
         self._held: deque[int] = deque()
         """The sizes of the latest batches: as many as the script has fetched before an epoch's first gradient."""
         self._is_fetching = False
@@ -45,10 +49,25 @@ class LoaderUse:
         self._began_late = False
         """Its first batch had none: the script has skipped it, or prefetches."""
 
-    @property
-    def held_size(self) -> int:
-        """The size of the batch that the script trains on if it prefetches; 0 without a sign of that."""
-        return self._held[0] if len(self._held) > 1 else 0
+    def size_misfit(self, shapes: Callable[[], list[tuple[int, ...]]]) -> float:
+        """Return the logarithm of a loss's batch size over the size that it is weighted by; NaN if that is unknown.
+
+        A script that skips its first batch fetches like one that prefetches. The ``shapes`` of the activations tell
+        them apart, however the loss is reduced. They are read only in steps where that changes the weight.
+        """
+        assignment = self._batch.assignment
+        if assignment is None or self._batch.is_stale:  # all members have weight 1
+            size = next((shape[0] for shape in shapes()), 0) if self._was_uneven else 0
+            return math.log(size) if size and size in self._sizes else math.nan
+        if len(self._held) < 2 or self._batch.micro is not None:
+            return math.nan
+        held = self._held[0]
+        if held == assignment.count:
+            return 0.0
+        dims = {size for shape in shapes() for size in shape[:-1] or shape}  # the last one counts features
+        if assignment.count in dims:
+            return 0.0
+        return math.log(held / assignment.count) if held in dims and held and assignment.count else math.nan
 
     def begin_batch(self, num_members: int) -> None:
         """Record the current batch, which a group of ``num_members`` shares."""
@@ -63,6 +82,7 @@ class LoaderUse:
             self._began_late = assignment.index > 0
         if self._held and not (self._is_fetching and len(self._held) <= assignment.index):
             self._held.popleft()
+        self._sizes.add(assignment.count)
         self._held.append(assignment.count)
         if self._unsaid:
             self.check()
@@ -95,11 +115,13 @@ class LoaderUse:
             accumulates: the gradient has further losses, which the reports do not cover.
         """
         is_wrong = is_misfit([each.misfit for each in reports])
+        is_unchecked = is_wrong is None or accumulates
+        if by_samples and (is_wrong or is_unchecked) and is_misfit([each.size_misfit for each in reports], of_all=True):
+            return True
         if self._batch.assignment is not None:
-            return bool(is_wrong) and is_misfit([each.held_misfit for each in reports], of_all=True) is False
+            return False
         if self._began_late and 0 in self._held:  # the samples of such a batch are fillers, which need weight 0
             return True
-        is_unchecked = is_wrong is None or accumulates
         return by_samples and self._was_uneven and (is_wrong or (is_unchecked and self._began_late))
 
     def check(self) -> None:

@@ -60,14 +60,23 @@ def across_epochs(loader):
     return ahead(itertools.chain(loader, loader))
 
 
-@pytest.mark.full(ci=4)
-@pytest.mark.parametrize("criterion", [mse_loss, classes])
+LOSSES = {
+    "mean": {},
+    "classes": {"criterion": classes},
+    "not inspected": {"loss": "mean"},
+    "unknown": {"criterion": lambda *pair: mse_loss(*pair).abs()},
+    "accumulated": {"loss": "mean", "every": 2},
+}
+
+
+@pytest.mark.full(ci=5)
+@pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("fetch", [*FETCHES.values(), across_epochs], ids=[*FETCHES, "across epochs"])
-def test_the_job_ends_before_its_first_wrong_update(fetch, criterion):
+def test_the_job_ends_before_its_first_wrong_update(fetch, loss):
     found, expected = {}, {}
-    train(None, fetch, criterion=criterion, history=expected)
+    train(None, fetch, history=expected, **LOSSES[loss])
     with pytest.raises(DataError, match=REFUSED):
-        run(partial(train, fetch=fetch, criterion=criterion, history=found))
+        run(partial(train, fetch=fetch, history=found, **LOSSES[loss]))
     assert bool(found) == (fetch is not list)
     torch.testing.assert_close(found, {number: expected[number] for number in found})
 
@@ -81,7 +90,7 @@ def test_the_job_ends_before_its_first_wrong_update(fetch, criterion):
         pytest.param({"batch": 29, "sets_weight": True}, id="a worker without samples"),
     ],
 )
-def test_without_evidence_in_the_loss_the_end_of_the_epoch_shows_it(options):
+def test_a_prefetcher_is_refused_without_a_readable_weight(options):
     with pytest.raises(DataError, match=REFUSED):
         run(partial(train, **options))
 
@@ -101,6 +110,11 @@ def after_a_pass_without_gradients(loader):
     yield DATA[:6]
 
 
+def by_class(outputs, y):
+    """Its last activations have one value per class, and hpcps cannot read how it is reduced."""
+    return (outputs - y).square().mean(0).abs().sum()
+
+
 def filtered(outputs, y):
     is_kept = y[:, 0] < 1
     return classes(outputs[is_kept], y[is_kept])
@@ -115,6 +129,8 @@ def filtered(outputs, y):
         pytest.param({"fetch": skipping, "loss": "mean", "batch": 29}, id="skips, not inspected"),
         pytest.param({"fetch": skipping, "criterion": filtered, "batch": 20}, id="skips and filters"),
         pytest.param({"fetch": after_a_pass_without_gradients, "loss": "mean", "batch": 29}, id="evaluates"),
+        pytest.param({"fetch": skipping, "criterion": by_class, "batch": 7}, id="skips, reduced by class"),
+        pytest.param({"fetch": skipping, "loss": "mean", "every": 2}, id="skips and accumulates"),
         pytest.param({"fetch": peeking}, id="peeks"),
         pytest.param({"fetch": lambda loader: itertools.chain(skipping(loader), [DATA[:6]])}, id="own batch"),
     ],

@@ -17,7 +17,18 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.torch.intercept.autograd import graph_nodes
 
-__all__ = ["Constant", "Edge", "LossTerm", "Node", "TermKind", "input_edges", "operation", "reaches", "read_terms"]
+__all__ = [
+    "Constant",
+    "Edge",
+    "LossTerm",
+    "Node",
+    "TermKind",
+    "activation_shapes",
+    "input_edges",
+    "operation",
+    "reaches",
+    "read_terms",
+]
 
 Constant: TypeAlias = torch.Tensor | float
 """A number in the graph. A tensor may be on a device, and reading it then waits for that device."""
@@ -29,6 +40,7 @@ _MEAN = 1
 _LINEAR = frozenset(
     "Add Alias Clone Expand NanToNum Neg Rsub Squeeze Sub ToCopy Unsqueeze View".split()  # noqa: SIM905
 )
+_VIEWS = _LINEAR | {"T", "Transpose", "Permute"}
 _BY_ROW = frozenset(("NllLoss", "NllLoss2D", "MultiMarginLoss", "MultilabelMarginLoss"))
 """Loss functions that yield one value per row of class scores."""
 _MAX_PARAMETER_NODES = 16
@@ -129,6 +141,19 @@ def reaches(terms: Sequence[LossTerm], params: Sequence[torch.Tensor]) -> bool:
     nodes = graph_nodes(term.node for term in terms)
     # A custom function may hide its parameters, as reentrant checkpointing does.
     return any(hasattr(node, "_forward_cls") or id(getattr(node, "variable", None)) in wanted for node in nodes)
+
+
+def activation_shapes(losses: Sequence[torch.Tensor]) -> list[tuple[int, ...]]:
+    """Return the shapes in the losses' graph, in forward order, without scalars and casts or views of parameters."""
+    nodes = sorted(graph_nodes(each.grad_fn for each in losses if each.grad_fn), key=lambda node: node._sequence_nr())
+    of_parameters = {node for node in nodes if isinstance(getattr(node, "variable", None), torch.nn.Parameter)}
+    shapes = []
+    for node in nodes:
+        if len(node.next_functions) == 1 and node.next_functions[0][0] in of_parameters and operation(node) in _VIEWS:
+            of_parameters.add(node)
+        elif node not in of_parameters:
+            shapes += [tuple(each.shape) for each in node._input_metadata if not each.is_nested_tensor and each.shape]
+    return shapes
 
 
 def _walk(root: LossTerm, *, stops: set[Edge]) -> tuple[list[LossTerm], set[Edge]]:

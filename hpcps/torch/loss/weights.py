@@ -27,7 +27,7 @@ from hpcps.torch.intercept.patches import watch_backward
 from hpcps.torch.loss.audit import LossAudit
 from hpcps.torch.loss.counts import Count, classify, is_clamped
 from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
-from hpcps.torch.loss.graph import reaches, read_terms
+from hpcps.torch.loss.graph import activation_shapes, reaches, read_terms
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.loss_checks import MISFIT_FRAC, WARNINGS, Finding, LossChecks, LossReport
@@ -84,6 +84,9 @@ class LossWeights:
         self._is_coupled = False
         self.is_misweighted = False
         """`LoaderUse.is_misweighted` of the last reduced gradient, or of one that it adds to."""
+        self._size_misfits: list[float] = []
+        """`LoaderUse.size_misfit` of each backward pass of ``_gradient``."""
+        self._next_size_misfit = math.nan
         self._unscaled: torch.Tensor | None = None
         self._handles: list[RemovableHandle] = []
         self._next: _Reading | None = None
@@ -98,11 +101,13 @@ class LossWeights:
         self._has_passed_factor = False
         """The script has called ``backward`` with a scalar other than 1."""
 
-    def start(self, *, only_micro: bool = False) -> None:
+    def start(self, *, only_micro: bool = False, is_auto: bool = True) -> None:
         """Inspect the losses of this thread's backward passes from now on. Call it on all workers or on none.
 
-        A single worker passes ``only_micro``: only its micro-batches need weights.
+        A single worker passes ``only_micro``: only its micro-batches need weights. Without ``is_auto``, a loss only
+        shows which batch it is of.
         """
+        self._checks.is_trusted &= is_auto
         self._is_started = True
         self._only_micro = only_micro
         watch_backward(self.inspect)
@@ -177,6 +182,7 @@ class LossWeights:
             self._handles.pop().remove()
         batch = self.local_batch()
         self._next = None
+        self._next_size_misfit = self._worker.metrics.loader_use.size_misfit(lambda: activation_shapes(losses))
         if not self._inspects(batch):
             return
         try:
@@ -205,6 +211,9 @@ class LossWeights:
         if self._gradient is not self._state.gradient:
             self._gradient = self._state.gradient
             self._last = None
+            self._size_misfits = []
+        self._size_misfits.append(self._next_size_misfit)
+        self._next_size_misfit = math.nan
         if self._inspects(batch):
             if reading is None or reading.batch_id != batch.batch_id:  # e.g. the script has assigned p.grad
                 report = LossReport(kind=LossKind.UNKNOWN, findings=Finding.UNKNOWN)
@@ -219,8 +228,10 @@ class LossWeights:
 
     def facts(self) -> list[float]:
         """Return this member's numbers for the summary, the same count on all members."""
-        last = self._last if self._gradient is self._state.gradient and self._state.gradient.computed else None
-        report = LossReport() if last is None else last.report
+        has_gradient = self._gradient is self._state.gradient and self._state.gradient.computed
+        report = self._last.report if has_gradient and self._last is not None else LossReport()
+        if has_gradient and (known := [*filter(math.isfinite, self._size_misfits)]):
+            report = report._replace(size_misfit=sum(known))
         if self._is_coupled:
             report = report._replace(findings=int(report.findings) | Finding.COUPLED)
         return [*report] if self._is_started else []
@@ -311,8 +322,6 @@ class LossWeights:
         ):
             findings |= Finding.MISFIT
         is_divided = form.kind is LossKind.COUNTED and classify(form.terms[0].term) is Count.DIVISOR
-        held = self._worker.metrics.loader_use.held_size
-        may_be_held = held and all(math.prod(each.term.shape) % held == 0 for each in form.terms)
         report = LossReport(
             kind=form.kind,
             is_weighted=density != 1,
@@ -321,7 +330,6 @@ class LossWeights:
             count_value=counts[0] if is_divided else 0.0,
             num_elems=form.terms[0].num_elems if is_divided else 0.0,
             samples=batch.samples,
-            held_misfit=_misfit(form.terms, counts, held) if may_be_held else math.nan,
         )
         return _Reading(
             report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro

@@ -440,7 +440,8 @@ class Steps:
         if not self._warned_unused:
             logger.warning(
                 "the script computed no gradient for a batch, so this worker has weight 0 in that step. A script that"
-                " prefetches must fetch after optimizer.step(), or its gradients get the weight of the wrong batch"
+                " prefetches must fetch after optimizer.step(), or its gradients get the weight of the wrong batch,"
+                " and a resume skips the batches that it holds"
             )
             self._warned_unused = True
 
