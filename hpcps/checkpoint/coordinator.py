@@ -22,6 +22,7 @@ from hpcps.checkpoint.state_machine import CheckpointStateMachine, SafePoint
 from hpcps.coordinator.position import CheckpointHook, Position
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.layout import Route
+from hpcps.core.units import counted
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.files.hdf5_file import FileInfo
 from hpcps.server.feature import Handlers
@@ -231,7 +232,9 @@ class CheckpointCoordinator(CheckpointHook):
         reader = self.reader
         self.reader = None
         assert reader is not None
-        sys.stderr.write(f"hpcps: resuming from {path}, after {reader.metadata['num_batches']} global batches\n")
+        sys.stderr.write(
+            f"hpcps: resuming from {path}, after {counted(reader.metadata['num_batches'], 'global batch')}\n"
+        )
         for rank, response in zip(
             self._workers, resume_responses(path, reader, num_workers=len(self._workers)), strict=True
         ):

@@ -16,6 +16,7 @@ from hpcps.checkpoint.export import insert_tables, read_states, seeded_tables, t
 from hpcps.checkpoint.export_file import Export, export_id, flatten, read_export, write_tensors
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.sorted_rows import Patch, compare_keyed, compare_matrices, merge_keyed, merge_matrix
+from hpcps.core.units import counted
 from hpcps.errors import StorageError
 
 __all__ = ["apply_increments", "write_increment"]
@@ -49,7 +50,7 @@ def write_increment(path: Path, saved: CheckpointReader, *, since: Sequence[Path
         if (patch := _take_patch(old.state, state, prefix=prefix, folder=path.parent)) is not None:
             arrays = patch.ids, patch.rows, patch.evicted
             state |= {prefix + name: torch.from_numpy(array) for name, array in zip(_PATCH, arrays, strict=True)}
-            text = f"{patch.ids.size} rows changed, {patch.evicted.size} evicted"
+            text = f"{counted(patch.ids.size, 'row')} changed, {patch.evicted.size} evicted"
         lines.append(f"table {prefix.removesuffix('.')!r}: {text}")
     write_tensors(path, state, model_id=model_id, parent=old.id)
     return lines

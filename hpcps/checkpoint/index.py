@@ -16,6 +16,7 @@ from hpcps.checkpoint.reader import tensor_mismatches
 from hpcps.coordinator.position import Position
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Route, TensorSpec
+from hpcps.core.units import counted
 from hpcps.protocol.layout_wire import tensors_from_json, to_json
 from hpcps.protocol.update_rule import RuleSpec
 
@@ -72,8 +73,8 @@ class JobDescription:
 def _optimizer_mismatches(saved: RuleSpec, current: RuleSpec) -> Iterator[str]:
     if saved.kind != current.kind or len(saved.options) != len(current.options):
         yield (
-            f"its optimizer was {saved.kind} with {len(saved.options)} parameter groups, now {current.kind} with"
-            f" {len(current.options)}"
+            f"its optimizer was {saved.kind} with {counted(len(saved.options), 'parameter group')},"
+            f" now {current.kind} with {len(current.options)}"
         )
         return
     old, new = ({name: value for row in spec.flags for name, value in row} for spec in (saved, current))

@@ -20,6 +20,7 @@ from hpcps.checkpoint.export_file import flatten
 from hpcps.checkpoint.hooks import SnapshotHooks
 from hpcps.checkpoint.messages import StartEntry, StartRequest, StartResult
 from hpcps.checkpoint.start_source import state_kind
+from hpcps.core.units import counted
 from hpcps.errors import ConfigError
 from hpcps.protocol.shard_upload import VALUES
 from hpcps.torch.model.shard_parameters import ShardParameters
@@ -169,7 +170,7 @@ class WarmStart:
         lines = [f"starting from {result.path}"]
         tables = zip(self._tables, result.tables, strict=True)
         lines += [f"  loaded table {_name(prefixes)!r}: {note}" for prefixes, note in tables if note]
-        lines.append(f"  loaded {len(self._loaded)} dense tensors, {num_states} with optimizer state")
+        lines.append(f"  loaded {counted(len(self._loaded), 'dense tensor')}, {num_states} with optimizer state")
         lines.append(f"  new: {', '.join(self._describe_new(result)) or 'nothing'}")
         lines.append(f"  left out: {', '.join(result.left_out) or 'nothing'}")
         logger.info("%s", "\n".join(lines))

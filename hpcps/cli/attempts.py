@@ -29,6 +29,7 @@ from hpcps.cli.options import Request
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import LAUNCH_VARIABLE
 from hpcps.core.paths import absolute_path
+from hpcps.core.units import counted
 from hpcps.launch.exit_report import EXIT_WATCH_VARIABLE
 from hpcps.launch.exit_watch import ExitWatch, exit_timeout_s
 from hpcps.launch.host_monitor import HostMonitor
@@ -188,7 +189,8 @@ class _Hosts:
             self._alive = self._monitor.alive()
         self._moved = layout
         _say(
-            f"continuing with {layout.num_workers} workers on {', '.join(dict.fromkeys(filter(None, layout.workers)))}"
+            f"continuing with {counted(layout.num_workers, 'worker')} on"
+            f" {', '.join(dict.fromkeys(filter(None, layout.workers)))}"
         )
         named = layout.renamed(self._monitor.hostnames)
         flags = (

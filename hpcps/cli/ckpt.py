@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from hpcps.core.paths import user_path
-from hpcps.core.units import format_bytes
+from hpcps.core.units import counted, format_bytes
 from hpcps.errors import HpcpsError, StorageError
 
 __all__ = ["main", "make_parser"]
@@ -181,4 +181,4 @@ def _describe(about: dict[str, Any]) -> str:
         about["loaders"], key=lambda loader: (loader[1] > 0, loader[0]), default=(0, 0, 0, 0)
     )
     place = f"in epoch {epoch + 1}, {num_seen} of {num_samples} samples" if num_seen else f"after epoch {epoch}"
-    return f"{about['num_batches']} global batches, {place}"
+    return f"{counted(about['num_batches'], 'global batch')}, {place}"

@@ -92,7 +92,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     else:
         print(report(ranks, findings))
         for place in dict.fromkeys(each.optimizer_on for each in paths):
-            print(f"\nif the optimizer runs on the {place}, a job would choose:")
+            print(f"\nif the optimizer runs on the {place}:")
             print("\n".join(f"  {each}" for each in paths if each.optimizer_on == place))
     return 1 if findings else 0
 

@@ -12,6 +12,7 @@ from hpcps.cli.options import Request
 from hpcps.cli.run import program_words
 from hpcps.core.config import RunConfig
 from hpcps.core.endpoints import host_of
+from hpcps.core.units import counted
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch import environment, mpirun
 from hpcps.launch.allocation import Node, order_warning
@@ -186,20 +187,21 @@ def _num_ranks(request: Request, environ: Mapping[str, str]) -> int:
         raise ConfigError(
             "cannot launch: the number of ranks is not known; pass --worker-num, or -n for all ranks"
             if not num_tasks
-            else f"cannot launch: the Slurm job has {num_tasks} tasks for {config.server_num} servers, need at least"
-            " one more for a worker; raise Slurm's --ntasks, or pass -n"
+            else f"cannot launch: the Slurm job has {counted(num_tasks, 'task')} for"
+            f" {counted(config.server_num, 'server')}, need at least one more for a worker; raise Slurm's --ntasks,"
+            " or pass -n"
         )
     if request.num_ranks == 1:
         return 1
     if num_workers and request.num_ranks != total:
         raise ConfigError(
-            f"cannot launch {request.num_ranks} ranks: worker_num {num_workers} and server_num {config.server_num}"
-            f" make {total}; leave out -n, or correct one of them"
+            f"cannot launch {counted(request.num_ranks, 'rank')}: worker_num {num_workers} and"
+            f" server_num {config.server_num} make {total}; leave out -n, or correct one of them"
         )
     if request.num_ranks <= config.server_num:
         raise ConfigError(
-            f"cannot launch {request.num_ranks} ranks: server_num is {config.server_num}, need at least one rank more"
-            " for a worker; raise -n or lower --server-num"
+            f"cannot launch {counted(request.num_ranks, 'rank')}: server_num is {config.server_num}, need at least"
+            " one rank more for a worker; raise -n or lower --server-num"
         )
     return request.num_ranks
 

@@ -14,6 +14,7 @@ from fnmatch import fnmatchcase
 from hpcps.core.codecs import CODECS, Codec, CodecSpec
 from hpcps.core.config import CompressionConfig
 from hpcps.core.layout import TensorSpec
+from hpcps.core.units import counted
 from hpcps.errors import ConfigError
 
 __all__ = [
@@ -65,7 +66,7 @@ class CodecRules:
             if not any(fnmatchcase(name, pattern) for name in (*others, *(spec.name for spec in tensors))):
                 raise ConfigError(
                     f"cannot use rule {rule!r} of compression.rules: its pattern matches none of"
-                    f" {len(tensors)} trainable parameters; {_nearest(pattern, tensors)}"
+                    f" {counted(len(tensors), 'trainable parameter')}; {_nearest(pattern, tensors)}"
                 )
         return tuple(self._codec_of(spec) for spec in tensors)
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from hpcps.core.config import CompressionConfig
+from hpcps.core.units import format_number
 
 __all__ = ["Candidate", "CodecDecision", "CodecTuner", "ExchangeTime"]
 
@@ -104,8 +105,8 @@ class CodecTuner:
             measured_s: the usual exchange time with the current codec; None: switches are not evaluated.
         """
         times = {each.name: predict(each) for each in candidates}
-        waits = ", ".join(f"{name} {1e3 * each.wait_s:.3g} ms" for name, each in times.items())
-        reason = f"after {1e3 * compute_s:.3g} ms of compute a step would wait: {waits}"
+        waits = ", ".join(f"{name} {format_number(1e3 * each.wait_s)} ms" for name, each in times.items())
+        reason = f"after {format_number(1e3 * compute_s)} ms of compute a step would wait: {waits}"
         previous = self._evaluate_switch(step, measured_s)
         allowed = {
             each.name: each

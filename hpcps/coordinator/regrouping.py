@@ -21,6 +21,7 @@ from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import RunConfig
 from hpcps.core.events import GroupingEvent, GroupingFixedEvent, GroupingKeptEvent, RowsEvent
 from hpcps.core.layout import Group, Grouping
+from hpcps.core.units import counted
 from hpcps.errors import DataError
 from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
 from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
@@ -155,7 +156,9 @@ class Regrouping:
             self._is_formed = True
             self._is_timed = True
             self._is_measured = True
-            self._adopt(GroupingDecision(grouping=grouping, reason=f"as in the checkpoint; {period} local steps"))
+            self._adopt(
+                GroupingDecision(grouping=grouping, reason=f"as in the checkpoint; {counted(period, 'local step')}")
+            )
 
     def enter(self, rank: int, loader: int, epoch: int, *, batches_per_step: int = 1) -> None:
         """Record that a worker requests a batch.
@@ -280,7 +283,7 @@ class Regrouping:
         step_s = max((worker.step_s for worker in (facts or {}).values()), default=0.0)
         if step_s and self.merge_waits.judge(self.grouping, step=num_steps, step_s=step_s):
             period = self.merge_waits.least_period
-            reason = f"{period} local steps, because the groups have waited for the servers' responses"
+            reason = f"{counted(period, 'local step')}, because the groups have waited for the servers' responses"
             self._adopt(GroupingDecision(grouping=dataclasses.replace(self.grouping, period=period), reason=reason))
 
     def _local_groups(self, facts: Facts) -> GroupingDecision:

@@ -13,7 +13,15 @@ from hpcps.core.config import RunConfig
 from hpcps.core.patch_table import PATCHES, Patch, Use
 from hpcps.errors import LaunchError
 
-__all__ = ["is_patched", "leave_out", "loaded_owner", "patch", "unused_patches"]
+__all__ = ["TESTED_VERSIONS", "is_patched", "leave_out", "loaded_owner", "patch", "untested_version", "unused_patches"]
+
+TESTED_VERSIONS = {
+    "torch": "2.13",
+    "accelerate": "1.16",
+    "transformers": "5.27",
+    "lightning": "2.6",
+    "pytorch_lightning": "2.6",
+}
 
 
 @dataclass(slots=True)
@@ -76,6 +84,13 @@ def unused_patches(config: RunConfig) -> Use:
     if not config.wants_local_steps:
         unused |= Use.HYBRID
     return unused
+
+
+def untested_version(name: str) -> str:
+    """Return a warning if the script has imported a version of a library that the patches are not tested with."""
+    tested = TESTED_VERSIONS[name]
+    found = str(getattr(sys.modules.get(name), "__version__", tested))
+    return "" if f"{found}.".startswith(f"{tested}.") else f"hpcps is tested with {name} {tested}, not with {found}"
 
 
 def loaded_owner(row: Patch) -> Any:

@@ -7,7 +7,18 @@ from decimal import Decimal
 
 from hpcps.errors import ConfigError
 
-__all__ = ["GiB", "KiB", "MiB", "format_bit_rate", "format_bytes", "format_seconds", "parse_bytes", "parse_seconds"]
+__all__ = [
+    "GiB",
+    "KiB",
+    "MiB",
+    "counted",
+    "format_bit_rate",
+    "format_bytes",
+    "format_number",
+    "format_seconds",
+    "parse_bytes",
+    "parse_seconds",
+]
 
 KiB = 1024
 MiB = 1024 * KiB
@@ -77,6 +88,16 @@ def parse_seconds(text: str) -> float:
     return total_s
 
 
+def counted(number: int, noun: str) -> str:
+    """Format a count with a regular noun: ``1 batch`` or ``2 batches``."""
+    return f"{number} {noun}" + ("" if number == 1 else "es" if noun.endswith("ch") else "s")
+
+
+def format_number(value: float, digits: int = 3) -> str:
+    """Format a number with a few significant digits and no exponent: ``0.0123`` or ``1,020``."""
+    return format(Decimal(f"{value:.{digits}g}"), ",f")
+
+
 def format_bytes(num_bytes: int) -> str:
     """Format a size in the largest binary unit that gives a number of at least 1."""
     for unit, factor in (("GiB", GiB), ("MiB", MiB), ("KiB", KiB)):
@@ -88,7 +109,7 @@ def format_bytes(num_bytes: int) -> str:
 def format_bit_rate(bytes_per_s: float) -> str:
     """Format a bandwidth in network units: ``94 Mb/s`` or ``25 Gb/s``."""
     megabits = 8e-6 * bytes_per_s
-    return f"{megabits / 1000:.3g} Gb/s" if megabits >= 999.5 else f"{megabits:.3g} Mb/s"
+    return f"{format_number(megabits / 1000)} Gb/s" if megabits >= 999.5 else f"{format_number(megabits)} Mb/s"
 
 
 def format_seconds(duration_s: float) -> str:

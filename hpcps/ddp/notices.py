@@ -4,23 +4,15 @@ from __future__ import annotations
 
 import json
 import logging
-import sys
 
 from hpcps.core.events import ScriptEvent
+from hpcps.core.patching import TESTED_VERSIONS, untested_version
 from hpcps.protocol.control import DecisionReport
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["TESTED_VERSIONS", "Notices"]
 
 logger = logging.getLogger(__name__)
-
-TESTED_VERSIONS = {
-    "torch": "2.13",
-    "accelerate": "1.16",
-    "transformers": "5.27",
-    "lightning": "2.6",
-    "pytorch_lightning": "2.6",
-}
 
 
 class Notices:
@@ -116,13 +108,8 @@ class Notices:
 
     def check_frameworks(self) -> None:
         """Warn about torch and each imported framework if its version is not tested."""
-        for name, tested in TESTED_VERSIONS.items():
-            version = getattr(sys.modules.get(name), "__version__", tested)
-            if str(version).split(".")[:2] != tested.split("."):
-                self.warn(
-                    f"hpcps is tested with {name} {tested}, not with {version}; hpcps compare checks that the gradient"
-                    " agrees with plain DDP"
-                )
+        for text in filter(None, map(untested_version, TESTED_VERSIONS)):
+            self.warn(f"{text}; hpcps compare checks that the gradient agrees with plain DDP")
 
     def close(self) -> None:
         """Run when the script has ended."""

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Sequence
 from typing import Any
 
-from hpcps.core.units import format_bytes, format_seconds
+from hpcps.core.units import counted, format_bytes, format_seconds
 from hpcps.errors import PlanError
 from hpcps.forecast.scenario import Forecast, Scenario, forecast
 
@@ -96,7 +96,7 @@ def as_text(result: dict[str, Any]) -> str:
     if result["int8"] is not None and result["int8"]["is_worth_it"]:
         lines.append(f"int8 compression: {_verdict(result['int8'])}")
     if period := result["modes"][result["recommended"]]["local_steps"]:
-        lines.append(f"the groups merge every {period} local steps")
+        lines.append(f"the groups merge every {counted(period, 'local step')}")
     if result["recommended"] != "sync":
         lines.append("'steps vs sync' (to reach the same loss) was measured on small models; check it on yours")
     return "\n".join([*lines, *result["notes"], "", "to run this job:", result["command"]])

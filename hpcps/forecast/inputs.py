@@ -8,7 +8,7 @@ import itertools
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcps.core.units import format_bytes
+from hpcps.core.units import counted, format_bytes
 from hpcps.forecast.flags import Typed, refusal
 from hpcps.forecast.measured import Measured, read_measured
 from hpcps.forecast.scenario import DDP_BUCKET_BYTES, Scenario
@@ -92,7 +92,9 @@ def _network(typed: Typed, measured: Measured | None, *, num_workers: int) -> Cl
     if len(sizes) == 1:
         sizes = [min(sizes[0], num_workers - at) for at in range(0, num_workers, sizes[0])]
     if sum(sizes) != num_workers:
-        raise refusal("--workers-per-host", f"got {sum(sizes)} workers in all", f"{num_workers}, one per speed")
+        raise refusal(
+            "--workers-per-host", f"got {counted(sum(sizes), 'worker')} in all", f"{num_workers}, one per speed"
+        )
     num_servers = typed.get("--server-num", measured.num_servers if measured else 1)
     servers = tuple(range(num_workers, num_workers + num_servers))
     node_rates = network.rates[: network.num_nodes]
@@ -121,5 +123,7 @@ def _rates(typed: Typed, name: str, known: Sequence[HostRates], num_hosts: int) 
         )
     links: list[float] = typed.get(name, None)
     if len(links) not in (1, num_hosts):
-        raise refusal(name, f"got {len(links)} rates", f"one, or one for each of {num_hosts} hosts")
+        raise refusal(
+            name, f"got {counted(len(links), 'rate')}", f"one, or one for each of {counted(num_hosts, 'host')}"
+        )
     return [HostRates(link_bytes_per_s=GOODPUT_FRAC * each) for each in links] * (num_hosts // len(links))

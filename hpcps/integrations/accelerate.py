@@ -1,4 +1,4 @@
-"""The adapter for accelerate: import ``Accelerator`` from here."""
+"""The adapter for accelerate: import ``Accelerator`` from this module."""
 
 from __future__ import annotations
 

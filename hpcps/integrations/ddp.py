@@ -10,8 +10,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar, cast
 
 import torch
+import torch.distributed as dist
 from torch.utils.data import DataLoader
 
+from hpcps.ddp.loss.gathers import gather_parts
 from hpcps.ddp.micro.own_loop import run_step
 from hpcps.ddp.micro.steps import ddp_of
 from hpcps.ddp.session import Session
@@ -20,6 +22,7 @@ from hpcps.ddp.startup.unchanged import watch_training
 from hpcps.errors import ConfigError
 from hpcps.launch.environment import launcher_hint
 from hpcps.runtime.process import PROCESS
+from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["balance", "gather", "micro_batches", "weighted"]
 
@@ -60,7 +63,7 @@ def balance(loader: _Loader, model: torch.nn.Module) -> _Loader:
     Raises:
         ConfigError: the model is not wrapped in ``DistributedDataParallel``.
     """
-    check_model(model)
+    register_model(model)
     return balance_loader(loader)
 
 
@@ -82,7 +85,7 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
         raise ConfigError(
             f"cannot assign micro-batches for a {type(model).__name__}; write micro_batches(batches, model)"
         )
-    check_model(model)
+    register_model(model)
     found = ddp_of(model)
     if found is None:
         return iter(batches)
@@ -95,14 +98,18 @@ def weighted(loss: torch.Tensor) -> torch.Tensor:
     return loss
 
 
+@uncompiled
 def gather(tensor: torch.Tensor) -> torch.Tensor:
-    """Concatenate a tensor of every worker along the first dimension, which may differ. Collective.
+    """Concatenate a tensor of every worker along the first dimension, the only one that may differ. Collective.
 
-    Use it after backward. The result must not feed the loss.
+    Use it after backward: the result has no gradient, and must not feed the loss. Compiled code gets a graph break.
     """
     tensor = torch.atleast_1d(tensor.detach()).contiguous()  # type: ignore[no-untyped-call]
-    parts = [torch.empty_like(tensor) for _ in range(torch.distributed.get_world_size())]
-    torch.distributed.all_gather(parts, tensor)  # its patch resizes the parts
+    session = any_session()
+    parts = session.gather(tensor, name="gather") if session else None  # it handles only unequal batch sizes
+    if parts is None:
+        lengths = gather_parts(torch.tensor([len(tensor)], device=tensor.device), [1] * dist.get_world_size())
+        parts = gather_parts(tensor, torch.cat(lengths).tolist())
     return torch.cat(parts)
 
 
@@ -122,7 +129,7 @@ def any_session() -> Session | None:
     return cast("Session | None", PROCESS.ddp_session)
 
 
-def check_model(model: torch.nn.Module) -> None:
+def register_model(model: torch.nn.Module) -> None:
     """Watch a model's DDP module; raise `ConfigError` if it has none, and there are several workers."""
     if SESSION is None:
         return

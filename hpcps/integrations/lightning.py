@@ -1,4 +1,4 @@
-"""The adapter for Lightning: pass ``strategy=DDPStrategy()`` from here to the ``Trainer``."""
+"""The adapter for Lightning: pass ``strategy=DDPStrategy()`` from this module to the ``Trainer``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The adapter for transformers: import ``Trainer`` from here, before making ``TrainingArguments``."""
+"""The adapter for transformers: import ``Trainer`` from this module, before making ``TrainingArguments``."""
 
 from __future__ import annotations
 

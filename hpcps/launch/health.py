@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from hpcps.core.units import GiB, MiB, format_bytes
+from hpcps.core.units import GiB, MiB, counted, format_bytes, format_number
 from hpcps.launch.threads import choose_threads
 
 __all__ = ["Finding", "Folder", "RankHealth", "by_host", "find_faults", "format_rate", "num_threads"]
@@ -44,6 +44,11 @@ class Folder:
     fault: str = ""
     lock_fault: str = ""
     is_shared: bool = True
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it passes all checks."""
+        return self.is_shared and not (self.fault or self.lock_fault)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -154,7 +159,7 @@ def num_threads(ranks: Sequence[RankHealth]) -> list[int]:
 
 def format_rate(bytes_per_s: float) -> str:
     """A bandwidth with three significant digits."""
-    return f"{bytes_per_s / 1e9:.3g} GB/s" if bytes_per_s >= 1e9 else f"{bytes_per_s / 1e6:.3g} MB/s"
+    return f"{format_number(bytes_per_s / 1e9)} GB/s" if bytes_per_s >= 999.5e6 else f"{bytes_per_s / 1e6:.3g} MB/s"
 
 
 def _errors(hosts: _Hosts) -> Iterator[Finding]:
@@ -200,12 +205,12 @@ def _cores(hosts: _Hosts) -> Iterator[Finding]:
         cpus = {cpu for rank in ranks for cpu in rank.cpus}
         num_cores = max(rank.num_cores for rank in ranks)
         threads = num_threads(ranks)
-        who = f"{len(ranks)} ranks" if len(ranks) > 1 else "1 rank"
+        who = counted(len(ranks), "rank")
         if len(cores) < num_cores and (len(cores) < len(ranks) or 2 * len(cores) <= num_cores):
             yield Finding(
                 host=host,
                 line="cores",
-                got=f"{who} may run on {len(cores)} of {num_cores} cores",
+                got=f"{who} may run on {len(cores)} of {counted(num_cores, 'core')}",
                 need="need all of them",
                 remedy=_by_launcher(ranks[0], srun="srun --cpu-bind=none", mpirun="mpirun --bind-to none"),
             )
@@ -214,7 +219,7 @@ def _cores(hosts: _Hosts) -> Iterator[Finding]:
             yield Finding(
                 host=host,
                 line="cores",
-                got=f"{who} with {sum(threads)} threads on {len(cpus)} {'CPUs' if len(cpus) > 1 else 'CPU'}",
+                got=f"{who} with {counted(sum(threads), 'thread')} on {counted(len(cpus), 'CPU')}",
                 need="limit one thread per CPU",
                 remedy=f"export OMP_NUM_THREADS={len(cpus) // len(ranks)}"
                 if len(cpus) >= len(ranks)
@@ -234,7 +239,7 @@ def _memory(hosts: _Hosts) -> Iterator[Finding]:
             yield Finding(
                 host=host,
                 line="memory",
-                got=f"{format_bytes(free_bytes)} free for {len(ranks)} ranks",
+                got=f"{format_bytes(free_bytes)} free for {counted(len(ranks), 'rank')}",
                 need=f"need {format_bytes(need_bytes)}",
                 remedy=_by_launcher(
                     ranks[0], srun="sbatch --mem=0, or --ntasks-per-node for fewer ranks", mpirun="fewer ranks there"
@@ -331,22 +336,20 @@ def _interfaces(hosts: _Hosts) -> Iterator[Finding]:
 
 def _folders(hosts: _Hosts) -> Iterator[Finding]:
     for host, ranks in hosts.items():
-        for folder in ranks[0].folders:
+        for folder in (each for each in ranks[0].folders if not each.is_usable):
             flag = folder.flag.partition(",")[0]
             if not folder.is_shared:
-                got = f"{folder.path} is not the directory that rank 0 sees"
+                got = f"this host does not see the files that rank 0 writes in {folder.path}"
                 need = "need a shared directory"
                 remedy = f"{flag}=DIR on a file system that all hosts share"
             elif folder.fault:
                 got = f"cannot write to {folder.path}: {folder.fault}"
                 need = "need a writable directory"
                 remedy = f"{flag}=DIR elsewhere, or chmod u+w {shlex.quote(folder.path)}"
-            elif folder.lock_fault:
+            else:
                 got = f"cannot lock files in {folder.path}: {folder.lock_fault}"
                 need = "need locks for HDF5"
                 remedy = "export HDF5_USE_FILE_LOCKING=FALSE"
-            else:
-                continue
             yield Finding(host=host, line=folder.flag, got=got, need=need, remedy=remedy)
 
 
@@ -363,7 +366,7 @@ def _gpus(hosts: _Hosts, num_servers: int) -> Iterator[Finding]:
         num_gpus = max(len(seen), *(rank.num_gpus for rank in ranks))
         num_extra = len(ranks) - blind - len(seen)
         if blind and num_gpus:
-            got = f"{blind} of {len(ranks)} ranks see none of {num_gpus} GPUs"
+            got = f"{blind} of {counted(len(ranks), 'rank')} can see none of {counted(num_gpus, 'GPU')}"
             need = "need one per rank"
         elif num_extra > num_servers or (num_extra > 0 and len(seen) < num_gpus):
             got = f"{len(ranks)} ranks share {len(seen)} of {num_gpus} GPUs"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from hpcps.core.units import format_bytes, format_seconds
+from hpcps.core.units import counted, format_bytes, format_seconds
 from hpcps.launch.health import Finding, RankHealth, by_host, format_rate, num_threads
 
 __all__ = ["fold_names", "report"]
@@ -22,10 +22,10 @@ def report(ranks: _Ranks, findings: Sequence[Finding]) -> str:
     for host, here in hosts.items():
         wrong = tuple((each.line, each.remedy) for each in findings if each.host == host)
         groups.setdefault((not wrong, wrong, tuple(_text_rows(here).items())), []).append(host)
-    size = f"{_count(len(ranks), 'rank')} on {_count(len(hosts), 'host')}"
+    size = f"{counted(len(ranks), 'rank')} on {counted(len(hosts), 'host')}"
     failed = dict.fromkeys(each.host for each in findings)
     lines = [
-        f"FAIL: {_count(len({(each.line, each.remedy) for each in findings}), 'problem')} on"
+        f"FAIL: {counted(len({(each.line, each.remedy) for each in findings}), 'problem')} on"
         f" {fold_names(failed)} ({size})"
         if findings
         else f"OK: {size}"
@@ -92,17 +92,13 @@ def _text_rows(ranks: _Ranks) -> dict[str, str]:
         "MPI": mpi + by,
         "network": f"{first.interface} of {speed / 1000:g} Gb/s, measured" if speed else first.interface,
         "GPUs": f"{num_seen} x {'; '.join(kinds)}" if num_seen else "none",
-        "cores": f"{num_cores} for {_count(len(ranks), 'rank')}, {_count(min(num_threads(ranks)), 'thread')} each",
+        "cores": f"{num_cores} for {counted(len(ranks), 'rank')}, {counted(min(num_threads(ranks)), 'thread')} each",
         "memory": "",
         "/dev/shm": "",
         "clock": "",
         "kernels": first.kernels,
-        **{folder.flag: folder.path for folder in first.folders},
+        **{each.flag: f"OK, can write under {each.path}" if each.is_usable else "" for each in first.folders},
     }
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
 
 
 _NUMERIC_ROWS: Mapping[str, tuple[Callable[[_Ranks], float], Callable[[float], str], str]] = {

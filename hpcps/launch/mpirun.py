@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from hpcps.core.endpoints import host_of
+from hpcps.core.units import counted
 from hpcps.errors import LaunchError
 from hpcps.launch.environment import in_slurm_step, is_cray_mpich, is_installed, mpi_family, output_of
 from hpcps.launch.slurm import Component, components
@@ -263,7 +264,7 @@ def build_command(
         if fault_tolerant:
             flags.insert(0, (("--with-ft", "ulfm"), "the other ranks continue when one dies"))
         if exceed:
-            flags.insert(0, (("--oversubscribe",), f"{num_ranks} ranks on {num_cores} cores"))
+            flags.insert(0, (("--oversubscribe",), f"{counted(num_ranks, 'rank')} on {counted(num_cores, 'core')}"))
         elif overcommits:
             flags.insert(0, (("--oversubscribe",), _SHARED_TASKS))
     if follows_loss and parts and launcher.kind != "srun":  # for the srun that starts the launcher's daemons

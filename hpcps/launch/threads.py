@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from hpcps.core.units import counted
+
 __all__ = ["ThreadCount", "binding_warning", "choose_threads", "given_threads"]
 
 
@@ -42,7 +44,7 @@ def choose_threads(
     mine = set(cpus)
     num_ranks = 1 + sum(not mine.isdisjoint(each) for each in others)
     sharing = "not shared" if num_ranks == 1 else f"shared by {num_ranks} ranks"
-    return ThreadCount(number=max(1, num_cores // num_ranks), reason=f"{num_cores} cores, {sharing}")
+    return ThreadCount(number=max(1, num_cores // num_ranks), reason=f"{counted(num_cores, 'core')}, {sharing}")
 
 
 def binding_warning(environ: Mapping[str, str], *, ranks: Sequence[Sequence[int]], num_cpus: int) -> str:

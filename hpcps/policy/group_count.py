@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 
 from hpcps.core.config import StalenessConfig
 from hpcps.core.layout import Group, Grouping
-from hpcps.core.units import format_seconds
+from hpcps.core.units import counted, format_seconds
 from hpcps.policy.cost_model import ClusterFacts, CostModel, Ranks, WorkerFacts
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.local_steps import AUTO_PERIODS
@@ -132,7 +132,7 @@ class ChooseLocalGroups:
             period = present.period
         chosen = found[groups, period]
         whole = model.predict(together)
-        how = f"{period} local steps" if period else "one group"
+        how = f"{counted(period, 'local step')}" if period else "one group"
         if model.is_timed:
             how += f"; predicted {format_seconds(chosen.seconds)} per global batch"
         if model.is_timed and period:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from hpcps.core.events.ranks import PATH_NAMES
+
 __all__ = ["choose_path"]
 
 MARGIN_FRAC = 0.05
@@ -19,7 +21,9 @@ def choose_path(rates: dict[str, float], *, blocked_frac: float = 0.0) -> tuple[
     """
     (preferred, own), (other, theirs) = rates.items()
     if theirs > (1 + MARGIN_FRAC) * own:
-        return other, f"{theirs / own - 1:.0%} faster"
+        return other, f"{theirs / own - 1:.0%} faster than {PATH_NAMES[preferred]}"
     if blocked_frac > MAX_BLOCKED_FRAC:
-        return other, f"{preferred} blocks the progress thread for {min(1.0, blocked_frac):.0%} of the time"
-    return preferred, "faster" if own >= theirs else f"within {MARGIN_FRAC:.0%} of {other}"
+        return other, f"the progress thread blocks in {PATH_NAMES[preferred]} {min(1.0, blocked_frac):.0%} of the time"
+    return preferred, ("faster than " if own >= theirs else f"at most {MARGIN_FRAC:.0%} slower than ") + PATH_NAMES[
+        other
+    ]

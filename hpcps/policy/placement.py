@@ -9,6 +9,7 @@ from dataclasses import KW_ONLY, dataclass
 from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.endpoints import host_of, match_name
 from hpcps.core.layout import Roles
+from hpcps.core.units import counted
 from hpcps.errors import ConfigError, LaunchError
 
 __all__ = ["PlaceRoles", "RolesDecision", "spread_devices"]
@@ -73,7 +74,11 @@ class PlaceRoles:
         """
         if cluster.world_size == 1:
             asks_for_more = self.server_num > 1 or self.worker_num > 1
-            asked = f" (requested: {self.server_num} servers, {self.worker_num} workers)" if asks_for_more else ""
+            asked = (
+                f" (requested: {counted(self.server_num, 'server')}, {counted(self.worker_num, 'worker')})"
+                if asks_for_more
+                else ""
+            )
             return RolesDecision(
                 roles=Roles(servers=(0,), workers=(0,)), reason=f"one rank: server and worker in one process{asked}"
             )
@@ -105,14 +110,15 @@ class PlaceRoles:
     def _check_sum(self, world_size: int) -> None:
         if self.worker_num == 0 and world_size <= self.server_num:
             raise LaunchError(
-                f"cannot place roles: got {world_size} ranks for {self.server_num} servers, need at least 1 more"
-                f" to train; start {self.server_num + 1} ranks or more, or lower --server-num"
+                f"cannot place roles: got {counted(world_size, 'rank')} for {counted(self.server_num, 'server')},"
+                f" need at least 1 more to train; start {self.server_num + 1} ranks or more, or lower --server-num"
             )
         need = self.server_num + self.worker_num
         if self.worker_num > 0 and world_size != need:
             raise LaunchError(
-                f"cannot place roles: got {world_size} ranks, need {self.worker_num} workers + {self.server_num}"
-                f" servers = {need}; start {need} ranks or change --worker-num or --server-num"
+                f"cannot place roles: got {world_size} ranks, need {counted(self.worker_num, 'worker')} +"
+                f" {counted(self.server_num, 'server')} = {need}; start {need} ranks or change --worker-num"
+                " or --server-num"
             )
 
     def _by_endpoints(self, cluster: Cluster) -> list[int]:

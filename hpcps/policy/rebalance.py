@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from hpcps.core.config import RoutingConfig
-from hpcps.core.units import format_bytes, format_seconds
+from hpcps.core.units import counted, format_bytes, format_seconds
 from hpcps.policy.routing import HELD_COPIES
 
 __all__ = ["Rebalance", "RebalanceDecision", "RoutingFacts", "ServerSpeed", "ShardMove", "ShardLoad"]
@@ -276,7 +276,7 @@ class Rebalance:
         best = earned.index(max(earned))
         summary = (
             f"server {source} takes {format_seconds(before_s)} of a step of {format_seconds(facts.step_s)};"
-            f" moving {best + 1} shards would save {gains[best] / before_s:.0%} of that"
+            f" moving {counted(best + 1, 'shard')} would save {gains[best] / before_s:.0%} of that"
         )
         if gains[best] < self._config.min_gain_frac * before_s:
             return RebalanceDecision(moves=(), reason=f"{summary}, need {self._config.min_gain_frac:.0%}")

@@ -26,6 +26,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.host_memory import free_memory, frozen_heap
 from hpcps.core.layout import Roles
+from hpcps.core.patching import untested_version
 from hpcps.launch.layout import Layout
 from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalReceiver
 from hpcps.launch.slurm import seconds_left
@@ -207,6 +208,8 @@ def _register(process: ProcessState, job: Job) -> Job:
         job.loop.client.measures_memory = job.device != "cpu"
     else:
         job.loop.metrics.watch_memory(memory_meter(job.device), oom_counter(job.device))
+        if job.is_first and (text := untested_version("torch")):
+            logger.warning("%s; if training fails or its results look wrong, install the tested version", text)
     job.loop.metrics.watch_compiler(count_graphs)
     warn_of_missing_kernels()
     return job

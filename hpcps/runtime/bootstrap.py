@@ -28,6 +28,7 @@ from hpcps.core.emulation import Emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.layout import Roles
 from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, given, nested_layer, resolve
+from hpcps.core.units import counted
 from hpcps.errors import LaunchError
 from hpcps.launch.descriptors import descriptors_needed, limit_problem, raise_limit
 from hpcps.launch.environment import (
@@ -403,6 +404,6 @@ def _too_few_ranks(config: RunConfig, hint: LauncherHint | None) -> LaunchError:
     how = "hpcps launch" if hint is None else f"{hint.launcher.split()[0]} -n {need} hpcps run"
     return LaunchError(
         f"cannot train with {config.worker_num} workers: this is one process, need {need}"
-        f" ({config.worker_num} workers, {config.server_num} servers); write {how} --worker-num {config.worker_num}"
-        f" --server-num {config.server_num} ..."
+        f" ({counted(config.worker_num, 'worker')}, {counted(config.server_num, 'server')}); write {how}"
+        f" --worker-num {config.worker_num} --server-num {config.server_num} ..."
     )

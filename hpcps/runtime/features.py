@@ -12,7 +12,9 @@ import torch
 
 from hpcps.checkpoint.feature import CheckpointFeature
 from hpcps.checkpoint.script_state import ScriptState
+from hpcps.core.events import ScriptEvent
 from hpcps.core.layout import TensorSpec
+from hpcps.embedding.convert.model import SUMMARIES
 from hpcps.embedding.feature import EmbeddingFeature
 from hpcps.embedding.modules import ServerTable
 from hpcps.embedding.specs import adopt_weights, find_tables, note_job
@@ -69,5 +71,7 @@ class StepFeatures:
         steps.gradients.hooks.append(tables.gradients)
         for model in steps.models:
             note_job(model.module, tables)
+            for text in filter(None, (SUMMARIES.pop(each, "") for each in model.module.modules())):
+                self._job.loop.client.report(ScriptEvent(text=text))
         tables.load()
         self._job.checkpoints.state = state

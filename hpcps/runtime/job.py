@@ -149,7 +149,7 @@ class Job:
         if count and metrics.epoch >= self.loop.num_epochs:
             self.checkpoints.new_data.skip_epochs(are_last=metrics.epoch == self.loop.num_epochs)
         if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
-            text = f"all {count} epochs are already complete; increase the count, or use another checkpoint directory"
+            text = f"job.epochs({count}) is already complete; increase the count, or use another checkpoint directory"
             sys.stderr.write(f"hpcps: {text}\n")
         try:
             for number in range(max(first, metrics.epoch), self.loop.num_epochs):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcps.core.units import format_seconds
+from hpcps.core.units import counted, format_seconds
 from hpcps.errors import DataError
 from hpcps.telemetry.findings import Diagnosis, WorkerTimes
 from hpcps.telemetry.reader import RunEvents
@@ -73,10 +73,10 @@ def estimated_gain(run: RunEvents, diagnosis: Diagnosis) -> str:
     size = statistics.fmean(worker.num_samples for worker in workers)
     step_s = max(_compute_s(run, worker, size) for worker in workers) + min(worker.idle_s for worker in workers)
     equal_per_s = size * len(workers) / step_s
+    how = "run hpcps compare" if run.runs[0].config.ddp else "pass a second run made with --heterogeneous off"
     return (
         f"{diagnosis.samples_per_s / equal_per_s:.2f} times, estimated from the workers' speeds"
-        f" ({diagnosis.samples_per_s:,.0f} versus {equal_per_s:,.0f} samples/s); to measure the gain, pass a second"
-        " run made with --heterogeneous off"
+        f" ({diagnosis.samples_per_s:,.0f} versus {equal_per_s:,.0f} samples/s); to measure the gain, {how}"
     )
 
 
@@ -122,8 +122,8 @@ def _measure(run: RunEvents) -> tuple[float, str]:
     num_steps = min(map(len, by_rank.values()), default=0)
     if num_steps < _MIN_STEPS:
         raise DataError(
-            f"cannot compare: the script made {num_steps} steps, need at least {_MIN_STEPS}; keep the script from"
-            " resuming the first run's checkpoints, let it train for longer, or raise --batches"
+            f"cannot compare: the script made {counted(num_steps, 'step')}, need at least {_MIN_STEPS}; keep the"
+            " script from resuming the first run's checkpoints, let it train for longer, or raise --batches"
         )
     late = [steps[-max(2, int(len(steps) * _MEASURED_FRAC)) :] for steps in by_rank.values()]
     late = [steps[steps["num_samples"] > 0] if steps["num_samples"].any() else steps for steps in late]

@@ -26,7 +26,7 @@ import numpy.typing as npt
 
 from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event, GroupingEvent, RunEvent, ScriptEvent, SharesEvent
-from hpcps.core.units import format_seconds
+from hpcps.core.units import counted, format_seconds
 from hpcps.telemetry.exchange_causes import ExchangeCauses
 from hpcps.telemetry.findings import STEP_FIELDS, Diagnosis, Finding, GroupTimes, WorkerTimes, at_common_pace
 
@@ -96,13 +96,14 @@ class Evidence:
         s_star = (self._capacity and self._capacity.s_star) or statistics.fmean(speeds) / min(speeds)
         members = [(group, each) for group in groups for each in group.workers]
         uneven = sum(each.speed * (group.compute_s - each.compute_s) / each.step_s for group, each in members)
-        between = sum(each.speed * group.exchange_s / each.step_s for group, each in members)
+        between = sum(each.speed * group.exchange_s / each.step_s for group, each in members) / possible
         waiting = (
             self._kept_equal(workers, uneven / possible)
             or _memory(self._capacity, uneven / possible)
             or self._straggler(groups, uneven / possible, s_star=s_star)
         )
-        findings = [waiting, self._exchange.describe(groups, between / possible), *self._throttled(workers)]
+        exchange = [*self._exchange.lookups(groups, between)] or [self._exchange.describe(groups, between)]
+        findings = [waiting, *exchange, *self._throttled(workers)]
         findings = [each for each in findings if each.lost_frac >= REPORTED_FRAC or each.kind == "even"]
         findings.sort(key=lambda each: -each.lost_frac)
         is_unadapted = waiting.kind == "slowest" and _has_equal_sizes(workers)
@@ -184,6 +185,11 @@ class Evidence:
         common = max(1.0, min(self._slowdowns.get(worker.rank, 1.0) for worker in workers))
         ratios = {worker.rank: self._slowdowns.get(worker.rank, 1.0) / common for worker in workers}
         before = sum(worker.speed * max(1.0, ratios[worker.rank]) for worker in workers)
+        remedy = "check its temperature, its clock rate and other processes on its host"
+        if self._config.emulate.trace or not all(each.is_server for each in self._config.emulate.parsed_script()):
+            remedy = "this run emulates changes of speed"
+        elif self._config.emulate.speeds:
+            remedy = "its device is emulated, so check other processes on its host, or raise --emulate-sample-s"
         for worker in (each for each in workers if ratios[each.rank] > 1):
             ratio = ratios[worker.rank]
             lost_frac = worker.speed * (ratio - 1.0) / before
@@ -191,9 +197,9 @@ class Evidence:
             yield Finding(
                 kind="throttled",
                 lost_frac=lost_frac,
-                brief=f"{lost_frac:.0%} lost to throttled rank {worker.rank}",
-                text=f"rank {worker.rank} is throttled: it takes {ratio:.1f} times as long since {since} into the run",
-                remedy="check its temperature, its clock rate and other processes on its host",
+                brief=f"{lost_frac:.0%} lost to a slowdown of rank {worker.rank}",
+                text=f"rank {worker.rank} slowed down: it takes {ratio:.1f} times as long since {since} into the run",
+                remedy=remedy,
             )
 
 
@@ -208,13 +214,13 @@ def _memory(capacity: CapacityEvent | None, lost_frac: float) -> Finding | None:
         return None
     rank = capacity.memory_bound[0]
     num_ranks = len(capacity.memory_bound)
-    cap = capacity.caps[capacity.workers.index(rank)]
+    cap = counted(capacity.caps[capacity.workers.index(rank)], "sample")
     others = f" ({num_ranks} ranks are limited)" if num_ranks > 1 else ""
     return Finding(
         kind="memory",
         lost_frac=lost_frac,
         brief=f"{lost_frac:.0%} lost to the memory limit of rank {rank}",
-        text=f"{lost_frac:.0%} of the throughput is lost because memory limits rank {rank} to {cap} samples{others}",
+        text=f"{lost_frac:.0%} of the throughput is lost because memory limits rank {rank} to {cap}{others}",
         remedy=f"micro-batches give up to {capacity.memory_gain:.2f} times the throughput: pass micro_batch= to"
         " DistributedLoader, or accumulate gradients over smaller batches in a DDP script",
     )

@@ -4,19 +4,11 @@ from __future__ import annotations
 
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from hpcps.core.config import RunConfig
-from hpcps.core.events import (
-    Event,
-    ExchangeEvent,
-    LinksEvent,
-    LoadEvent,
-    NetworkEvent,
-    OptimizerEvent,
-    RunEvent,
-)
+from hpcps.core.events import Event, ExchangeEvent, LinksEvent, LoadEvent, NetworkEvent, OptimizerEvent, RunEvent
 from hpcps.core.units import format_bit_rate, format_seconds
 from hpcps.telemetry.findings import Finding, GroupTimes
 
@@ -87,15 +79,14 @@ class ExchangeCauses:
     def describe(self, groups: Sequence[GroupTimes], lost_frac: float) -> Finding:
         """Describe the throughput lost to communication: a busy server, a slow link, or too little compute."""
         worst = max(groups, key=lambda group: group.exchange_s)
-        cause = self._lookups(worst)
-        if cause is None and not self._network.hosts and worst.workers[0].rank == 0:
+        if not self._network.hosts and worst.workers[0].rank == 0:
             brief = f"the optimizer takes {lost_frac:.0%}"
             text = f"{brief} of a step; a single process has no communication"
             return Finding(kind="optimizer", lost_frac=lost_frac, brief=brief, text=text)
         if self.optimizer_on == "workers" and len(groups) == 1:
-            cause = cause or self._two_hops(worst)
+            cause = self._two_hops(worst)
         else:
-            cause = cause or self._server(worst, len(groups)) or self._link(worst, len(groups))
+            cause = self._server(worst, len(groups)) or self._link(worst, len(groups))
         brief = f"{lost_frac:.0%} lost to"
         waits = f"{lost_frac:.0%} of the throughput is lost waiting for"
         if cause is not None:
@@ -104,9 +95,7 @@ class ExchangeCauses:
             is_link = cause.kind in ("link", "links", "groups")
             remedy = cause.remedy + (self._local_steps(len(groups)) if is_link else "")
             return Finding(kind=cause.kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
-        compute = format_seconds(worst.compute_s)
-        exchange = format_seconds(worst.exchange_s)
-        took = f"a step computes for {compute} and communicates for {exchange}"
+        compute, exchange = map(format_seconds, (worst.compute_s, worst.exchange_s))
         kind = "exchange"
         text = f"{waits} communication"
         may_overlap = not (self._config.overlap or self._config.ddp or self._config.wants_local_steps)
@@ -122,9 +111,9 @@ class ExchangeCauses:
                 remedy = "use fewer workers or a larger global batch"
         if len(set(self._network.hosts)) > 1:  # a DDP script's own all-reduce has no plan that names a link
             remedy += self._local_steps(len(groups))
-        brief = f"{brief} communication"
-        text = f"{text}: {took}"
-        return Finding(kind=kind, lost_frac=lost_frac, brief=brief, text=text, remedy=remedy)
+        who = "the slowest worker" if len(worst.workers) > 1 else f"rank {worst.workers[0].rank}"
+        text = f"{text}: in a step, {who} computes for {compute} and communicates for {exchange}"
+        return Finding(kind=kind, lost_frac=lost_frac, brief=f"{brief} communication", text=text, remedy=remedy)
 
     def _local_steps(self, num_groups: int) -> str:
         """Continue a remedy for a slow link, unless the job has ruled out local steps or already chooses them."""
@@ -132,20 +121,27 @@ class ExchangeCauses:
             return f", or {_LOCAL_STEPS}"
         return ", or raise --local-steps" if num_groups > 1 and self.optimizer_on == "workers" else ""
 
-    def _lookups(self, group: GroupTimes) -> _Cause | None:
-        """Name the lookups in embedding tables if they take at least half of the exchange."""
-        wait_s = statistics.median(worker.rows_wait_s for worker in group.workers)
-        if not wait_s or wait_s < group.exchange_s / 2:
-            return None
+    def lookups(self, groups: Sequence[GroupTimes], lost_frac: float) -> Iterator[Finding]:
+        """Split the loss to communication into embedding lookups and the rest, if lookups are at least half of it."""
+        members = [(each, min(each.rows_wait_s, group.exchange_s)) for group in groups for each in group.workers]
+        possible = sum(each.speed for each, _ in members)
+        frac = sum(each.speed * wait_s / each.step_s for each, wait_s in members) / possible
+        if not frac or frac < lost_frac / 2:
+            return
+        step_s = possible / sum(each.speed / each.step_s for each, _ in members)
         busy = max(self.busy_frac().values(), default=0.0)
-        evidence = f": {format_seconds(wait_s)} per step"
         remedy = "prefetch rows with DistributedLoader(rows=...), or raise the global batch"
         if busy >= BUSY_FRAC:
-            evidence += f", and a server is busy {busy:.0%} of the time"
-            remedy = "add a server with --server-num"
+            remedy = f"add a server with --server-num, because one is busy {busy:.0%} of the time"
         elif len(set(self._network.hosts)) > 1:
             remedy = "prefetch with DistributedLoader(rows=...), use --compression, or add a server host"
-        return _Cause(kind="lookups", what="embedding lookups", evidence=evidence, remedy=remedy)
+        for kind, what, part, fix in (
+            ("lookups", "embedding lookups", frac, remedy),
+            ("exchange", "gradient sums and updates", lost_frac - frac, "raise the global batch"),
+        ):
+            took = f"{format_seconds(part * step_s)} of a step of {format_seconds(step_s)}"
+            text = f"{part:.0%} of the throughput is lost waiting for {what}: {took}"
+            yield Finding(kind=kind, lost_frac=part, brief=f"{part:.0%} lost to {what}", text=text, remedy=fix)
 
     def _server(self, group: GroupTimes, num_groups: int) -> _Cause | None:
         """Name a server that is busy for most of the exchange."""

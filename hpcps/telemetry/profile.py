@@ -11,7 +11,7 @@ import msgspec
 
 from hpcps.core.cluster import HostLink
 from hpcps.core.paths import user_path
-from hpcps.core.units import format_bit_rate, format_bytes, format_seconds
+from hpcps.core.units import counted, format_bit_rate, format_bytes, format_number, format_seconds
 from hpcps.errors import ConfigError, DataError
 from hpcps.telemetry.reader import RunEvents
 
@@ -97,7 +97,7 @@ def _row(rank: RankProfile) -> tuple[str, ...]:
     speed = rank.speed
     cells = ("server", "", "", "")
     if speed is not None:
-        sample = f"({1e3 * speed.per_sample_s:.3g} ± {1e3 * speed.per_sample_error_s:.1g})"
+        sample = f"({format_number(1e3 * speed.per_sample_s)} ± {format_number(1e3 * speed.per_sample_error_s, 1)})"
         cells = (
             f"{speed.samples_per_s:,.{0 if speed.samples_per_s >= 100 else 2}f} ± {speed.error_frac:.1%}",
             str(speed.share),
@@ -124,12 +124,12 @@ def make_profile(run: RunEvents) -> Profile:
     ends = {end.rank: end for end in run.ends}
     if len(ends) < first.world_size:
         raise DataError(
-            f"cannot make a profile of {str(run.folder)!r}: got complete events of {len(ends)} ranks, need"
+            f"cannot make a profile of {str(run.folder)!r}: got complete events of {counted(len(ends), 'rank')}, need"
             f" {first.world_size}; choose an --out that all hosts share"
         )
     if not (run.capacities and run.shares):
         raise DataError(
-            f"cannot make a profile: speeds were not known after {run.steps.step.max(initial=0)} steps, need"
+            f"cannot make a profile: speeds were not known after {counted(run.steps.step.max(initial=0), 'step')}, need"
             f" {first.config.capacity.settle_steps} batches with samples for every worker; give the script more"
             " epochs, or a larger global batch"
         )

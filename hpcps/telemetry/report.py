@@ -19,13 +19,6 @@ MAX_DECISIONS = 25
 """The HTML report lists this many of the latest decisions of each type."""
 MAX_ROWS = 16
 """Maximum number of workers in the text report."""
-_PATH_USES = {
-    ("reduction", "workers"): "how workers sum their gradients",
-    ("transport", "workers"): "how gradients travel between ranks",
-    ("reduction", "servers"): "how a sync group sums its gradients before a push",
-    ("transport", "servers"): "how pushes reach the servers",
-}
-"""By `PathEvent.what` and `PathEvent.optimizer_on`."""
 
 _STYLE = """
 body{font:16px/1.5 system-ui,sans-serif;color:#16202a;background:#fff;max-width:1080px;margin:2.5rem auto;
@@ -103,7 +96,7 @@ def _numbers(judged: DiagnosedRun) -> dict[str, str]:
     if rows_per_s := per_s("num_rows"):
         numbers["rows/s"] = f"{rows_per_s:,.0f}"
         numbers["row cache hit rate"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
-        numbers["waiting for rows"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
+        numbers["waiting for rows over the whole run"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
     return numbers
 
 
@@ -115,17 +108,15 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
         lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.diagnosis.findings))]
         lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
-        lines += map(str, judged.run.optimizers[-1:])
-        lines += map(str, judged.run.groupings[-1:])
-        lines += (f"{_PATH_USES.get(use, path.what)}: {path.method} ({path.evidence})" for use, path in paths.items())
+        lines += map(str, (*judged.run.optimizers[-1:], *judged.run.groupings[-1:], *paths.values()))
         lines += _checks(judged, runs)
-        lines.append(f"{'rank':>6} {'samples':>8} {'compute':>10} {'wait':>10} {'step':>10}")
+        lines.append(f"{'rank':>6} {'samples/step':>13} {'compute':>10} {'wait':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]
         for worker in workers if len(workers) <= MAX_ROWS else longest:
             times = " ".join(
                 f"{format_seconds(seconds):>10}" for seconds in (worker.compute_s, worker.idle_s, worker.step_s)
             )
-            lines.append(f"{worker.rank:>6} {worker.num_samples:>8.0f} {times}")
+            lines.append(f"{worker.rank:>6} {worker.num_samples:>13.0f} {times}")
         if len(workers) > MAX_ROWS:
             lines.append(f"and {len(workers) - MAX_ROWS} more with shorter compute times")
         parts.append("\n".join(lines))

@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.config import CapacityConfig, RunConfig
+from hpcps.core.units import counted
 from hpcps.errors import ConfigError, DataError
 from hpcps.telemetry.diagnosis import SETTLE_STEPS, STEP_FIELDS, Diagnosis, Evidence, WorkerTimes
 from hpcps.telemetry.reader import RunEvents
@@ -65,8 +66,8 @@ def summarize(run: RunEvents) -> RunSummary:
         late = _steady(own, since_s)
         if not len(late):
             raise DataError(
-                f"cannot summarize run {str(run.folder)!r}: rank {rank} has {len(own)} steps and none after the speed"
-                f" measurement, need more than {SETTLE_STEPS}; train for more steps",
+                f"cannot summarize run {str(run.folder)!r}: rank {rank} has {counted(len(own), 'step')} and none"
+                f" after the speed measurement, need more than {SETTLE_STEPS}; train for more steps",
                 rank=rank,
             )
         early = own[: len(own) - len(late)]

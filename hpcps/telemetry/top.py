@@ -21,7 +21,7 @@ from textual.binding import BindingType
 from textual.containers import VerticalScroll
 from textual.widgets import Static
 
-from hpcps.core.units import format_seconds
+from hpcps.core.units import counted, format_seconds
 from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import Diagnosis, WorkerTimes
 from hpcps.telemetry.reader import STRETCH_STEPS, RunEvents, RunReader
@@ -94,7 +94,8 @@ def read_view(reader: RunReader) -> View:
     elif not run.is_alive(now_s):
         state = f"silent for {format_seconds(now_s - run.last_s)}"
     seen = "" if len(run.runs) == first.world_size else f"files of {len(run.runs)} of "
-    title = f"{run.folder.resolve().name}: {state}, {seen}{first.world_size} ranks, {first.config.sync_mode} mode"
+    ranks = seen + counted(first.world_size, "rank")
+    title = f"{run.folder.resolve().name}: {state}, {ranks}, {first.config.sync_mode} mode"
     try:
         diagnosis = diagnose(run)
     except DataError as error:

@@ -306,7 +306,7 @@ def _given_paths(client: WorkerClient, place: str, *, on_gpu: bool) -> tuple[_Ch
     transport = _given_transport(client)
     topology = find_topology(roles.workers, roles.servers, memory_of)
     if not topology.servers and (not transport.path or (transport.path == "rma" and len(topology.nodes) > 1)):
-        transport = _Choice("p2p", "no server sums gradients, so one-sided pushes have no use")
+        transport = _Choice("p2p", "the workers sum all gradients themselves, and one-sided pushes only reach servers")
     reduction = _given_reduction(client, place)
     if client.has_racks and not reduction.path:  # a trial would take seconds over a slow uplink
         reduction = _Choice("servers", "only two hops cross each uplink once", rules_out_torch=True)

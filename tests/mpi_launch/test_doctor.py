@@ -32,8 +32,8 @@ def test_two_ranks_give_one_report_and_leave_nothing(run_mpi: RunMpi) -> None:
     lines = job.output.splitlines()
     (summary,) = (line for line in lines if "2 ranks on 1 host" in line)
     assert job.rc == (0 if summary.startswith("OK: ") else 1), job.output  # this machine may be small
-    assert f"  --log-dir   {run_mpi.folder}" in lines
-    assert "  transport: shared memory; all ranks share one host" in lines
+    assert f"  --log-dir   OK, can write under {run_mpi.folder}" in lines
+    assert "  how pushes reach the servers: shared memory (all ranks share one host)" in lines
     assert [path.name for path in run_mpi.folder.iterdir()] == ["output.txt"]
     assert job.wait_until_gone(5.0) == []
 

@@ -381,7 +381,7 @@ def test_flags_override_the_script(tmp_path: Path, capsys: pytest.CaptureFixture
     saved = {int(path.name.removeprefix("step-")) for path in (tmp_path / "flag").iterdir()}
     assert 11 in saved and saved <= {4, 5, 6, 7, 8, 9, 10, 11}  # one that is being written postpones the next one
     run_ranks(worker, config=config_of(tmp_path / "flag"), num_workers=1)
-    assert "all 1 epochs are already complete" in capsys.readouterr().err
+    assert "job.epochs(1) is already complete" in capsys.readouterr().err
 
     def without_folder(job: Job) -> bool:
         made(job)

@@ -127,7 +127,7 @@ def test_a_heterogeneous_job_loses_a_node_of_its_second_component(slurm: Slurm, 
     assert trains(slurm, job, "0.0") == ["slurm-6,slurm-7", "slurm-2"]
     lose("slurm-6", way)
     # Slurm requeues such a job once it notices the loss, which in the lab may be before the restart trains.
-    said = ("continuing with 1 workers on slurm-7", "REQUEUE")
+    said = ("continuing with 1 worker on slurm-7", "REQUEUE")
     wait_until(lambda: any(each in slurm.output(job) for each in said), lambda: slurm.output(job))
     bring_back("slurm-6")
     start_node("slurm-6")

@@ -96,7 +96,7 @@ MISTAKES = [
     ),
     (
         "srun -p gpu -n1 --mpi=pmix hpcps run --worker-num 5 SCRIPT",
-        "cannot train with 5 workers: this is one process, need 6 (5 workers, 1 servers); write srun -n 6 hpcps run"
+        "cannot train with 5 workers: this is one process, need 6 (5 workers, 1 server); write srun -n 6 hpcps run"
         " --worker-num 5 --server-num 1 ...",
     ),
     (

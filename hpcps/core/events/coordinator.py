@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hpcps.core.events.base import MAX_LISTED, Event
-from hpcps.core.units import format_bytes
+from hpcps.core.units import counted, format_bytes
 
 
 class CapacityEvent(Event, frozen=True, kw_only=True):
@@ -171,7 +171,7 @@ class RouteEvent(Event, frozen=True, kw_only=True):
     def __str__(self) -> str:
         if not self.keys:
             return f"no shard can migrate: {self.reason}"
-        return f"migrating {len(self.keys)} shards, {format_bytes(self.num_bytes)}: {self.reason}"
+        return f"migrating {counted(len(self.keys), 'shard')}, {format_bytes(self.num_bytes)}: {self.reason}"
 
 
 class MovedEvent(Event, frozen=True, kw_only=True):

@@ -5,12 +5,25 @@ from __future__ import annotations
 import msgspec
 
 from hpcps.core.events.base import MAX_LISTED, Event
-from hpcps.core.units import format_bit_rate, format_bytes, format_seconds
+from hpcps.core.units import counted, format_bit_rate, format_bytes, format_seconds
 
 SHARED_MEMORY, ONE_HOST = "shared memory", "the members of a group share one host"
 """The transport and the reduction's reason in a `PathEvent` on one host. Readers compare stored events with them."""
 BY_COUNT = "weighted by count"
 """The warning of a `ScriptEvent` about a mean over tokens or class weights."""
+PATH_NAMES = {
+    "rma": "one-sided pushes",
+    "p2p": "messages between hosts",
+    "mpi": "MPI collectives",
+    "torch": "NCCL or gloo",
+    "servers": "the hpcps exchange",  # in which workers sum too, and often no server does
+}
+_PATH_USES = {
+    ("reduction", "workers"): "how workers sum their gradients",
+    ("transport", "workers"): "how gradients travel between ranks",
+    ("reduction", "servers"): "how a sync group sums its gradients before a push",
+    ("transport", "servers"): "how pushes reach the servers",
+}
 
 
 class StepEvent(Event, frozen=True, kw_only=True):
@@ -107,21 +120,16 @@ class PathEvent(Event, frozen=True, kw_only=True):
     @property
     def method(self) -> str:
         """The chosen path, in words."""
-        other = "within a host" if self.reason == ONE_HOST else "two hops"
-        ways = {"rma": "one-sided pushes", "p2p": "messages between hosts", "mpi": "MPI collectives", "servers": other}
-        ways["torch"] = "NCCL or gloo"
-        return ways.get(self.chosen, self.chosen)
+        return "within a host" if self.reason == ONE_HOST else PATH_NAMES.get(self.chosen, self.chosen)
 
     @property
     def evidence(self) -> str:
         """The reason, with the measured rates."""
-        rates = ", ".join(f"{name} {format_bit_rate(rate)}" for name, rate in self.bytes_per_s.items())
-        return f"{self.reason}; measured {rates}" if rates else self.reason
+        rates = [f"{format_bit_rate(rate)} by {PATH_NAMES.get(name, name)}" for name, rate in self.bytes_per_s.items()]
+        return f"{self.reason}; measured {', '.join(rates)}" if rates else self.reason
 
     def __str__(self) -> str:
-        what = {"reduction": "gradient sum"}.get(self.what, self.what)
-        name = f" ({self.chosen})" if self.bytes_per_s else ""  # the rates go by such names
-        return f"{what}: {self.method}{name}; {self.evidence}"
+        return f"{_PATH_USES.get((self.what, self.optimizer_on), self.what)}: {self.method} ({self.evidence})"
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):
@@ -201,21 +209,20 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
     library: str = ""
 
     def __str__(self) -> str:
+        chunks = f"{counted(self.num_chunks, 'chunk')} of up to {format_bytes(self.chunk_bytes)}"
         if self.is_collective:
-            name = "gloo" if self.library == "gloo" else "MPI_Iallreduce"
-            return f"gradients are summed by {name}: {self.num_chunks} buckets of {format_bytes(self.chunk_bytes)}"
+            return f"gradients are summed by {'gloo' if self.library == 'gloo' else 'MPI_Iallreduce'}, in {chunks}"
         if self.library == "nccl":
             return "gradients are summed by NCCL, uncompressed"
         if self.num_nodes == 1:
             return "gradients are summed within one host, uncompressed"
         rates = [format_bit_rate(pick(self.link_bytes_per_s)) for pick in (min, max) if self.link_bytes_per_s]
-        links = (
-            f"over links of {' to '.join(dict.fromkeys(rates))}" if rates else "with each rank acting as its own host"
-        )
+        links = f"over links of {' to '.join(dict.fromkeys(rates))}" if rates else "with each rank as its own host"
         links += f", within each of {self.num_racks} racks first" if self.num_racks else ""
+        server_frac = sum(self.fractions[self.num_nodes :])
+        who = f"{server_frac:.0%} of them by servers" if server_frac else "by the workers alone"
         return (
-            f"gradients are summed in two hops {links}, {sum(self.fractions[self.num_nodes :]):.0%} of"
-            f" them on servers: {self.num_chunks} chunks of {format_bytes(self.chunk_bytes)}, push codec"
+            f"gradients are summed in two hops {links}, {who}: {chunks}, push codec"
             f" {', '.join(sorted(set(self.push_codecs)))}, response codec {self.reply_codec}, predicted"
             f" {format_seconds(self.predicted_s)} per step ({self.reason})"
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import weakref
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
@@ -13,18 +14,21 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from hpcps.core.units import counted
 from hpcps.embedding.convert.layer import Layer, convert_layer_, find_obstacle, replace_values_
 from hpcps.embedding.convert.torchrec_collections import adapt_collection_, table_configs
 from hpcps.embedding.modules import ServerTable
 from hpcps.embedding.specs import is_in_job
 from hpcps.errors import ConfigError
 
-__all__ = ["Initializer", "convert_embeddings", "initial_std"]
+__all__ = ["SUMMARIES", "Initializer", "convert_embeddings", "initial_std"]
 
 logger = logging.getLogger(__name__)
 
 _Model = TypeVar("_Model", bound=nn.Module)
 Initializer: TypeAlias = Callable[[torch.Tensor], object]
+SUMMARIES: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
+"""What each call converted, by one of its layers, until a job reports it: the console hides a worker's own log."""
 
 
 def convert_embeddings(
@@ -76,13 +80,9 @@ def convert_embeddings(
             _allocate_(layer, initializers[layer])
     for collection in filter(table_configs, model.modules()):
         adapt_collection_(collection)
-    logger.info(
-        "moved %d of %d embedding layers, with %d rows, to the servers (min_rows=%d)",
-        len(chosen),
-        len(names),
-        sum(layer.num_embeddings for layer in chosen),
-        min_rows,
-    )
+    moved = f"{len(chosen)} of {counted(len(names), 'embedding layer')} to the servers"
+    rows = counted(sum(layer.num_embeddings for layer in chosen), "row")
+    SUMMARIES[next(iter(chosen or names), model)] = f"convert_embeddings moved {moved}, with {rows} ({min_rows=})"
     return model
 
 

@@ -170,7 +170,7 @@ def choose_encoder(device: torch.device, *, where: str, numel: int) -> DeviceEnc
     is_faster = device_s < host_s
     if where == "auto":
         who = f"{device} encodes gradients" if is_faster else "the host encodes gradients"
-        logger.info("%s: all codecs take %.2g ms on the GPU, %.2g ms on the host", who, 1e3 * device_s, 1e3 * host_s)
+        logger.info("%s: all codecs take %.2f ms on the GPU, %.2f ms on the host", who, 1e3 * device_s, 1e3 * host_s)
     return encoder if is_faster or where == "device" else None
 
 

@@ -165,7 +165,7 @@ class DeviceResponses:
             return False
         who = self._device if device_s < host_s else "the host"
         logger.info(
-            "%s encodes responses: a chunk takes %.2g ms on the GPU, %.2g ms on the host",
+            "%s encodes responses: a chunk takes %.2f ms on the GPU, %.2f ms on the host",
             who,
             1e3 * device_s,
             1e3 * host_s,

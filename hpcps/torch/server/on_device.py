@@ -169,7 +169,7 @@ def _choose(
     host_s = step_s(server_optim.make_rule(shard, spec, tensors), shard, spec)
     is_faster = device_s < host_s
     winner = device if is_faster else "the CPU"
-    logger.info("%s updates shards: %.2g ms each on the GPU, %.2g ms on the CPU", winner, 1e3 * device_s, 1e3 * host_s)
+    logger.info("%s updates shards: %.2f ms each on the GPU, %.2f ms on the CPU", winner, 1e3 * device_s, 1e3 * host_s)
     return place if is_faster or where == "device" else None
 
 

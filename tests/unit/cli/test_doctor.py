@@ -28,7 +28,7 @@ def test_one_process_reports_the_skipped_checks(capsys: pytest.CaptureFixture[st
     assert code == 0, text
     assert text.startswith("OK: 1 rank on 1 host\n")
     assert "  MPI         none, which is enough for one process\n" in text
-    assert f"  --log-dir   {tmp_path}\n" in text
+    assert f"  --log-dir   OK, can write under {tmp_path}\n" in text
     assert text.endswith("\nNot checked: links between hosts. Run the doctor under mpirun or srun, or with -n 4.\n")
 
 

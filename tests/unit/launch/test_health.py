@@ -134,7 +134,7 @@ FAULTS = {
         (
             "gn3",
             BOTH.flag,
-            "/shared/run is not the directory that rank 0 sees",
+            "this host does not see the files that rank 0 writes in /shared/run",
             "--log-dir=DIR on a file system",
         ),
     ),
@@ -153,7 +153,7 @@ FAULTS = {
     ),
     "a rank that sees no GPU": (
         {"gn3/0": gpus("a"), "gn3/1": gpus()},
-        ("gn3", "GPUs", "1 of 2 ranks see none of 2 GPUs", "srun --gpus-per-task=1"),
+        ("gn3", "GPUs", "1 of 2 ranks can see none of 2 GPUs", "srun --gpus-per-task=1"),
     ),
     "one GPU for all ranks, and one idle": (
         {"gn3": gpus("a")},
@@ -161,7 +161,7 @@ FAULTS = {
     ),
     "a torch without GPUs": (
         {"gn3": {"num_gpus": 2}},
-        ("gn3", "GPUs", "2 of 2 ranks see none of 2 GPUs", "install a GPU build of torch"),
+        ("gn3", "GPUs", "2 of 2 ranks can see none of 2 GPUs", "install a GPU build of torch"),
     ),
 }
 
@@ -212,9 +212,9 @@ FOUR = ("a", "b", "c", "d")
     [
         ([FOUR] * 5, 1, []),
         ([(), *((gpu,) for gpu in FOUR)], 1, []),
-        ([(), (), *((gpu,) for gpu in FOUR)], 1, ["2 of 6 ranks see none of 8 GPUs"]),
+        ([(), (), *((gpu,) for gpu in FOUR)], 1, ["2 of 6 ranks can see none of 8 GPUs"]),
         ([(), (), *((gpu,) for gpu in FOUR)], 2, []),
-        ([()], 1, ["1 of 1 ranks see none of 8 GPUs"]),
+        ([()], 1, ["1 of 1 rank can see none of 8 GPUs"]),
     ],
 )
 def test_servers_need_no_gpu(seen: list[tuple[str, ...]], num_servers: int, got: list[str]) -> None:
@@ -246,7 +246,7 @@ def test_the_report_lists_failures_first_with_their_fix() -> None:
         "              FAIL: clock is 12.0 s behind (limit 1 s). Fix: sudo chronyc makestep, or"
         " sudo timedatectl set-ntp true",
         "  kernels     avx2",
-        "  --log-dir   /shared/run",
+        "  --log-dir   OK, can write under /shared/run",
         "",
         "3 identical hosts: gn[1-2,4] (rank 0-3,6-7)",
         "  software    Python 3.11, torch 2.6.0, numpy 2.4.6",
@@ -258,7 +258,7 @@ def test_the_report_lists_failures_first_with_their_fix() -> None:
         "  /dev/shm    8.0 GiB free",
         "  clock       0.0 ms to 2.0 ms from the first host's",
         "  kernels     avx2",
-        "  --log-dir   /shared/run",
+        "  --log-dir   OK, can write under /shared/run",
     ]
 
 

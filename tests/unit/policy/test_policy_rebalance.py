@@ -144,7 +144,7 @@ def ends(decision: RebalanceDecision) -> list[tuple[int, int, int]]:
 BALANCES = [
     ([1, 1], [8, 8], [8, 8], "moving a shard off server 0 would gain nothing"),
     ([1, 1], [6, 5], [6, 5], "moving a shard off server 0 would gain nothing"),
-    ([1, 1], [6, 4], [5, 5], "server 0 takes 6.3 ms of a step of 100.0 ms; moving 1 shards would save 17% of that"),
+    ([1, 1], [6, 4], [5, 5], "server 0 takes 6.3 ms of a step of 100.0 ms; moving 1 shard would save 17% of that"),
     (
         [1, 4],
         [32, 32],
@@ -157,7 +157,7 @@ BALANCES = [
         [1, 1.05],
         [40, 40],
         [40, 40],
-        "server 1 takes 44.0 ms of a step of 200.0 ms; moving 1 shards would save 2% of that",
+        "server 1 takes 44.0 ms of a step of 200.0 ms; moving 1 shard would save 2% of that",
     ),
     ([1, 1], [3, 1], [3, 1], "servers take 3.1% of a step and are not a bottleneck"),
 ]

@@ -64,6 +64,6 @@ def test_each_path_is_named_by_its_purpose():
         PathEvent(what="transport", chosen="rma", reason="an old release"),
     )
     lines = text_of(run=replace(made_run(SPEEDS), paths=paths)).splitlines()
-    assert "how workers sum their gradients: MPI collectives (faster; measured mpi 200 Mb/s)" in lines
+    assert "how workers sum their gradients: MPI collectives (faster; measured 200 Mb/s by MPI collectives)" in lines
     assert "how pushes reach the servers: shared memory (one host)" in lines
     assert "transport: one-sided pushes (an old release)" in lines

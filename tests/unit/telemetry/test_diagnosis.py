@@ -62,14 +62,14 @@ RUNS = [
         "throttled worker",
         made_run((300, 100, 100, 100), slower=(2, 3.0)),
         "throttled",
-        "rank 2 is throttled: it takes 3.0 times as long since 25.1 s into the run; check its temperature, its clock",
+        "rank 2 slowed down: it takes 3.0 times as long since 25.1 s into the run; check its temperature, its clock",
     ),
     (
         "small model",
         made_run(SPEEDS, global_batch=7, exchange_s=0.05, links=LINKS),
         "model",
-        "the model is too small to gain from more workers: a step computes for 10.0 ms and communicates for"
-        " 50.0 ms; use fewer",
+        "the model is too small to gain from more workers: in a step, the slowest worker computes for 10.0 ms and"
+        " communicates for 50.0 ms; use fewer",
     ),
 ]
 
@@ -86,7 +86,7 @@ def test_the_diagnosis(run: RunEvents, kind: str, said: str) -> None:
 RECORDED = {
     "balanced": r"balanced: 9\d% of this cluster's ideal throughput",
     "shares": r"straggler rank [34], .* --heterogeneous adapts the batch sizes, for up to 1.7\d times",
-    "throttled": r"rank 1 is throttled: it takes (2.9|3.0|3.1) times as long",
+    "throttled": r"rank 1 slowed down: it takes (2.9|3.0|3.1) times as long",
     "server": r"for server 1, which is busy \d+% of the time; add a server",
     "link": r"for rank 3's link: eth0 of hpcps-4 at 9\S+ Mb/s, .* others have",
     "interface": r"for the network: eth0 of hpcps-\d at 9\S+ Mb/s, ib0 is not used",
@@ -149,7 +149,8 @@ def test_workers_that_were_never_grouped_step_together_but_in_async_mode(mode: s
 
 
 def test_one_worker_is_not_told_to_use_fewer() -> None:
-    said = "steps are too short: a step computes for 10.0 ms and communicates for 50.0 ms; use a larger global batch"
+    said = "steps are too short: in a step, rank 1 computes for 10.0 ms and communicates for 50.0 ms;"
+    said += " use a larger global batch"
     assert str(diagnose(made_run((100,), global_batch=1, exchange_s=0.05))) == said
 
 
@@ -245,8 +246,8 @@ def test_local_steps_are_named_where_a_link_is_the_limit_and_they_are_not_in_use
 @pytest.mark.parametrize(
     ("wait_s", "busy_frac", "kind", "text"),
     [
-        (0.25, 0.34, "lookups", "waiting for embedding lookups: 250.0 ms per step; prefetch rows with"),
-        (0.25, 0.8, "lookups", "250.0 ms per step, and a server is busy 80% of the time; add a server"),
+        (0.25, 0.34, "lookups", "waiting for embedding lookups: 250.0 ms of a step of 800.0 ms; prefetch rows with"),
+        (0.25, 0.8, "lookups", "add a server with --server-num, because one is busy 80% of the time"),
         (0.05, 0.34, "server", "waiting for server 0"),
     ],
 )
