@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
+import hpcps
 from hpcps.errors import ConfigError, HpcpsError
 
 __all__ = ["COMMANDS", "main"]
@@ -50,12 +51,6 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--help-all", action="help", help=argparse.SUPPRESS)
     parser.add_argument("--version", action="store_true", help="print the version")
     return parser
-
-
-def _version() -> str:
-    import hpcps
-
-    return hpcps.__version__
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -98,7 +93,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"hpcps: cannot run command {words[0]!r}: unknown, need {commands}; {hint}", file=sys.stderr)
         return 2
     if parser.parse_args(words).version:
-        print(f"hpcps {_version()}")
+        print(f"hpcps {hpcps.__version__}")
         return 0
     parser.print_help()
     return 0

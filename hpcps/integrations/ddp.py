@@ -35,12 +35,8 @@ def _join() -> Session | None:
     if PROCESS.attempt:
         return join(PROCESS) if PROCESS.ddp_session is None else None
     hint = launcher_hint(os.environ)
-    if (
-        hint is not None
-        and hint.size != 1
-        and not hint.rank
-        and multiprocessing.current_process().name == "MainProcess"
-    ):
+    is_main = multiprocessing.current_process().name == "MainProcess"
+    if hint is not None and hint.size != 1 and not hint.rank and is_main:
         remedy = f"start it with hpcps launch, or with {hint.launcher.split()[0]} hpcps run"
         warnings.warn(f"hpcps does not speed this up: {remedy}", stacklevel=2)
     return None

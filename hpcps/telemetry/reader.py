@@ -18,39 +18,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.core.events import (
-    EVENT_VERSION,
-    CapacityEvent,
-    ChangeEvent,
-    CodecEvent,
-    CostsEvent,
-    EndEvent,
-    Event,
-    ExchangeEvent,
-    GroupingEvent,
-    GroupingFixedEvent,
-    GroupingKeptEvent,
-    GuardEvent,
-    LinksEvent,
-    LoadEvent,
-    MovedEvent,
-    NetworkEvent,
-    NotFiniteEvent,
-    OptimizerEvent,
-    PathEvent,
-    ProgressEvent,
-    RouteEvent,
-    RowsEvent,
-    RunEvent,
-    ScriptEvent,
-    ServerEvent,
-    SharesEvent,
-    StaleEvent,
-    StepEvent,
-    SummaryEvent,
-    TopologyEvent,
-    TraceEvent,
-)
+from hpcps.core import events as schema
+from hpcps.core.events import EVENT_VERSION, Event, RunEvent, StepEvent
 from hpcps.errors import DataError, HpcpsError
 from hpcps.telemetry import events_v2
 from hpcps.telemetry.step_tables import Steps, as_steps, join_steps, read_steps
@@ -69,34 +38,34 @@ class RunEvents:
 
     folder: Path
     steps: Steps = field(default_factory=lambda: as_steps(()))
-    shares: tuple[SharesEvent, ...] = ()
-    groupings: tuple[GroupingEvent, ...] = ()
-    groupings_fixed: tuple[GroupingFixedEvent, ...] = ()
-    groupings_kept: tuple[GroupingKeptEvent, ...] = ()
-    capacities: tuple[CapacityEvent, ...] = ()
-    links: tuple[LinksEvent, ...] = ()
-    changes: tuple[ChangeEvent, ...] = ()
-    costs: tuple[CostsEvent, ...] = ()
-    routes: tuple[RouteEvent, ...] = ()
-    moves: tuple[MovedEvent, ...] = ()
-    row_moves: tuple[RowsEvent, ...] = ()
-    guards: tuple[GuardEvent, ...] = ()
-    stale: tuple[StaleEvent, ...] = ()
-    codecs: tuple[CodecEvent, ...] = ()
-    optimizers: tuple[OptimizerEvent, ...] = ()
-    exchanges: tuple[ExchangeEvent, ...] = ()
-    paths: tuple[PathEvent, ...] = ()
-    scripts: tuple[ScriptEvent, ...] = ()
-    topologies: tuple[TopologyEvent, ...] = ()
-    not_finite: tuple[NotFiniteEvent, ...] = ()
-    loads: tuple[LoadEvent, ...] = ()
-    servers: tuple[ServerEvent, ...] = ()
-    networks: tuple[NetworkEvent, ...] = ()
-    progress: tuple[ProgressEvent, ...] = ()
-    runs: tuple[RunEvent, ...] = ()
-    summaries: tuple[SummaryEvent, ...] = ()
-    traces: tuple[TraceEvent, ...] = ()
-    ends: tuple[EndEvent, ...] = ()
+    shares: tuple[schema.SharesEvent, ...] = ()
+    groupings: tuple[schema.GroupingEvent, ...] = ()
+    groupings_fixed: tuple[schema.GroupingFixedEvent, ...] = ()
+    groupings_kept: tuple[schema.GroupingKeptEvent, ...] = ()
+    capacities: tuple[schema.CapacityEvent, ...] = ()
+    links: tuple[schema.LinksEvent, ...] = ()
+    changes: tuple[schema.ChangeEvent, ...] = ()
+    costs: tuple[schema.CostsEvent, ...] = ()
+    routes: tuple[schema.RouteEvent, ...] = ()
+    moves: tuple[schema.MovedEvent, ...] = ()
+    row_moves: tuple[schema.RowsEvent, ...] = ()
+    guards: tuple[schema.GuardEvent, ...] = ()
+    stale: tuple[schema.StaleEvent, ...] = ()
+    codecs: tuple[schema.CodecEvent, ...] = ()
+    optimizers: tuple[schema.OptimizerEvent, ...] = ()
+    exchanges: tuple[schema.ExchangeEvent, ...] = ()
+    paths: tuple[schema.PathEvent, ...] = ()
+    scripts: tuple[schema.ScriptEvent, ...] = ()
+    topologies: tuple[schema.TopologyEvent, ...] = ()
+    not_finite: tuple[schema.NotFiniteEvent, ...] = ()
+    loads: tuple[schema.LoadEvent, ...] = ()
+    servers: tuple[schema.ServerEvent, ...] = ()
+    networks: tuple[schema.NetworkEvent, ...] = ()
+    progress: tuple[schema.ProgressEvent, ...] = ()
+    runs: tuple[schema.RunEvent, ...] = ()
+    summaries: tuple[schema.SummaryEvent, ...] = ()
+    traces: tuple[schema.TraceEvent, ...] = ()
+    ends: tuple[schema.EndEvent, ...] = ()
 
     @property
     def events(self) -> list[Event]:
