@@ -25,6 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.config import CapacityConfig, RunConfig
+from hpcps.core.emulation import Emulation
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event, GroupingEvent, RunEvent, ScriptEvent, SharesEvent
 from hpcps.core.units import counted, format_seconds
 from hpcps.telemetry.exchange_causes import ExchangeCauses
@@ -186,10 +187,8 @@ class Evidence:
         ratios = {worker.rank: self._slowdowns.get(worker.rank, 1.0) / common for worker in workers}
         before = sum(worker.speed * max(1.0, ratios[worker.rank]) for worker in workers)
         remedy = "check its temperature, its clock rate and other processes on its host"
-        if self._config.emulate.trace or not all(each.is_server for each in self._config.emulate.parsed_script()):
-            remedy = "this run emulates changes of speed"
-        elif self._config.emulate.speeds:
-            remedy = "its device is emulated, so check other processes on its host, or raise --emulate-sample-s"
+        if Emulation(self._config).has_workers:
+            remedy = "speeds are emulated: if this change was not scripted, raise --emulate-sample-s or free some CPUs"
         for worker in (each for each in workers if ratios[each.rank] > 1):
             ratio = ratios[worker.rank]
             lost_frac = worker.speed * (ratio - 1.0) / before

@@ -14,7 +14,8 @@ OUTSIDE_A_JOB = ("core/config/", "cli/", "demo/")
 
 USERS = {
     "emulate": "core/emulation.py runtime/paths.py",  # the latter only makes the trace's path absolute
-    "hpcps.core.emulation": "runtime/assembly.py runtime/bootstrap.py runtime/host_settings.py runtime/models.py",
+    "hpcps.core.emulation": "runtime/assembly.py runtime/bootstrap.py runtime/host_settings.py runtime/models.py"
+    " telemetry/diagnosis.py",  # only words a remedy
     "probe": "",
     "compare_batches": "",
     "compare_even": "",
