@@ -13,7 +13,7 @@ from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEv
 from hpcps.core.layout import Group, Grouping, Roles
 from hpcps.protocol.batch_messages import LocalStepsSupport
 from hpcps.protocol.control import DecisionReport
-from hpcps.worker.columns import Rows, flatten
+from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.control_client import ControlClient
 
 __all__ = ["WorkerCollectives"]
@@ -97,8 +97,8 @@ class WorkerCollectives:
 
     def gather_named(self, what: str, **fields: float | list[Any]) -> Rows:
         """All-gather named numbers, or lists of numbers, from all workers."""
-        row, row_format = flatten(fields)
-        return row_format.unpack(self.gather(row, what))
+        row_format = RowFormat.of(fields)
+        return row_format.unpack(self.gather(row_format.pack(**fields), what))
 
     def gather_group(self, row: Sequence[float], what: str) -> Array:
         """All-gather one row per member. In a group of all workers this counts as a collective of all workers."""

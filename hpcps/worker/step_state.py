@@ -23,7 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.errors import DataError
-from hpcps.worker.columns import Fields, RowFormat, Rows, flatten
+from hpcps.worker.columns import Fields, RowFormat, Rows
 
 __all__ = ["EMPTY_DENSITY", "Floats", "LocalBatch", "GroupSum", "MicroBatch", "Phase", "StepState"]
 
@@ -413,8 +413,11 @@ class StepState:
             num_accumulating=gradient.first_batch_id not in (0, batch_id),
             num_sums=gradient.is_sum,
         )
-        shared = {name: getattr(gradient, name) for name in _SHARED_FIELDS}
-        own, self._format = flatten({**shared, "batch_id": batch_id, **facts})
+        fields = {name: getattr(gradient, name) for name in _SHARED_FIELDS}
+        fields.update(facts, batch_id=batch_id)
+        if not self._format.fits(fields):  # the facts change with the place of the optimizer and with the group
+            self._format = RowFormat.of(fields)
+        own = self._format.pack(**fields)
         head_elems = len(totals) + num_shared
         summary = np.zeros(head_elems + num_members * len(own))
         summary[:head_elems] = [*totals, *gradient.present[:num_shared]]

@@ -24,7 +24,7 @@ from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.columns import Rows, flatten
+from hpcps.worker.columns import Fields, RowFormat, Rows
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import Staging, choose_exchange
 from hpcps.worker.step_state import GroupSum
@@ -171,10 +171,11 @@ class Reduction:
         reducer.prepare(self._readiness.arrivals)
         self._start(reducer.buckets.count)
         present = [param.grad is not None for param in reducer.params]
-        own, row_format = flatten({"batch_frac": batch_frac, "num_arrived": list(num_arrived), **reducer.facts()})
-        summary = np.zeros(len(present) + len(workers) * len(own))
+        fields: Fields = {"batch_frac": batch_frac, "num_arrived": list(num_arrived), **reducer.facts()}
+        row_format = RowFormat.of(fields)
+        summary = np.zeros(len(present) + len(workers) * row_format.width)
         summary[: len(present)], table = present, summary[len(present) :].reshape(len(workers), -1)
-        table[workers.index(client.rank)] = own
+        table[workers.index(client.rank)] = row_format.pack(**fields)
         reducer.wait([client.allreduce(summary)])
         rows = row_format.unpack(table)
         divisor = self._scale * len(workers) if is_divided else float(rows["batch_frac"].sum()) or 1.0

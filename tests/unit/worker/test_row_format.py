@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcps.worker.columns import RowFormat, flatten
+from hpcps.worker.columns import RowFormat
 
 ROW = RowFormat("size", "is_new", facts=3)
 
@@ -23,7 +23,16 @@ def test_an_unknown_field_or_a_long_vector_is_refused(fields, said):
 
 
 def test_an_implied_format_keeps_the_order_and_the_shapes_of_its_fields():
-    row, row_format = flatten({"one": [3], "none": [], "size": 4})
+    fields = {"one": [3], "none": [], "size": 4}
+    row_format = RowFormat.of(fields)
+    row = row_format.pack(**fields)
     rows = row_format.unpack(np.array([row, [5, 6]]))
     assert row == [3, 4]
     assert [rows[name].tolist() for name in ("one", "none", "size")] == [[[3], [5]], [[], []], [4, 6]]
+
+
+def test_a_format_fits_only_the_same_names_order_and_lengths():
+    assert ROW.fits({"size": 1, "is_new": 0, "facts": [1, 2, 3]})
+    assert not ROW.fits({"is_new": 0, "size": 1, "facts": [1, 2, 3]})
+    assert not ROW.fits({"size": 1, "is_new": 0, "facts": [1, 2]})
+    assert not ROW.fits({"size": 1, "is_new": 0})
