@@ -13,7 +13,7 @@ import torch
 from hpcps import kernels
 from hpcps.comm.channel import Array
 from hpcps.errors import ConfigError
-from hpcps.protocol.table_spec import ANY_ID
+from hpcps.protocol.table_spec import ANY_ID, RowInit
 
 __all__ = ["ENTRIES", "KeyedRows", "as_floats", "initial_rows"]
 
@@ -22,7 +22,7 @@ _CHECKED_IDS = 1 << 20
 """Ids that are compared at a time."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class KeyedRows:
     """The stored rows of a table.
 
@@ -34,7 +34,15 @@ class KeyedRows:
 
     ids: torch.Tensor
     rows: torch.Tensor
-    initial: tuple[int, float] | None = None
+    initial: RowInit | None = None
+
+    def __getstate__(self) -> list[Any]:
+        """A pickled table holds ``initial`` as a plain pair."""
+        return [self.ids, self.rows, self.initial and tuple(self.initial)]
+
+    def __setstate__(self, state: list[Any]) -> None:
+        ids, rows, initial = state
+        vars(self).update(ids=ids, rows=rows, initial=initial and RowInit(*initial))
 
     @classmethod
     def find(cls, state: Mapping[str, Any], prefix: str) -> KeyedRows | None:
@@ -60,14 +68,14 @@ class KeyedRows:
         std = float(state.get(f"{prefix}std", math.nan))
         if not 0 <= std < math.inf:
             raise ConfigError(f"cannot load {prefix}seed: {prefix}std is missing or out of range; need 0 or more")
-        return cls(ids, rows, (int(state[f"{prefix}seed"]), std))
+        return cls(ids, rows, RowInit(int(state[f"{prefix}seed"]), std))
 
     def entries(self, prefix: str) -> dict[str, torch.Tensor]:
         """The entries for a state dict."""
         found = {f"{prefix}ids": self.ids, f"{prefix}rows": self.rows}
         if self.initial is not None:
-            found[f"{prefix}seed"] = torch.tensor(self.initial[0], dtype=torch.int64, device="cpu")
-            found[f"{prefix}std"] = torch.tensor(self.initial[1], dtype=torch.float64, device="cpu")
+            found[f"{prefix}seed"] = torch.tensor(self.initial.seed, dtype=torch.int64, device="cpu")
+            found[f"{prefix}std"] = torch.tensor(self.initial.std, dtype=torch.float64, device="cpu")
         return found
 
     def chunks(self, num_rows: int) -> Iterator[tuple[Array, Array]]:
@@ -89,9 +97,9 @@ def as_floats(rows: torch.Tensor) -> Array:
     return np.ascontiguousarray(rows.detach().float().cpu().numpy())
 
 
-def initial_rows(ids: Array, dim: int, initial: tuple[int, float]) -> Array:
+def initial_rows(ids: Array, dim: int, initial: RowInit) -> Array:
     """The rows that a seed and a standard deviation give."""
     rows = np.empty((ids.size, dim), np.float32)
-    table = kernels.RowTable(ANY_ID, dim, seed=initial[0], scale=initial[1], rule="sgd")
+    table = kernels.RowTable(ANY_ID, dim, seed=initial.seed, scale=initial.std, rule="sgd")
     table.look_up(np.ascontiguousarray(ids), rows.reshape(-1))
     return rows

@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from hpcps.comm.channel import Array
 from hpcps.core.units import MiB
-from hpcps.protocol.table_spec import ANY_ID
+from hpcps.protocol.table_spec import ANY_ID, RowInit
 
 __all__ = ["Chunk", "SavedTable", "chunk_rows", "saved_tables"]
 
@@ -41,7 +41,7 @@ class SavedTable:
     dim: int
     num_stored: int
     chunks: Callable[[], Iterator[Chunk]]
-    initial: tuple[int, float] | None = None
+    initial: RowInit | None = None
     is_seeded: bool = False
     rule: str = ""
     num_steps: int = 0
@@ -89,7 +89,7 @@ def _saved_table(parts: Sequence[Mapping[str, Array]], index: int, *, num_rows: 
         dim=dim,
         num_stored=sum(part[f"{index}/ids"].size for part in parts),
         chunks=partial(_chunks, parts, index, dim),
-        initial=(int(seed), float(scale)),
+        initial=RowInit(int(seed), float(scale)),
         num_steps=int(num_steps),
     )
 

@@ -55,6 +55,18 @@ _TOO_LARGE = b""
 """In `Values`, a value that exists but is not rewound."""
 
 
+def _write_entry(owner: dict[Any, Any], key: object, data: bytes | None) -> None:
+    """Set an entry, or remove it for None. A list or dict is changed in place: the script may hold it."""
+    if data is None:
+        owner.pop(key, None)
+        return
+    value = with_types_of(owner, {key: unpack_tree(data)})[key]
+    if isinstance(value, list | dict) and type(owner.get(key)) is type(value):
+        assign_(owner[key], on_devices_of(owner[key], value))
+    else:
+        owner[key] = on_devices_of(owner.get(key), value)
+
+
 class ScriptState(StepHooks):
     """Saves and restores one worker's training script.
 
@@ -178,8 +190,9 @@ class ScriptState(StepHooks):
                 found |= {("kept", name, key): state[key] for key in state} if is_dict else {("kept", name): state}
         values: Values = {}
         for place, value in found.items():
+            kind, *_ = place
             with suppress(ConfigError):  # the next checkpoint reports it
-                values[place] = pack_tree(value) if place[0] != "kept" or is_small(value) else _TOO_LARGE
+                values[place] = pack_tree(value) if kind != "kept" or is_small(value) else _TOO_LARGE
         return values
 
     def write_values(self, values: Values) -> None:
@@ -187,24 +200,17 @@ class ScriptState(StepHooks):
         groups = self._groups
         objects = self._checkpoints.objects
         for place, data in values.items():
-            if _TOO_LARGE in (data, values.get(place[:2])):
+            if data == _TOO_LARGE:
                 continue
-            value = unpack_tree(data) if data is not None else None
-            if place == RANDOM:
-                self._rng.write(*value)  # type: ignore[misc]
-                continue
-            owner = (groups if place[0] == "group" else objects)[place[1]]
-            if len(place) == 2 and data is not None:
-                restore_state(owner, value)
-                continue
-            if len(place) == 3 and data is not None:
-                value = with_types_of(owner, {place[2]: value})[place[2]]
-            if isinstance(value, list | dict) and type(owner.get(place[2])) is type(value):
-                assign_(owner[place[2]], on_devices_of(owner[place[2]], value))
-            elif data is not None:
-                owner[place[2]] = on_devices_of(owner.get(place[2]), value)
-            elif len(place) == 3 and place[0] == "kept":
-                owner.pop(place[2], None)
+            match place:  # checkpoints store places as plain tuples
+                case ("random",) if data is not None:
+                    self._rng.write(*unpack_tree(data))
+                case ("group", index, key) if data is not None:
+                    _write_entry(groups[index], key, data)
+                case ("kept", name) if data is not None:
+                    restore_state(objects[name], unpack_tree(data))
+                case ("kept", name, key) if values.get(("kept", name)) != _TOO_LARGE:
+                    _write_entry(objects[name], key, data)
 
     def hold(self) -> Callable[[], None]:
         """Return a function that puts models, optimizers and the script's objects back to their current state."""

@@ -63,17 +63,19 @@ def _left_in_cgroups(root: Path) -> Iterator[int]:
         controllers, _, path = line.partition(":")[2].partition(":")
         if controllers == "":
             directory = mounted
-            names = ("memory.max", "memory.current", "inactive_file")
+            files = ("memory.max", "memory.current")
+            reclaimable = "inactive_file"
         elif "memory" in controllers.split(","):
             directory = mounted / "memory"
-            names = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
+            files = ("memory.limit_in_bytes", "memory.usage_in_bytes")
+            reclaimable = "total_inactive_file"
         else:
             continue
         inner = directory / path.strip("/")
         for group in (inner, *inner.parents):
-            limit, used = (_read(group / name).strip() for name in names[:2])
+            limit, used = (_read(group / name).strip() for name in files)
             if limit.isdigit() and used.isdigit():
-                yield int(limit) - int(used) + _stat_value(group, names[2])
+                yield int(limit) - int(used) + _stat_value(group, reclaimable)
             if group == directory:
                 break
 

@@ -16,17 +16,23 @@ import json
 import warnings
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TypeAlias
+from typing import NamedTuple
 
 from hpcps.errors import PlanError
 
 __all__ = ["Group", "Grouping", "Piece", "Roles", "Route", "Shard", "Space", "TensorSpec", "WIRE_DTYPES", "digest"]
 
-Space: TypeAlias = tuple[str, str, int, int]
-"""Identifies a flat space: wire dtype, codec rule, pinned server or -1, and optimizer index."""
-
 WIRE_DTYPES = {"float32": 4, "float64": 8}
 """Item size in bytes of each dtype that gradients and parameters can have on the wire and on servers."""
+
+
+class Space(NamedTuple):
+    """Identifies a flat space: wire dtype, codec rule, pinned server or -1, and optimizer index."""
+
+    dtype: str
+    codec: str
+    server: int
+    part: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +85,7 @@ class TensorSpec:
     @property
     def space(self) -> Space:
         """The flat space that contains the tensor."""
-        return self.dtype, self.codec, self.server, self.part
+        return Space(self.dtype, self.codec, self.server, self.part)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,7 +134,7 @@ class Shard:
     @property
     def space(self) -> Space:
         """The flat space that contains the shard."""
-        return self.dtype, self.codec, self.server if self.pinned else -1, self.part
+        return Space(self.dtype, self.codec, self.server if self.pinned else -1, self.part)
 
     @property
     def itemsize(self) -> int:

@@ -18,6 +18,7 @@ from hpcps.embedding.server import RowServer
 from hpcps.embedding.snapshot import RowSnapshot
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.messages import BulkKind
+from hpcps.protocol.table_spec import RowInit
 from hpcps.server.feature import Feature, ServerContext
 from hpcps.server.parts import ServerParts
 
@@ -68,7 +69,7 @@ class EmbeddingFeature(Feature, SnapshotHook):
 
     def _on_load(self, message: BeginTableLoad | EndTableLoad) -> None:
         if isinstance(message, BeginTableLoad):
-            self._opened.begin_load(message.table, (int(message.seed), message.scale) if message.seed else None)
+            self._opened.begin_load(message.table, RowInit(int(message.seed), message.scale) if message.seed else None)
         else:
             self._opened.end_load(message.table)
         self._context.channel.send(message.rank, encode_control(TableLoadAck(server=self._context.index)))

@@ -12,7 +12,7 @@ from torch.nn import functional
 from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, initial_rows
 from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, refuse_gradients
 from hpcps.errors import ConfigError, DataError
-from hpcps.protocol.table_spec import ANY_ID
+from hpcps.protocol.table_spec import ANY_ID, RowInit
 
 __all__ = ["TableHost", "TableState"]
 
@@ -268,7 +268,7 @@ class TableState(torch.nn.Module):
         if self.num_embeddings == ANY_ID and keyed.initial is None:
             rows = np.zeros((ids.size, self.embedding_dim), np.float32)
         else:
-            own = self.seed, 1.0 if self.std is None else self.std
+            own = RowInit(self.seed, 1.0 if self.std is None else self.std)
             rows = initial_rows(ids, self.embedding_dim, keyed.initial or own)
         if self.padding_idx is not None:
             rows[ids == self.padding_idx] = 0

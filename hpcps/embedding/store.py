@@ -16,7 +16,7 @@ from hpcps.embedding.optimizers import make_table, state_dim
 from hpcps.embedding.partition import initial_partition
 from hpcps.embedding.protocol import NUM_PARTS
 from hpcps.embedding.snapshot import RowSnapshot
-from hpcps.protocol.table_spec import ANY_ID, TableSpec
+from hpcps.protocol.table_spec import ANY_ID, RowInit, TableSpec
 
 __all__ = ["TableStore", "read_rows"]
 
@@ -85,7 +85,7 @@ class TableStore:
         spec = self._specs[index]
         initial = saved.initial
         if initial is not None and not saved.is_seeded:  # std matters only for new ids, so the script decides
-            initial = initial[0], spec.scale
+            initial = RowInit(initial.seed, spec.scale)
         previous = self._reset(index, initial)
         for parts in self._part_ranges() if spec.num_rows > saved.num_rows else ():
             ids = previous.touched(*parts)
@@ -93,7 +93,7 @@ class TableStore:
         self._fill(index, saved, with_state=saved.rule == spec.rule)
         return _describe_start(spec, saved)
 
-    def begin_load(self, index: int, initial: tuple[int, float] | None) -> None:
+    def begin_load(self, index: int, initial: RowInit | None) -> None:
         """Empty a table for the rows of an export. ``initial`` is its new seed and standard deviation, if any."""
         self._replaced[index] = self._reset(index, initial)
 
@@ -123,11 +123,11 @@ class TableStore:
             spec = dataclasses.replace(spec, num_rows=max(spec.num_rows, _MIN_HASHED_IDS))
         return make_table(spec, self._memory)
 
-    def _reset(self, index: int, initial: tuple[int, float] | None) -> kernels.RowTable:
+    def _reset(self, index: int, initial: RowInit | None) -> kernels.RowTable:
         """Replace a table by one that has only its padding row, and return the previous one."""
         previous = self._tables[index]
         if initial is not None:
-            self._specs[index] = dataclasses.replace(self._specs[index], seed=initial[0], scale=initial[1])
+            self._specs[index] = dataclasses.replace(self._specs[index], seed=initial.seed, scale=initial.std)
         for each in range(index, len(self._specs), self._num_tables):  # the table and its access table
             self._tables[each] = self._make_table(each)
         spec = self._specs[index]

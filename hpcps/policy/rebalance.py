@@ -317,7 +317,7 @@ class Rebalance:
 
     def _next(self, draft: _Draft, shards: Sequence[ShardLoad], source: int) -> tuple[ShardLoad, int] | None:
         """Return the move off ``source`` that minimizes the longer time of the two servers; None: no move helps."""
-        best: tuple[float, float, int, int, ShardLoad] | None = None
+        moves = []
         for target in draft.allowed:
             if target == source or not draft.is_significantly_slower(source, target):
                 continue
@@ -325,8 +325,8 @@ class Rebalance:
             # The longer time falls with the moved load until both are equal, and rises after that.
             above = bisect.bisect_left(candidates, draft.even(source, target), key=lambda shard: shard.load)
             for shard in candidates[max(0, above - 1) : above + 1]:
-                this = (*draft.after(shard, target), shard.key, target, shard)
-                best = this if best is None or this[:4] < best[:4] else best
-        if best is None or best[0] >= draft.seconds(source) * (1 - 1e-9):
+                moves.append((draft.after(shard, target), shard.key, target, shard))
+        if not moves:
             return None
-        return best[4], best[3]
+        (longer_s, _), _, target, shard = min(moves)  # key and target break every tie
+        return None if longer_s >= draft.seconds(source) * (1 - 1e-9) else (shard, target)

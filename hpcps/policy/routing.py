@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 
 from hpcps.core.layout import WIRE_DTYPES, Piece, Route, Shard, Space, TensorSpec
 from hpcps.core.units import KiB, MiB, format_bytes
@@ -150,28 +151,13 @@ class PlaceShards:
                     f"cannot route tensor {spec.name!r}: got server {spec.server}, need one below {self._num_servers};"
                     " correct the sharding function"
                 )
-        ranges: list[tuple[Space, int, tuple[Piece, ...]]] = []
-        for space in sorted({spec.space for spec in tensors}):
-            ranges += [(space, begin, pieces) for begin, pieces in self._cut(tensors, space)]
-        ranges.sort(key=lambda cut: (cut[2][0].tensor, cut[0], cut[1]))
-        sizes = [sum(piece.numel for piece in pieces) for _, _, pieces in ranges]
-        bytes_of = [size * WIRE_DTYPES[space[0]] for size, (space, _, _) in zip(sizes, ranges, strict=True)]
-        names = [tensors[pieces[0].tensor].name for _, _, pieces in ranges]
-        servers = self._assign(bytes_of, [space[2] for space, _, _ in ranges], names)
-        shards = tuple(
-            Shard(
-                key=key,
-                server=servers[key],
-                dtype=dtype,
-                begin=begin,
-                numel=sizes[key],
-                pieces=pieces,
-                codec=codec,
-                pinned=chosen >= 0,
-                part=part,
-            )
-            for key, ((dtype, codec, chosen, part), begin, pieces) in enumerate(ranges)
-        )
+        spaces = sorted({spec.space for spec in tensors})
+        unplaced = [shard for space in spaces for shard in self._split(tensors, space)]
+        unplaced.sort(key=lambda shard: (shard.pieces[0].tensor, shard.space, shard.begin))
+        bytes_of = [shard.numel * WIRE_DTYPES[shard.dtype] for shard in unplaced]
+        names = [tensors[shard.pieces[0].tensor].name for shard in unplaced]
+        servers = self._assign(bytes_of, [shard.space.server for shard in unplaced], names)
+        shards = tuple(replace(shard, key=key, server=servers[key]) for key, shard in enumerate(unplaced))
         return Route(epoch=0, num_servers=self._num_servers, shards=shards)
 
     def _num_shards(self, numel: int, itemsize: int, *, chosen: bool) -> int:
@@ -184,9 +170,9 @@ class PlaceShards:
     def _bounds(self, specs: Sequence[TensorSpec], space: Space) -> list[int]:
         """Return the shard boundaries of a space; they fall between tensors if those must not be split."""
         numel = sum(spec.numel for spec in specs)
-        itemsize = WIRE_DTYPES[space[0]]
+        itemsize = WIRE_DTYPES[space.dtype]
         if not any(spec.shape for spec in specs):
-            num_shards = self._num_shards(numel, itemsize, chosen=space[2] >= 0)
+            num_shards = self._num_shards(numel, itemsize, chosen=space.server >= 0)
             return [numel * shard // num_shards for shard in range(num_shards + 1)] if num_shards else [0]
         bounds = [0]
         position = 0
@@ -196,8 +182,8 @@ class PlaceShards:
             position += spec.numel
         return [*bounds, position] if position else [0]
 
-    def _cut(self, tensors: Sequence[TensorSpec], space: Space) -> list[tuple[int, tuple[Piece, ...]]]:
-        """Return the first element and the pieces of each shard of one space."""
+    def _split(self, tensors: Sequence[TensorSpec], space: Space) -> list[Shard]:
+        """Return the shards of one space. Their keys, and the servers of those that are not pinned, are still 0."""
         bounds = self._bounds([spec for spec in tensors if spec.space == space], space)
         cut: list[list[Piece]] = [[] for _ in bounds[1:]]
         position = 0
@@ -210,7 +196,20 @@ class PlaceShards:
                 position += stop - start
                 start = stop
                 shard += position == bounds[shard + 1]
-        return [(bounds[shard], tuple(pieces)) for shard, pieces in enumerate(cut)]
+        return [
+            Shard(
+                key=0,
+                server=max(0, space.server),
+                dtype=space.dtype,
+                begin=bounds[shard],
+                numel=sum(piece.numel for piece in pieces),
+                pieces=tuple(pieces),
+                codec=space.codec,
+                pinned=space.server >= 0,
+                part=space.part,
+            )
+            for shard, pieces in enumerate(cut)
+        ]
 
     def _assign(self, sizes: Sequence[int], chosen: Sequence[int], names: Sequence[str]) -> list[int]:
         """Return the server of each shard: pinned shards first, then largest first; ties by key and by server.

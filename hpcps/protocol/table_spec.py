@@ -3,13 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from hpcps.core.codecs import Codec
 
-__all__ = ["ANY_ID", "TableSpec"]
+__all__ = ["ANY_ID", "RowInit", "TableSpec"]
 
 ANY_ID = 2**63
 """The number of rows of a table that accepts any non-negative id."""
+
+
+class RowInit(NamedTuple):
+    """With its id, these determine the initial values of a row."""
+
+    seed: int
+    std: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

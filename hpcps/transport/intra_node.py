@@ -38,7 +38,8 @@ def find_intra_node(world: World, memory: SharedMemory, write_fd: int) -> dict[i
     reads_all = _allgather(world, [all(_reads(memory, published[rank]) for rank in local)])
     if not all(reads_all[rank][0] for rank in local):
         return {}
-    return {rank: (published[rank][0], published[rank][-1]) for rank in local if rank != world.rank}
+    peers = {rank: published[rank] for rank in local if rank != world.rank}
+    return {rank: (process, wakeup_fd) for rank, (process, *_, wakeup_fd) in peers.items()}
 
 
 def gather_memory_ids(world: World, local_peers: Iterable[int]) -> list[int]:
@@ -54,7 +55,8 @@ def _allgather(world: World, row: Sequence[int]) -> list[list[int]]:
 
 def _reads(memory: SharedMemory, published: Sequence[int]) -> bool:
     """Return whether a rank's token is at the place that it published."""
+    *place, token, _ = published
     try:
-        return int(memory.read(Place(*published[:3]), 8).view(np.int64)[0]) == published[3]
+        return int(memory.read(Place(*place), 8).view(np.int64)[0]) == token
     except (ChannelError, OSError, ValueError):
         return False

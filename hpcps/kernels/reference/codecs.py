@@ -161,7 +161,7 @@ def _add_sparse(acc: Floats, payload: Bytes, weight: np.float32, assign: bool) -
 
 def _add_dense(acc: RealArray, terms: list[tuple[int, Bytes, Any]], assign: bool) -> None:
     # int8 payloads with bit-equal weights are summed as integers where their scales are equal
-    keys = [term[2].tobytes() if term[0] == _INT8 else index for index, term in enumerate(terms)]
+    keys = [weight.tobytes() if codec == _INT8 else index for index, (codec, _, weight) in enumerate(terms)]
     runs = [[term for _, term in run] for _, run in groupby(zip(keys, terms, strict=True), lambda each: each[0])]
     for begin in range(0, acc.size, _CHUNK_ELEMS):
         part = acc[begin : begin + _CHUNK_ELEMS]
@@ -171,7 +171,7 @@ def _add_dense(acc: RealArray, terms: list[tuple[int, Bytes, Any]], assign: bool
         for run in runs:
             codec, payload, weight = run[0]
             if codec == _INT8:
-                _add_int8(part, (read_int8(each[1], begin, stop, acc.size) for each in run), weight)
+                _add_int8(part, (read_int8(each, begin, stop, acc.size) for _, each, _ in run), weight)
             else:
                 part += read_term(codec, payload, begin, stop, acc.size, weight)
 

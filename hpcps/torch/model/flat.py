@@ -124,7 +124,7 @@ class FlatTensors:
         grads = {
             space: torch.from_numpy(host_gradients[space])
             if host_gradients
-            else torch.zeros(size, dtype=kinds[space[0]], device=space_devices.get(space, host))
+            else torch.zeros(size, dtype=kinds[space.dtype], device=space_devices.get(space, host))
             for space, size in sizes.items()
             if size
         }

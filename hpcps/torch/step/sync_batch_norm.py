@@ -23,6 +23,7 @@ from hpcps.errors import DataError
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks, StepHooks
 from hpcps.torch.intercept.autograd import uncompiled
+from hpcps.worker.columns import RowFormat
 from hpcps.worker.step_state import Floats
 from hpcps.worker.training_loop import TrainingLoop
 
@@ -30,6 +31,7 @@ __all__ = ["SyncBatchNorms"]
 
 logger = logging.getLogger(__name__)
 
+_PLACE = RowFormat("operation", "layer", "batch_id")
 _NEGLIGIBLE_FRAC = 1e-12
 """A member with less than this fraction of the group's weight has none."""
 
@@ -173,18 +175,20 @@ class SyncBatchNorms(GradientHooks, StepHooks):
         members = client.group.workers
         if operation is _Operation.FORWARD and not self._in_batch and len(client.grouping.groups) == 1:
             loop.worker.flow.send_waypoint("runs SyncBatchNorm in training mode")  # the others may be anywhere
-        message = np.zeros(self._num_sums + 3 * len(members))
+        message = np.zeros(self._num_sums + _PLACE.width * len(members))
         message[: len(sums)] = sums
-        places = message[self._num_sums :].reshape(-1, 3)
+        places = message[self._num_sums :].reshape(-1, _PLACE.width)
+        batch_id = loop.batch.global_id if self._in_batch else 0.0
         own = places[members.index(client.rank)]
-        own[:] = operation, index, loop.batch.global_id if self._in_batch else 0.0
+        own[:] = _PLACE.pack(operation=operation, layer=index, batch_id=batch_id)
         with loop.metrics.waiting():
             client.control.wait("the statistics of SyncBatchNorm", handles=(client.allreduce(message),))
         for rank, place in zip(members, places, strict=True):
             if (place != own).any():
+                is_other_batch = _PLACE.unpack(place)["batch_id"] != batch_id
                 raise DataError(
                     f"cannot synchronize SyncBatchNorm at rank {client.rank}: it {_describe(own)}, but rank {rank}"
-                    f" {_describe(place)}{' of another batch' if place[2] != own[2] else ''}, need the same passes on"
+                    f" {_describe(place)}{' of another batch' if is_other_batch else ''}, need the same passes on"
                     " all workers; skip a batch on all workers with job.any(flag), and call model.eval() before one"
                     " worker evaluates alone",
                     rank=client.rank,
@@ -269,7 +273,8 @@ class _Normalize(torch.autograd.Function):
 
 
 def _describe(place: Floats) -> str:
-    return _DOING[int(place[0])].format(int(place[1]))
+    named = _PLACE.unpack(place)
+    return _DOING[int(named["operation"])].format(int(named["layer"]))
 
 
 def _wide_dtype(x: torch.Tensor) -> torch.dtype:

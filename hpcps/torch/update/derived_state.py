@@ -96,7 +96,10 @@ class DerivedState:
         own = [
             batch_frac / len(self._client.group.workers),
             {name: [f"{each.shape} {each.dtype}", _digest([each])] for name, each in named.items()},
-            [[each.form, _digest(each.tensors), each.distance, each.name] for each in copies],
+            [
+                {"kind": [each.form, each.name], "digest": _digest(each.tensors), "distance": each.distance}
+                for each in copies
+            ],
         ]
         weights, names, forms = zip(*self._gather(own), strict=True)
         tensors = self._choose_named(named, names) + self._choose_copies(copies, forms)
@@ -145,17 +148,17 @@ class DerivedState:
         return chosen
 
     def _choose_copies(self, copies: list[ModelCopy], found: Sequence[Any]) -> list[torch.Tensor]:
-        equal = set.intersection(*({row[1] for row in rows} for rows in found))
+        equal = set.intersection(*({row["digest"] for row in rows} for rows in found))
         chosen = []
-        for form, name in sorted({(row[0], row[3]) for row in found[0]}):
+        for form, name in sorted({tuple(row["kind"]) for row in found[0]}):
             places = [
-                [at for at, row in enumerate(rows) if (row[0], row[3]) == (form, name) and row[1] not in equal]
+                [at for at, row in enumerate(rows) if row["kind"] == [form, name] and row["digest"] not in equal]
                 for rows in found
             ]
             if not all(places):
                 continue
             pairs = (
-                (rows[near][2], rows[far][2])
+                (rows[near]["distance"], rows[far]["distance"])
                 for rows, own in zip(found, places, strict=True)
                 for near, far in itertools.pairwise(own)
             )
