@@ -81,6 +81,9 @@ class EmulatedDevice(Device):
         index = bisect.bisect_right(self._steps, step) - 1
         return work * self._unit_s[index] if index >= 0 else 0.0
 
+    def timed_elems(self, num_elems: int) -> int:
+        return 0  # it takes its time per sample
+
 
 class EmulatedPacer:
     """Sleeps until an emulated device would be done, and subtracts any oversleep from later sleeps.

@@ -15,5 +15,9 @@ class Device:
         """Seconds that this amount of work takes at a step; 0: the real time."""
         return 0.0
 
+    def timed_elems(self, num_elems: int) -> int:
+        """How many of a batch's input elements affect its time."""
+        return num_elems
+
 
 REAL_DEVICE = Device()

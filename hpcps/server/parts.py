@@ -83,7 +83,7 @@ def make_parts(
         rule.prepare()
         return rule
 
-    has_links = channel.slowest_link_bytes_per_s > 0 or channel.transport.link.emulated_bytes_per_s > 0
+    has_links = channel.transport.link.effective_rate(channel.slowest_link_bytes_per_s) > 0
     compresses = {"auto": has_links, "on": True, "off": False}[config.compression.responses]
     store = ShardStore(
         channel,

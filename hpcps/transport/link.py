@@ -77,6 +77,10 @@ class Link:
 
     emulated_bytes_per_s = 0.0
 
+    def effective_rate(self, physical_bytes_per_s: float) -> float:
+        """The bandwidth that transfers get, given that of the network; 0: there is no link."""
+        return self.emulated_bytes_per_s or physical_bytes_per_s
+
     def upload(self, num_bytes: int, then: Callable[[], None]) -> None:
         """Call ``then`` once the link has carried these outgoing bytes and all earlier ones."""
         then()

@@ -59,7 +59,7 @@ class LinkSurvey:
         self.cost_s = 0.0
         self._channel = channel
         self._control = control
-        self._emulated = channel.transport.link.emulated_bytes_per_s
+        self._link = channel.transport.link
         self._report = report
         self._known: dict[Topology, list[HostRates]] = {}
         self._racks: dict[str, list[list[int]]] = {}
@@ -85,7 +85,7 @@ class LinkSurvey:
         """False if the topology's hosts are physically one host and no link is emulated."""
         transport = self._channel.transport
         memories = {transport.memory_of(host[0]) for host in topology.hosts}
-        return len(memories) > 1 or bool(self._emulated or transport.declared_bytes_per_s())
+        return len(memories) > 1 or self._link.effective_rate(transport.declared_bytes_per_s()) > 0
 
     def rates(self, topology: Topology, *, again: bool = False, reports: bool = True) -> list[HostRates]:
         """Return the rates of a topology's hosts (at least two), measured on the first call or if ``again``.
@@ -135,7 +135,8 @@ class LinkSurvey:
         hosts = [host[0] for host in topology.hosts]
         is_stated = bool(self._channel.transport.declared_bytes_per_s())
         known = [min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in self._known.get(topology, ())]
-        slowest = min(known, default=self._emulated or self._channel.slowest_link_bytes_per_s or _UNKNOWN_BYTES_PER_S)
+        expected = self._link.effective_rate(self._channel.slowest_link_bytes_per_s)
+        slowest = min(known, default=expected or _UNKNOWN_BYTES_PER_S)
         found = self._probe(hosts, slowest)
         if found["link"].min() < slowest / 3 and not is_stated:  # too few pieces for a good fit
             slowest = found["link"].min()
@@ -165,7 +166,8 @@ class LinkSurvey:
                 Rack(hosts=tuple(rack), uplink_bytes_per_s=measure(to, rack))
                 for rack, to in zip(known, outside, strict=True)
             ]
-        may_share = 0 < RACK_FACTOR * self._channel.slowest_link_bytes_per_s <= max(links) and not self._emulated
+        may_share = 0 < RACK_FACTOR * self._channel.slowest_link_bytes_per_s <= max(links)
+        may_share &= not self._link.emulated_bytes_per_s
         is_stated = self._channel.transport.declared_bytes_per_s() > 0
         racks = find_racks(links, measure) if len(hosts) > 2 and (may_share or is_stated) else []
         self._racks[name] = [list(rack.hosts) for rack in racks]

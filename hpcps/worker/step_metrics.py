@@ -151,8 +151,7 @@ class StepMetrics:
 
     def add_inputs(self, num_elems: int) -> None:
         """Count the input elements of a further micro-batch of the current batch."""
-        if not self.emulates:  # an emulated device takes its time per sample
-            self._timed.num_elems += num_elems
+        self._timed.num_elems += self._device.timed_elems(num_elems)
 
     def agree_on_width(self, num_samples: int, num_elems: int) -> None:
         """Pool the size of the first step's inputs, as the unit of work. Collective over the workers."""

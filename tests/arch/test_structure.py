@@ -23,7 +23,7 @@ USERS = {
     # and an emulated link delays only hpcps's own streams. Do not let these lists grow.
     "is_paced": "worker/step_metrics.py",
     "emulates": "ddp/balancing/timing.py ddp/data/padding.py worker/control_flow.py worker/step_metrics.py",
-    "emulated_bytes_per_s": "runtime/assembly.py server/parts.py transport/link.py worker/exchange.py"
+    "emulated_bytes_per_s": "runtime/assembly.py transport/link.py worker/exchange.py"
     " worker/link_survey.py worker/path_trials.py",
 }
 """The files of a job that use an attribute or import a module."""
