@@ -235,7 +235,8 @@ class CheckpointClient(LoopHooks):
 
     def open_loader(self, loader: LoaderOpen, fingerprints: Fingerprints | None) -> None:
         if loader.trains:
-            self._data.add(loader, fingerprints, is_redrawn=self._replay.in_epoch)
+            sizes = loader.num_samples, loader.global_batch
+            self._data.add(loader.loader, fingerprints, sizes=sizes, is_redrawn=self._replay.in_epoch)
             if not self._replay.in_epoch:
                 self.new_data.add(loader.loader, is_stream=loader.num_samples == STREAM_SAMPLES)
 

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import LoaderOpen
 from hpcps.worker.interfaces import Fingerprints
 
 __all__ = ["DataRecord"]
@@ -54,16 +53,17 @@ class DataRecord:
             return True
         return bool(old["samples"] != new["samples"]) if old.get("samples") and new["samples"] else None
 
-    def add(self, loader: LoaderOpen, source: Fingerprints | None, *, is_redrawn: bool) -> None:
+    def add(self, index: int, source: Fingerprints | None, *, sizes: tuple[int, int], is_redrawn: bool) -> None:
         """Record a new loader.
 
         Args:
-            loader: its number and sizes.
+            index: the number of the loader.
             source: hashes its samples; None for a stream.
+            sizes: its samples per epoch and its global batch.
             is_redrawn: the script makes it within an epoch, so its samples may depend on the weights.
         """
-        index = loader.loader
-        self._loaders[index] = {"num_samples": loader.num_samples, "global_batch": loader.global_batch}
+        num_samples, global_batch = sizes
+        self._loaders[index] = {"num_samples": num_samples, "global_batch": global_batch}
         if source is not None:
             self._sources[index] = source
         if self._saved is not None:

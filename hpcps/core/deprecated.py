@@ -1,7 +1,8 @@
 """Keeps the import paths of earlier releases working, with a ``DeprecationWarning``.
 
 Each line of ``deprecated.txt`` holds an old and a new path below ``hpcps``: two modules, two ``module:name`` pairs,
-or two ``module:Class.member`` pairs. A class regains its old members when its old module is imported.
+two ``module:Class.member`` pairs, or two ``module:function(keyword)`` pairs. Old members and keywords are restored when
+the module of the old path is imported.
 """
 
 from __future__ import annotations
@@ -9,12 +10,12 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.machinery
-import operator
 import os
 import sys
 import warnings
 from collections.abc import Mapping, Sequence
 from types import ModuleType
+from typing import Any
 
 __all__ = ["install", "look_up", "old_paths"]
 
@@ -42,12 +43,48 @@ def look_up(module: str, name: str) -> object:
     return value
 
 
+def _restore(module: ModuleType) -> None:
+    """Give a module its old names, and its classes and functions their old members and keywords."""
+    vars(module).setdefault("__getattr__", functools.partial(look_up, module.__name__))
+    prefix = f"{module.__name__}:"
+    for old in (each for each in old_paths() if each.startswith(prefix)):
+        home, _, new = old_paths()[old].partition(":")
+        name, _, keyword = new.removesuffix(")").partition("(")
+        if keyword:
+            owner, function = _locate(importlib.import_module(home), name)
+            old_keyword = old.removesuffix(")").partition("(")[2]
+            setattr(owner, function, _accepting(getattr(owner, function), old=old_keyword, new=keyword))
+        elif "." in name:
+            owner, _, member = name.partition(".")
+            setattr(getattr(importlib.import_module(home), owner), old.rpartition(".")[2], _alias(member))
+
+
+def _locate(root: object, path: str) -> tuple[Any, str]:
+    *parents, name = path.split(".")
+    return functools.reduce(getattr, parents, root), name
+
+
+def _alias(path: str) -> property:
+    return property(lambda self: getattr(*_locate(self, path)), lambda self, to: setattr(*_locate(self, path), to))
+
+
+def _accepting(function: Any, *, old: str, new: str) -> Any:
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if old in kwargs and new not in kwargs:
+            warnings.warn(f"{function.__qualname__}({old}=) is deprecated; use {new}", DeprecationWarning, stacklevel=2)
+            kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    return call
+
+
 class _SourceLoader(importlib.machinery.SourceFileLoader):
     """Loads a module that still exists, and lets it forward the names that have left it."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        vars(module).setdefault("__getattr__", functools.partial(look_up, module.__name__))
+        _restore(module)
 
 
 class _Finder:
@@ -73,13 +110,7 @@ class _Finder:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = functools.partial(look_up, module.__name__)
-        for old, new in old_paths().items():
-            if old.startswith(f"{module.__name__}:") and "." in old.partition(":")[2]:
-                home, _, name = new.partition(":")
-                owner, _, member = name.partition(".")
-                alias = property(operator.attrgetter(member))
-                setattr(getattr(importlib.import_module(home), owner), old.rpartition(".")[2], alias)
+        _restore(module)
 
 
 def install() -> None:

@@ -12,6 +12,7 @@ from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.saved_table import SavedTable
 from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.names import plain_name
+from hpcps.core.pacing import REAL_DEVICE
 from hpcps.embedding.messages import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.protocol import is_row_message
 from hpcps.embedding.server import RowServer
@@ -48,7 +49,12 @@ class EmbeddingFeature(Feature, SnapshotHook):
         spill_dir = (limits.dir or tempfile.gettempdir()) if tables and limits.memory_bytes else ""
         memory = kernels.RowMemory(spill_dir, limits.memory_bytes) if spill_dir else None
         self._rows = RowServer(
-            context.channel, context.index, tables, memory=memory, folder=spill_dir, device=context.device
+            context.channel,
+            context.index,
+            tables,
+            memory=memory,
+            folder=spill_dir,
+            device=context.emulated or REAL_DEVICE,
         )
         self._sizes = [[table.name, table.num_rows, table.dim] for table in tables]
         self._rules = [table.rule for table in tables]

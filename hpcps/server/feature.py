@@ -58,7 +58,7 @@ class ServerContext:
         roles: the ranks of servers and workers.
         index: index of this server.
         hosts: host of each server.
-        device: sets the pace of this server's work.
+        emulated: sets the pace of this server's work; None for the real device.
         clock: monotonic time in seconds.
         handlers: where features register their handlers.
         coordinator: the job's coordinator; None on all but the first server.
@@ -70,7 +70,7 @@ class ServerContext:
     roles: Roles
     index: int
     hosts: Sequence[str]
-    device: Device
+    emulated: Device | None
     clock: Callable[[], float]
     handlers: Handlers
     coordinator: CoordinatorService | None

@@ -91,7 +91,7 @@ class ServerLoop:
         self._roles = roles
         self._make_rule = make_rule
         self._events = events
-        self._device = emulated or REAL_DEVICE
+        self._emulated = emulated
         self._measure = measure
         self._memory = memory
         self._clock = clock
@@ -125,7 +125,7 @@ class ServerLoop:
                 roles=roles,
                 index=self._index,
                 hosts=hosts or [str(server) for server in roles.servers],
-                device=self._device,
+                emulated=self._emulated,
                 clock=clock,
                 handlers=handlers,
                 coordinator=self._coordinator,
@@ -286,7 +286,7 @@ class ServerLoop:
 
     def _send_facts(self) -> None:
         """Announce this server's capacity, which the workers need to place shards."""
-        byte_s = self._device.seconds(0, 1)
+        byte_s = (self._emulated or REAL_DEVICE).seconds(0, 1)
         facts = ServerFacts(
             server=self._index,
             bytes_per_s=self._measure(1 / byte_s if byte_s else 0.0),
@@ -364,7 +364,7 @@ class ServerLoop:
             new_rule=self._make_rule,
             stats=self.stats,
             meter=self._meter,
-            device=self._device,
+            emulated=self._emulated,
             memory=self._memory,
             clock=self._clock,
         )

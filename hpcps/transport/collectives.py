@@ -28,9 +28,10 @@ _REDUCTIONS = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, 
 
 
 class Collectives:
-    """The bucket reductions of one worker."""
+    """The bucket reductions of one worker. ``reduced_bytes`` counts what it has passed to them."""
 
     def __init__(self, requests: Requests) -> None:
+        self.reduced_bytes = 0
         self._requests = requests
         self._comm: MPI.Comm = MPI.COMM_NULL
         self._members: Sequence[int] = ()
@@ -69,6 +70,7 @@ class Collectives:
             if num_left == 0:
                 done()
 
+        self.reduced_bytes += buffer.nbytes
         self._waiting += ((part, root, on_complete) for part in parts)
         self._start_waiting()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles
-from hpcps.core.pacing import Device
+from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.control_flow import ControlFlow
@@ -18,7 +18,7 @@ class WorkerContext:
     """One worker's identity, settings, client, current batch, metrics and control-flow checker."""
 
     def __init__(
-        self, client: WorkerClient, config: RunConfig, *, roles: Roles, events: EventLog, device: Device
+        self, client: WorkerClient, config: RunConfig, *, roles: Roles, events: EventLog, emulated: Device | None
     ) -> None:
         self.client = client
         self.config = config
@@ -27,9 +27,8 @@ class WorkerContext:
         self.num_workers = len(roles.workers)
         self.worker_index = roles.workers.index(client.rank)
         self.batch = CurrentBatch()
-        self.metrics = StepMetrics(
-            client, events, self.batch, num_servers=0 if roles.is_single_process else len(roles.servers), device=device
-        )
+        num_servers = 0 if roles.is_single_process else len(roles.servers)
+        self.metrics = StepMetrics(client, events, self.batch, num_servers=num_servers, device=emulated or REAL_DEVICE)
         self.flow = ControlFlow(client, self.batch, self.metrics)
 
     @property

@@ -16,7 +16,7 @@ from functools import partial
 
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles
-from hpcps.core.pacing import REAL_DEVICE, Device
+from hpcps.core.pacing import Device
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import (
     AssignmentRequest,
@@ -65,7 +65,7 @@ class TrainingLoop:
         events: EventLog,
         emulated: Device | None = None,
     ) -> None:
-        self.worker = worker = WorkerContext(client, config, roles=roles, events=events, device=emulated or REAL_DEVICE)
+        self.worker = worker = WorkerContext(client, config, roles=roles, events=events, emulated=emulated)
         self.client = client
         self.config = config
         self.roles = roles

@@ -12,17 +12,21 @@ import hpcps
 from hpcps.core.deprecated import old_paths
 
 RESOLVE_ALL = """
-import importlib, inspect, warnings
+import importlib, inspect, operator, warnings
 from hpcps.core.deprecated import old_paths
 
 warnings.simplefilter("ignore", DeprecationWarning)
 for old, new in sorted(old_paths().items(), key=lambda pair: ":" not in pair[0]):  # names before submodules
     (module, _, name), (home, _, new_name) = old.partition(":"), new.partition(":")
     before, after = importlib.import_module(module), importlib.import_module(home)
-    if "." in name:
+    if "(" in name:
+        path, keyword = new_name.removesuffix(")").split("(")
+        assert hasattr(operator.attrgetter(path)(after), "__wrapped__"), old
+        assert keyword in inspect.signature(operator.attrgetter(path.removesuffix("._replace"))(after)).parameters, old
+    elif "." in name:
         owner, member = name.split(".")
         assert isinstance(getattr(getattr(after, owner), member), property), old
-        assert new_name.partition(".")[2] in inspect.getsource(after), old
+        assert new_name.split(".")[1] in inspect.getsource(after), old
     elif name:
         assert getattr(before, name) is getattr(after, new_name), old
     else:

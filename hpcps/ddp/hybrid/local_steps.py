@@ -183,7 +183,7 @@ class LocalSteps:
             batch_frac = statistics.fmean(self._size_ratios or [1.0]) / self._worker.num_workers
         is_carried = self._carried.is_carried
         num_arrived = self._merger.count_arrived()
-        rows = state.reduction.finish(batch_frac=batch_frac, num_arrived=num_arrived, is_divided=is_carried)
+        rows = state.reduction.average(batch_frac=batch_frac, num_arrived=num_arrived, is_divided=is_carried)
         if not is_carried:
             self._batch_frac = float(rows["batch_frac"].sum())
         self._num_arrived = int(rows["num_arrived"][:, 0].min())

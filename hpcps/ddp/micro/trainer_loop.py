@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import functools
 import sys
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -20,38 +21,50 @@ from hpcps.ddp.session import Session
 from hpcps.torch.intercept.sites import definition_site
 from hpcps.torch.trace.op_trace import untraced
 
-__all__ = ["patch"]
+__all__ = ["deferred_steps", "patch"]
 
 
 def patch(module: Any, *, session: Session) -> None:
-    """Reassign a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it."""
+    """Run every ``Trainer.train`` with `deferred_steps`."""
     original = module.Trainer.train
 
     @functools.wraps(original)
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        num_accumulated = trainer.args.gradient_accumulation_steps
-        is_wanted = getattr(trainer, "_micro_batches", None)
-        if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
+        with deferred_steps(trainer, session):
             return original(trainer, *args, **kwargs)
-        own = vars(trainer).get("training_step")
-        trainer.training_step = _DeferredStep(trainer, session)  # on the instance, so before every subclass
-        try:
-            return original(trainer, *args, **kwargs)
-        finally:
-            del trainer.training_step
-            if own is not None:
-                trainer.training_step = own
 
     patching.patch(module.Trainer, "train", lambda _: train)
+
+
+@contextmanager
+def deferred_steps(trainer: Any, session: Session, *, attach: Callable[[Any], None] | None = None) -> Iterator[None]:
+    """Reassign a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it.
+
+    ``attach`` reports its model to the session, unless the patches do.
+    """
+    num_accumulated = trainer.args.gradient_accumulation_steps
+    is_wanted = getattr(trainer, "_micro_batches", None)
+    if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
+        yield
+        return
+    own = vars(trainer).get("training_step")
+    trainer.training_step = _DeferredStep(trainer, session, attach)  # on the instance, so before every subclass
+    try:
+        yield
+    finally:
+        del trainer.training_step
+        if own is not None:
+            trainer.training_step = own
 
 
 class _DeferredStep:
     """Stands in for ``training_step``."""
 
-    def __init__(self, trainer: Any, session: Session) -> None:
+    def __init__(self, trainer: Any, session: Session, attach: Callable[[Any], None] | None) -> None:
         self.__wrapped__ = trainer.training_step
         self._trainer = trainer
         self._session = session
+        self._attach = attach
         self._model: Any = None
         self._steps = WholeSteps(session)
         self._is_asked = bool(getattr(trainer, "_micro_batches", None))
@@ -62,6 +75,8 @@ class _DeferredStep:
     def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
         trainer = self._trainer
         if model is not self._model:  # auto_find_batch_size starts again with another
+            if self._attach is not None:
+                self._attach(model)
             self._begin(model)
         if self._ddp is None or not (self._steps.is_active and self._session.may_reassign(self._ddp)):
             return self.__wrapped__(model, *args, **kwargs)
