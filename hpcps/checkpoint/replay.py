@@ -90,8 +90,7 @@ class Replay:
     def describe(self, place: str) -> dict[str, Any]:
         """Return the record for a checkpoint before a ``"batch"``, before an ``"epoch"``, or at the ``"end"``."""
         sections = self._sections if place == "batch" else {}
-        uses_epochs = self._loop.uses_epochs
-        return {"place": place, "in_epoch": self.in_epoch, "uses_epochs": uses_epochs, "sections": sections}
+        return {"place": place, "in_epoch": self.in_epoch, "uses_epochs": self._loop.uses_epochs, "sections": sections}
 
     def resume(self, saved: Mapping[str, Any] | None, *, is_mid_epoch: bool) -> None:
         """Begin the replay. ``saved`` is None for a checkpoint without a record."""

@@ -261,8 +261,7 @@ def spans_hosts(client: WorkerClient) -> bool:
 def survey_links(client: WorkerClient) -> None:
     """Measure the network for the coordinator, which forms groups from it."""
     roles = client.roles
-    memory_of = client.channel.transport.memory_of
-    topology = find_topology(roles.workers, roles.servers, memory_of, is_for_sums=False)
+    topology = find_topology(roles.workers, roles.servers, client.channel.transport.memory_of, is_for_sums=False)
     if len(topology.hosts) > 1 and len(roles.workers) > 1:
         rates = client.links.rates(topology) if client.rank == client.roles.workers[0] else []
         has_racks = any(each.rack for each in rates)

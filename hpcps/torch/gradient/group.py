@@ -438,7 +438,6 @@ class GroupGradients:
     def _reduce(self) -> None:
         """All-reduce the gradients and the summary over the group."""
         began_s = time.monotonic()
-        metrics = self._worker.metrics
         client = self._worker.client
         reducer = self.reducer
         members = client.group.workers
@@ -460,7 +459,7 @@ class GroupGradients:
         for hook in self.hooks:
             handles += hook.start_reduce()
         was_sent = reducer.wait(handles)
-        lag_s = metrics.sync_device() if was_sent else 0.0
+        lag_s = self._worker.metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
         summed = state.on_summary(summary, **sizes)
         self.losses.on_summary(summed.facts["losses"])

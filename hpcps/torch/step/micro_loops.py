@@ -61,8 +61,7 @@ class MicroLoops:
         """Run when the script clears the gradients of a model."""
         self._gradients.abort_failed_backward()
         current = self._worker.batch.micro
-        state = self._gradients.state
-        if current and current.shares_loop(state.gradient.micro):
+        if current and current.shares_loop(self._gradients.state.gradient.micro):
             raise DataError(
                 f"cannot clear the gradients at rank {self._worker.rank} inside the loop over micro-batches: workers"
                 " differ in their number; call optimizer.zero_grad() before that loop"

@@ -113,7 +113,6 @@ class ServerUpdate:
         self.complete_pull()
         began_s = time.monotonic()
         reducer = self.reducer
-        metrics = self._worker.metrics
         summed = self._last = gradients.state.last
         changed = self._find_edits(before_push=True)
         self._has_pushed = True
@@ -125,8 +124,7 @@ class ServerUpdate:
             )
         self._flat.wait_uploads()
         edits = self._client.overwrite(changed, self._values, self._options())
-        computed = gradients.state.gradient.computed
-        present = self._gather(summed.present, computed=computed)
+        present = self._gather(summed.present, computed=gradients.state.gradient.computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)
         reducer.decisions.end(commits=True)
@@ -136,7 +134,7 @@ class ServerUpdate:
             share_frac=self._worker.batch_frac,
             options=self._group_options(optimizer_index),
             present=present,
-            sample_cost=metrics.sample_cost,
+            sample_cost=self._worker.metrics.sample_cost,
         )
         number = gradients.state.num_reduced
         unchanged = reducer.early.take_unchanged(optimizer_index)
