@@ -13,7 +13,7 @@ import os
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import KW_ONLY, asdict, dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -151,6 +151,7 @@ class _PendingFile(NamedTuple):
     num_uploads: int
 
 
+@dataclass(eq=False, repr=False)
 class CheckpointWriter:
     """Writes and reads the checkpoint files of one server.
 
@@ -166,29 +167,22 @@ class CheckpointWriter:
         failed: the last file could not be written.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        *,
-        server: int,
-        workers: Sequence[int],
-        parts: ServerParts,
-        replicas: ReplicaStore,
-        hooks: Sequence[SnapshotHook],
-    ) -> None:
-        self._channel = channel
-        self._server = server
-        self._workers = workers
-        self._parts = parts
-        self._store = parts.store
-        self._replicas = replicas
-        self._hooks = hooks
+    channel: Channel
+    _: KW_ONLY
+    server: int
+    workers: Sequence[int]
+    parts: ServerParts
+    replicas: ReplicaStore
+    hooks: Sequence[SnapshotHook]
+
+    def __post_init__(self) -> None:
+        self._store = self.parts.store
         self._paused: dict[str, dict[int, WorkerPaused]] = {}
         """The workers that have paused, by checkpoint location."""
         self._recent: deque[str] = deque(maxlen=_NUM_RECENT)
         """Locations of the last checkpoints for which all workers were accounted for."""
         self._loaded: dict[int, SavedShard] = {}
-        self._snapshot = Snapshot(parts.store, hooks)
+        self._snapshot = Snapshot(self.parts.store, self.hooks)
         self._preallocates = False
         self._pending: _PendingFile | None = None
         """The file that waits for the snapshot and the uploads."""
@@ -210,7 +204,7 @@ class CheckpointWriter:
 
     def expect_saves(self) -> None:
         """The job will save checkpoints: load h5py, and allocate the snapshot's buffers ahead of the first one."""
-        self._preallocates = not self._channel.shares_memory
+        self._preallocates = not self.channel.shares_memory
         if self._preallocates:
             self._executor.submit(hdf5_version)
         else:
@@ -224,18 +218,18 @@ class CheckpointWriter:
 
     def on_paused(self, message: WorkerPaused) -> FileWritten | None:
         """Begin the snapshot once all workers have paused. Returns the report of a skipped or failed checkpoint."""
-        response = encode_control(SnapshotStarted(server=self._server, location=message.location))
+        response = encode_control(SnapshotStarted(server=self.server, location=message.location))
         if message.location in self._recent:
-            self._channel.send(message.rank, response)
+            self.channel.send(message.rank, response)
             return None
         paused = self._paused.setdefault(message.location, {})
         paused.setdefault(message.rank, message)
-        if len(paused) < len(self._workers):
+        if len(paused) < len(self.workers):
             return None
         del self._paused[message.location]
         self._recent.append(message.location)
-        for rank in self._workers:
-            self._channel.send(rank, response)
+        for rank in self.workers:
+            self.channel.send(rank, response)
         if any(each.skips for each in paused.values()):
             return self._report(message.location)
         self._preallocates = False
@@ -249,7 +243,7 @@ class CheckpointWriter:
             return self._report(message.location, problem=error.strerror or str(error))
         num_uploads = sum(key in self._store.keys for each in paused.values() for key in each.uploads)
         self._pending = _PendingFile(message.location, _merge_worker_arrays(paused), num_uploads)
-        while self._snapshot.copying and self._channel.shares_memory:  # the script may modify the shared parameters
+        while self._snapshot.copying and self.channel.shares_memory:  # the script may modify the shared parameters
             self._snapshot.copy_next()
         return None
 
@@ -257,9 +251,9 @@ class CheckpointWriter:
         """Keep a worker's upload for its checkpoint. No shard migrates during a save, but it may have just before."""
         _, key, location, arrays = unpack_upload(head, bulk.body)
         is_awaited = location not in self._recent or (self._pending is not None and self._pending.location == location)
-        target = None if key in self._store.keys else self._parts.migration.target(key)
+        target = None if key in self._store.keys else self.parts.migration.target(key)
         if target is not None:
-            self._channel.bulk(self._channel.servers[target], bulk.head, bulk.body, then=bulk.release)
+            self.channel.bulk(self.channel.servers[target], bulk.head, bulk.body, then=bulk.release)
         elif is_awaited:
             self._uploads[location].add(key, arrays, bulk)
         else:
@@ -279,7 +273,7 @@ class CheckpointWriter:
                 if missing := [key for key in self._store.keys if f"shards/{key}/values" not in arrays]:
                     self.failed = True
                     return self._report(location, problem=f"no worker has sent the parameters of shard {missing[0]}")
-                path = self._replicas.folder(location) / f"server-{self._server}.h5"
+                path = self.replicas.folder(location) / f"server-{self.server}.h5"
                 self._writing = location, self._executor.submit(_write, path, arrays)
         if self._writing is None or not self._writing[1].done():
             return None
@@ -290,17 +284,17 @@ class CheckpointWriter:
         if problem:
             return self._report(location, problem=problem)
         facts = future.result()
-        self._replicas.replicate(location, facts)
+        self.replicas.replicate(location, facts)
         return self._report(location, facts)
 
     def read(self, path: Path, saved: CheckpointReader | None = None) -> str:
         """Read this server's state from a checkpoint, without applying it. Returns the problem; empty: success."""
         try:
             saved = saved or open_checkpoint(path)
-            for hook in self._hooks:
+            for hook in self.hooks:
                 hook.read_checkpoint(saved)
             store = self._store
-            tensors = self._parts.tensors
+            tensors = self.parts.tensors
             self._loaded = {key: saved.shard(store.shard(key), tensors) for key in sorted(store.keys)}
             return ""
         except StorageError as error:
@@ -308,19 +302,19 @@ class CheckpointWriter:
 
     def apply(self) -> None:
         """Replace this server's state by what `read` has read."""
-        for hook in self._hooks:
+        for hook in self.hooks:
             hook.apply_checkpoint()
         loaded = self._loaded
         self._loaded = {}
         for key, shard in loaded.items():
             residuals = {"owed": shard.residual_sum, **shard.residuals}
-            version = self._parts.protocol.renew(key)
+            version = self.parts.protocol.renew(key)
             self._store.resume_from(key, shard.values, shard.optimizer_state, residuals=residuals, version=version)
 
     def _report(self, location: str, facts: FileInfo | None = None, *, problem: str = "") -> FileWritten:
         self._uploads.pop(location, Uploads()).release()
         fields = asdict(facts) if facts is not None else {}
-        return FileWritten(server=self._server, owner=self._server, location=location, problem=problem, **fields)
+        return FileWritten(server=self.server, owner=self.server, location=location, problem=problem, **fields)
 
 
 def _merge_worker_arrays(paused: Mapping[int, WorkerPaused]) -> dict[str, Array]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import KW_ONLY, dataclass
 
 import numpy as np
 
@@ -52,6 +53,7 @@ def measure_throughput(emulated_bytes_per_s: float = 0.0) -> float:
     return gradient.nbytes / min(passes[1:])
 
 
+@dataclass(eq=False, repr=False)
 class LoadMeter:
     """The load counters of one server between two reports.
 
@@ -66,27 +68,21 @@ class LoadMeter:
         cpu_clock: CPU seconds of this process.
     """
 
-    def __init__(
-        self,
-        server: int,
-        *,
-        interval_steps: int,
-        memory: Callable[[], int] = free_memory,
-        clock: Callable[[], float] = time.monotonic,
-        cpu_clock: Callable[[], float] = time.process_time,
-    ) -> None:
-        self._server = server
-        self._interval_steps = interval_steps
-        self._memory = memory
-        self._clock = clock
-        self._cpu_clock = cpu_clock
+    server: int
+    _: KW_ONLY
+    interval_steps: int
+    memory: Callable[[], int] = free_memory
+    clock: Callable[[], float] = time.monotonic
+    cpu_clock: Callable[[], float] = time.process_time
+
+    def __post_init__(self) -> None:
         self._version = -1
         self._iteration_began_s = 0.0
         self._clear()
 
     def _clear(self) -> None:
-        self._began_s = self._clock()
-        self._cpu_began_s = self._cpu_clock()
+        self._began_s = self.clock()
+        self._cpu_began_s = self.cpu_clock()
         self._busy_s = self._excluded_s = 0.0
         self._raw_bytes = self._queue = 0
         self._pushes: dict[int, int] = {}
@@ -99,13 +95,13 @@ class LoadMeter:
 
     def iteration_began(self) -> None:
         """Start timing an iteration of the server loop."""
-        self._iteration_began_s = self._clock()
+        self._iteration_began_s = self.clock()
         self._excluded_s = 0.0
 
     def iteration_ended(self, *, worked: bool) -> None:
         """End the iteration; it counts as busy only if it found work."""
         if worked:
-            self._busy_s += max(0.0, self._clock() - self._iteration_began_s - self._excluded_s)
+            self._busy_s += max(0.0, self.clock() - self._iteration_began_s - self._excluded_s)
 
     def exclude(self, seconds: float) -> None:
         """Exclude time of this iteration that was not spent on gradients."""
@@ -158,20 +154,20 @@ class LoadMeter:
                 self._clear()
             return None
         self._version = min(self._version, version)  # the newest shard may have migrated
-        if version < self._version + self._interval_steps:
+        if version < self._version + self.interval_steps:
             return None
         held = sorted(keys)
         load = ServerLoad(
-            server=self._server,
+            server=self.server,
             version=version,
-            seconds=self._clock() - self._began_s,
+            seconds=self.clock() - self._began_s,
             busy_s=self._busy_s,
-            cpu_s=self._cpu_clock() - self._cpu_began_s,
+            cpu_s=self.cpu_clock() - self._cpu_began_s,
             raw_bytes=max(0, self._raw_bytes),
             keys=held,
             pushes=[max(0, self._pushes.get(key, 0)) for key in held],
             queue=self._queue,
-            memory_bytes=self._memory(),
+            memory_bytes=self.memory(),
             num_pushes=self._num_pushes,
             num_late=self._num_late,
             offset_s=statistics.median(self._offsets_s) if self._offsets_s else 0.0,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
 
 from hpcps.comm.channel import Bytes, Channel, Message
 from hpcps.core.layout import Route, Shard
@@ -28,6 +29,7 @@ from hpcps.server.stats import ServerStats
 __all__ = ["Migration"]
 
 
+@dataclass(eq=False, repr=False)
 class Migration:
     """The shard migrations of one server.
 
@@ -42,27 +44,19 @@ class Migration:
         clock: returns monotonic seconds.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        *,
-        route: Route,
-        server: int,
-        protocol: ServerProtocol,
-        store: ShardStore,
-        make_rule: Callable[[Shard], Rule],
-        stats: ServerStats,
-        clock: Callable[[], float],
-    ) -> None:
-        self._channel = channel
-        self._server = server
-        self._num_servers = route.num_servers
-        self._shards = {shard.key: shard for shard in route.shards}
-        self._protocol = protocol
-        self._store = store
-        self._make_rule = make_rule
-        self._stats = stats
-        self._clock = clock
+    channel: Channel
+    _: KW_ONLY
+    route: Route
+    server: int
+    protocol: ServerProtocol
+    store: ShardStore
+    make_rule: Callable[[Shard], Rule]
+    stats: ServerStats
+    clock: Callable[[], float]
+
+    def __post_init__(self) -> None:
+        self._num_servers = self.route.num_servers
+        self._shards = {shard.key: shard for shard in self.route.shards}
         self._targets: dict[int, int] = {}
 
     def target(self, key: int) -> int | None:
@@ -81,32 +75,32 @@ class Migration:
         """
         key = move.key
         target = move.target
-        if not self._protocol.holds(key) or target == self._server or not 0 <= target < self._num_servers:
+        if not self.protocol.holds(key) or target == self.server or not 0 <= target < self._num_servers:
             raise version_error(
-                f"cannot migrate shard {key} to server {target}: server {self._server} of {self._num_servers} holds"
-                f" {sorted(self._store.keys)}",
-                rank=self._channel.rank,
+                f"cannot migrate shard {key} to server {target}: server {self.server} of {self._num_servers} holds"
+                f" {sorted(self.store.keys)}",
+                rank=self.channel.rank,
                 key=key,
                 op="move",
             )
-        given = self._store.export_shard(key)
-        state, waiting = self._protocol.hand_over(key, now_s=self._clock())
-        spent_s = self._clock() - began_s
+        given = self.store.export_shard(key)
+        state, waiting = self.protocol.hand_over(key, now_s=self.clock())
+        spent_s = self.clock() - began_s
         head, body = pack_shard(ShardTransfer(key=key, epoch=move.epoch, spent_s=spent_s, state=state, data=given))
         self._targets[key] = target
-        self._channel.bulk(self._channel.servers[target], head, body)
-        self._stats.num_moves += 1
-        self._stats.moved_bytes += body.nbytes
+        self.channel.bulk(self.channel.servers[target], head, body)
+        self.stats.num_moves += 1
+        self.stats.moved_bytes += body.nbytes
         frames: list[Frame] = waiting
         for frame in frames:
-            self._store.uncount(frame, self._shards[key])
+            self.store.uncount(frame, self._shards[key])
             self.forward(key, frame.head, frame.message)
 
     def forward(self, key: int, head: bytes, message: Message) -> None:
         """Forward a frame of a migrated shard to its new server."""
-        self._stats.num_relayed += 1
-        target = self._channel.servers[self._targets[key]]
-        self._channel.bulk(target, pack_frame(head), message.body, then=message.release)
+        self.stats.num_relayed += 1
+        target = self.channel.servers[self._targets[key]]
+        self.channel.bulk(target, pack_frame(head), message.body, then=message.release)
 
     def receive_shard(self, head: bytes, body: Bytes, *, began_s: float) -> tuple[Moved, list[Action]]:
         """Take over a shard that arrived in a bulk message.
@@ -124,23 +118,23 @@ class Migration:
         """
         bulk = unpack_shard(head, body)
         before = self._shards.get(bulk.key)
-        if before is None or self._protocol.holds(bulk.key):
+        if before is None or self.protocol.holds(bulk.key):
             raise ProtocolError(
                 f"cannot take over shard {bulk.key}: the route has {len(self._shards)} shards, and"
-                f" {sorted(self._store.keys)} are here; build the same model on every rank",
-                rank=self._channel.rank,
+                f" {sorted(self.store.keys)} are here; build the same model on every rank",
+                rank=self.channel.rank,
                 key=bulk.key,
                 op="move",
             )
-        shard = dataclasses.replace(before, server=self._server, epoch=bulk.epoch)
-        self._store.import_shard(shard, self._make_rule(shard), bulk.data, version=bulk.state.version)
-        actions = self._protocol.take_over(shard, bulk.state, now_s=self._clock())
+        shard = dataclasses.replace(before, server=self.server, epoch=bulk.epoch)
+        self.store.import_shard(shard, self.make_rule(shard), bulk.data, version=bulk.state.version)
+        actions = self.protocol.take_over(shard, bulk.state, now_s=self.clock())
         self._targets.pop(bulk.key, None)
         moved = Moved(
             key=bulk.key,
             epoch=bulk.epoch,
-            server=self._server,
+            server=self.server,
             num_bytes=body.nbytes,
-            seconds=bulk.spent_s + self._clock() - began_s,
+            seconds=bulk.spent_s + self.clock() - began_s,
         )
         return moved, actions

@@ -16,7 +16,7 @@ import struct
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 
 import numpy as np
@@ -80,6 +80,7 @@ class _Incoming:
     """Size of the body that is still to arrive; 0 once it has."""
 
 
+@dataclass(eq=False, repr=False)
 class Messenger:
     """Sends and receives the messages of one rank.
 
@@ -97,36 +98,25 @@ class Messenger:
         wildcards: receives for any source work.
     """
 
-    def __init__(
-        self,
-        envelopes: MPI.Intracomm,
-        bodies: MPI.Intracomm,
-        *,
-        requests: Requests,
-        memory: SharedMemory,
-        local_peers: PeerWakeups,
-        max_inflight: Mapping[Tag, int],
-        kinds: Mapping[Tag, type[Message]],
-        deliver: Callable[[Tag, Message], None],
-        call: Callable[[Callable[[], None]], None],
-        windows: Windows | None = None,
-        wildcards: bool = False,
-    ) -> None:
-        self._windows = windows
-        self._envelopes = envelopes
-        self._bodies = bodies
-        self._requests = requests
-        self._memory = memory
-        self.buffers = Buffers(memory)
-        self._local_peers = local_peers
-        self._local_ranks = local_peers.ranks
-        self._max_inflight = max_inflight
-        self._kinds = kinds
-        self._deliver = deliver
-        self._call = call
-        self.sent = np.zeros(envelopes.size, np.int64)
+    envelopes: MPI.Intracomm
+    bodies: MPI.Intracomm
+    _: KW_ONLY
+    requests: Requests
+    memory: SharedMemory
+    local_peers: PeerWakeups
+    max_inflight: Mapping[Tag, int]
+    kinds: Mapping[Tag, type[Message]]
+    deliver: Callable[[Tag, Message], None]
+    call: Callable[[Callable[[], None]], None]
+    windows: Windows | None = None
+    wildcards: bool = False
+
+    def __post_init__(self) -> None:
+        self.buffers = Buffers(self.memory)
+        self._local_ranks = self.local_peers.ranks
+        self.sent = np.zeros(self.envelopes.size, np.int64)
         """Number of envelopes sent to each rank."""
-        self.received = np.zeros(envelopes.size, np.int64)
+        self.received = np.zeros(self.envelopes.size, np.int64)
         self._number = 0
         self._waiting: dict[tuple[int, Tag], deque[_Outgoing]] = {}
         self._blocked_until_s = 0.0
@@ -142,7 +132,7 @@ class Messenger:
         self._incoming: dict[tuple[int, Tag], deque[_Incoming]] = {}
         self._num_receiving = 0
         self._released: dict[int, list[int]] = {}
-        post_receives(envelopes, requests, self._open_envelope, wildcards=wildcards)
+        post_receives(self.envelopes, self.requests, self._open_envelope, wildcards=self.wildcards)
 
     @property
     def has_inflight(self) -> bool:
@@ -202,8 +192,8 @@ class Messenger:
 
     def _may_start(self, message: _Outgoing, busy: Collection[int]) -> bool:
         if (
-            message.tag in self._max_inflight
-            and self._num_held[message.rank, message.tag] >= self._max_inflight[message.tag]
+            message.tag in self.max_inflight
+            and self._num_held[message.rank, message.tag] >= self.max_inflight[message.tag]
         ):
             return False
         return message.body.size < _LARGE_BYTES or (message.rank not in busy and len(busy) < _MAX_INFLIGHT)
@@ -218,19 +208,19 @@ class Messenger:
         else:
             self._send_envelope(message, _PUT if message.is_put else _FOLLOWS)
             self._sending.append(message)
-            if message.tag in self._max_inflight:
+            if message.tag in self.max_inflight:
                 self._held[self._number] = message.rank, message.tag
                 self._num_held[message.rank, message.tag] += 1
-            if message.is_put and self._windows is not None:
-                self._windows.write(message.rank, Stream.BODY_PUT, message.body, partial(self._on_sent, message))
+            if message.is_put and self.windows is not None:
+                self.windows.write(message.rank, Stream.BODY_PUT, message.body, partial(self._on_sent, message))
             else:
                 self._send_pieces(message, self._number % NUM_BODIES)
 
     def _send_pieces(self, message: _Outgoing, tag: int) -> None:
         """Send a body a few pieces at a time. Its tag must stay unique until they complete; see ``NUM_BODIES``."""
         parts = body_pieces(message.body, message.tag)
-        sends = [partial(self._bodies.Isend, [piece, MPI.BYTE], dest=message.rank, tag=tag) for piece in parts]
-        self._requests.add_batch(sends, lambda: self._on_sent(message), max_inflight=_MAX_INFLIGHT, are_sends=True)
+        sends = [partial(self.bodies.Isend, [piece, MPI.BYTE], dest=message.rank, tag=tag) for piece in parts]
+        self.requests.add_batch(sends, lambda: self._on_sent(message), max_inflight=_MAX_INFLIGHT, are_sends=True)
 
     def _send_envelope(self, message: _Outgoing, path: int, place: Place | None = None) -> None:
         self._number += 1
@@ -243,19 +233,19 @@ class Messenger:
             envelope += message.body.tobytes()
         self.sent[message.rank] += 1
         data = np.frombuffer(envelope, np.uint8)
-        request = self._envelopes.Isend([data, MPI.BYTE], dest=message.rank, tag=message.tag)
-        if not self._requests.test_send(request):
+        request = self.envelopes.Isend([data, MPI.BYTE], dest=message.rank, tag=message.tag)
+        if not self.requests.test_send(request):
             self._num_envelopes += 1
-            self._requests.add_send(request, lambda _, kept=data: self._on_envelope_sent(message.rank))  # type: ignore[misc]
-        self._local_peers.notify(message.rank)
+            self.requests.add_send(request, lambda _, kept=data: self._on_envelope_sent(message.rank))  # type: ignore[misc]
+        self.local_peers.notify(message.rank)
 
     def _on_envelope_sent(self, rank: int) -> None:
         self._num_envelopes -= 1
-        self._local_peers.notify(rank)
+        self.local_peers.notify(rank)
 
     def _send_shared(self, message: _Outgoing) -> None:
         """Let the receiver read the body in shared memory; copy it there first if necessary."""
-        place = self._memory.place_of(message.body)
+        place = self.memory.place_of(message.body)
         if place is None:
             buffer = self.buffers.take(message.body.size)
             copy = buffer[: message.body.size]
@@ -263,7 +253,7 @@ class Messenger:
             self._finish_soon(message)
             message.body = copy
             message.done = lambda began_s: self.buffers.give(buffer)
-            place = self._memory.place_of(copy)
+            place = self.memory.place_of(copy)
         self._send_envelope(message, _INLINE, place)
         self._shared[self._number] = message
 
@@ -276,7 +266,7 @@ class Messenger:
     def _finish_soon(self, message: _Outgoing) -> None:
         """Defer the callback, because it may send more messages."""
         if message.done is not None:
-            self._call(partial(message.done, time.monotonic()))
+            self.call(partial(message.done, time.monotonic()))
 
     @staticmethod
     def _finish(message: _Outgoing) -> None:
@@ -302,7 +292,7 @@ class Messenger:
             raise version_error(
                 f"cannot receive a message from rank {source}: got sizes of {head_bytes} and {body_bytes} bytes for"
                 f" {tag.name}",
-                rank=self._envelopes.rank,
+                rank=self.envelopes.rank,
                 op=tag.name.lower(),
             )
         rest = envelope[_LAYOUT.size :]
@@ -317,10 +307,10 @@ class Messenger:
         elif where[0] == _INLINE:
             body = np.frombuffer(rest, np.uint8)[head_bytes:].copy()
         else:
-            body = self._memory.read(Place(*where), body_bytes)
-        message = self._kinds.get(tag, Message)(source, rest[:head_bytes], body)
+            body = self.memory.read(Place(*where), body_bytes)
+        message = self.kinds.get(tag, Message)(source, rest[:head_bytes], body)
         if where[0] >= 0:
-            message.on_release = lambda: self._call(lambda: self._queue_release(source, number))
+            message.on_release = lambda: self.call(lambda: self._queue_release(source, number))
         missing_bytes = body_bytes if follows else 0
         message.began_s = time.monotonic() if missing_bytes else 0.0
         incoming = _Incoming(message, head_bytes, missing_bytes)
@@ -339,7 +329,7 @@ class Messenger:
             if incoming.head_bytes > _INLINE_BYTES:
                 message.head = message.body[: incoming.head_bytes].tobytes()
                 message.body = message.body[incoming.head_bytes + -incoming.head_bytes % _ALIGN_BYTES :]
-            self._deliver(name[1], message)
+            self.deliver(name[1], message)
 
     def _receive(self, incoming: _Incoming, number: int, name: tuple[int, Tag], *, is_put: bool) -> None:
         source, tag = name
@@ -354,24 +344,24 @@ class Messenger:
 
         def release() -> None:
             self.buffers.give(buffer)
-            if tag in self._max_inflight:
+            if tag in self.max_inflight:
                 self._queue_release(source, number)
 
-        incoming.message.on_release = lambda: self._call(release)
-        if is_put and self._windows is not None:
-            self._windows.read(source, Stream.BODY_PUT, body, lambda _: on_body())
+        incoming.message.on_release = lambda: self.call(release)
+        if is_put and self.windows is not None:
+            self.windows.read(source, Stream.BODY_PUT, body, lambda _: on_body())
             return
         place = number % NUM_BODIES
         parts = body_pieces(body, tag)
-        receives = [partial(self._bodies.Irecv, [piece, MPI.BYTE], source=source, tag=place) for piece in parts]
-        self._requests.add_batch(receives, on_body, max_inflight=_MAX_INFLIGHT)
+        receives = [partial(self.bodies.Irecv, [piece, MPI.BYTE], source=source, tag=place) for piece in parts]
+        self.requests.add_batch(receives, on_body, max_inflight=_MAX_INFLIGHT)
 
     def _queue_release(self, source: int, number: int) -> None:
         """Notify the sender that a body was released. Notifications are batched."""
         numbers = self._released.setdefault(source, [])
         numbers.append(number)
         if len(numbers) == 1:
-            self._call(lambda: self._send_releases(source))
+            self.call(lambda: self._send_releases(source))
 
     def _send_releases(self, source: int) -> None:
         numbers = self._released.pop(source)

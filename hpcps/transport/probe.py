@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -60,6 +61,7 @@ def flood(transport: StreamEnd, target: int, stream: Stream, *, piece_bytes: int
         transport.write(target, stream, piece, on_sent)
 
 
+@dataclass(eq=False, repr=False)
 class LinkProbe:
     """Receives what `flood` sends.
 
@@ -72,30 +74,24 @@ class LinkProbe:
         done: called with the result once all have finished.
     """
 
-    def __init__(
-        self,
-        transport: StreamEnd,
-        senders: Sequence[int],
-        stream: Stream,
-        *,
-        piece_bytes: int,
-        seconds: float,
-        done: Callable[[Bandwidth], None],
-    ) -> None:
-        self._transport = transport
-        self._stream = stream
-        self._piece_bytes = piece_bytes
-        self._seconds = seconds
-        self._done = done
+    transport: StreamEnd
+    senders: Sequence[int]
+    stream: Stream
+    _: KW_ONLY
+    piece_bytes: int
+    seconds: float
+    done: Callable[[Bandwidth], None]
+
+    def __post_init__(self) -> None:
         self._began_s = time.monotonic()
         self._arrivals_s: list[float] = []
-        self._num_sending = len(senders)
-        for sender in senders:
+        self._num_sending = len(self.senders)
+        for sender in self.senders:
             for _ in range(_IN_FLIGHT):
-                self._post_read(sender, np.empty(piece_bytes, np.uint8))
+                self._post_read(sender, np.empty(self.piece_bytes, np.uint8))
 
     def _post_read(self, sender: int, piece: Bytes) -> None:
-        self._transport.read(sender, self._stream, piece, partial(self._on_received, sender, piece))
+        self.transport.read(sender, self.stream, piece, partial(self._on_received, sender, piece))
 
     def _on_received(self, sender: int, piece: Bytes, size: int) -> None:
         if size:
@@ -105,16 +101,16 @@ class LinkProbe:
             return
         self._num_sending -= 1
         if self._num_sending == 0:
-            self._transport.cancel_reads(self._stream)
-            self._done(self._rate())
+            self.transport.cancel_reads(self.stream)
+            self.done(self._rate())
 
     def _rate(self) -> Bandwidth:
         later_s = [each - self._arrivals_s[0] for each in self._arrivals_s]
-        later_s = [each for each in later_s if each >= _BURST_FRAC * self._seconds]
+        later_s = [each for each in later_s if each >= _BURST_FRAC * self.seconds]
         # A slow link carries few messages while the senders send, and then drains their buffers at its rate.
-        for steady_s in ([each for each in later_s if each <= self._seconds], later_s):
+        for steady_s in ([each for each in later_s if each <= self.seconds], later_s):
             if len(steady_s) > 2 * _IN_FLIGHT:  # least squares, because messages of several senders arrive in bursts
                 (slope_s, _), covariance = np.polyfit(np.arange(len(steady_s)), steady_s, 1, cov=True)
                 piece_s = max(1e-9, float(slope_s))
-                return Bandwidth(self._piece_bytes / piece_s, float(covariance[0, 0]) ** 0.5 / piece_s)
-        return Bandwidth(self._piece_bytes * len(self._arrivals_s) / (self._arrivals_s[-1] - self._began_s))
+                return Bandwidth(self.piece_bytes / piece_s, float(covariance[0, 0]) ** 0.5 / piece_s)
+        return Bandwidth(self.piece_bytes * len(self._arrivals_s) / (self._arrivals_s[-1] - self._began_s))

@@ -14,7 +14,7 @@ import shutil
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 
 import numpy as np
@@ -129,6 +129,7 @@ class _Inbound:
     filled_bytes: int = 0
 
 
+@dataclass(eq=False, repr=False)
 class Windows:
     """One rank's endpoint of the one-sided streams.
 
@@ -144,35 +145,31 @@ class Windows:
         flush_s: total time for which Flush has blocked the progress thread.
     """
 
-    def __init__(
-        self,
-        slots: Slots,
-        comm: MPI.Intracomm,
-        *,
-        requests: Requests,
-        local_peers: PeerWakeups,
-        call: Callable[[Callable[[], None]], None],
-    ) -> None:
-        self._call = call
+    slots: Slots
+    comm: MPI.Intracomm
+    _: KW_ONLY
+    requests: Requests
+    local_peers: PeerWakeups
+    call: Callable[[Callable[[], None]], None]
+
+    def __post_init__(self) -> None:
         self.put_bytes = 0
         self.flush_s = 0.0
-        self._slots = slots
-        self._comm = comm
-        self._requests = requests
-        self._local_peers = local_peers
         self._is_closing = False
         self._out: dict[int, _Outbound] = {}
         self._in: dict[int, _Inbound] = {}
         self._num_open = self._num_local = 0
         """Pieces whose notice is not matched yet: in total, and to servers on this host."""
-        if comm.rank in slots.servers:
-            memories = [np.asarray(window.tomemory()).view(np.uint8) for window in slots.windows]
-            for place, worker in enumerate(slots.workers):
-                self._in[worker] = _Inbound([each[place * slots.slot_bytes :][: slots.slot_bytes] for each in memories])
+        if self.comm.rank in self.slots.servers:
+            memories = [np.asarray(window.tomemory()).view(np.uint8) for window in self.slots.windows]
+            for place, worker in enumerate(self.slots.workers):
+                self._in[worker] = _Inbound(
+                    [each[place * self.slots.slot_bytes :][: self.slots.slot_bytes] for each in memories]
+                )
                 self._post_receive(worker)
         else:
-            self._offset = slots.workers.index(comm.rank) * slots.slot_bytes
-            self._out = {server: _Outbound() for server in slots.servers}
+            self._offset = self.slots.workers.index(self.comm.rank) * self.slots.slot_bytes
+            self._out = {server: _Outbound() for server in self.slots.servers}
 
     @property
     def has_inflight(self) -> bool:
@@ -186,20 +183,20 @@ class Windows:
 
     def write(self, server: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
         """Queue a buffer for a server's next read of a stream, and call ``done`` once it is in the slots."""
-        parts = pieces(buffer, self._slots.slot_bytes)
+        parts = pieces(buffer, self.slots.slot_bytes)
         for number, part in enumerate(parts, 1):
             is_last = number == len(parts)
             notice = np.array([stream, part.size, is_last], np.int64)
             self._out[server].waiting.append(_Piece(part, notice, done if is_last else None))
         self._num_open += len(parts)
-        self._num_local += len(parts) * (server in self._local_peers.ranks)
+        self._num_local += len(parts) * (server in self.local_peers.ranks)
         self._start(server)
 
     def read(self, worker: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         """See `Transport.read`."""
         self._in[worker].reads[stream].append((buffer, done))
         if self._in[worker].has_notice:  # deferred, because the caller may not have finished its set-up
-            self._call(partial(self._copy_out, worker))
+            self.call(partial(self._copy_out, worker))
 
     def cancel_reads(self, stream: Stream) -> None:
         """See `Transport.cancel_reads`."""
@@ -215,8 +212,8 @@ class Windows:
     def free(self) -> None:
         """Free the windows. Collective, once no rank has pieces in flight: a server needs its lock until then."""
         self._in.clear()
-        for window in self._slots.windows:
-            for server in _locked_by(self._comm.rank, self._slots.servers):
+        for window in self.slots.windows:
+            for server in _locked_by(self.comm.rank, self.slots.servers):
                 window.Unlock(server)
             window.Free()
 
@@ -226,12 +223,12 @@ class Windows:
         peer = self._out[server]
         while peer.waiting and peer.num_started < max(0, peer.num_matched - 1) + NUM_SLOTS:
             piece = peer.waiting.popleft()
-            window = self._slots.windows[peer.num_started % NUM_SLOTS]
+            window = self.slots.windows[peer.num_started % NUM_SLOTS]
             peer.num_started += 1
             peer.inflight.append(piece)
             self.put_bytes += piece.data.size
             put = window.Rput([piece.data, MPI.BYTE], server, (self._offset, piece.data.size, MPI.BYTE))
-            self._requests.add(put, partial(self._on_put, server, piece))
+            self.requests.add(put, partial(self._on_put, server, piece))
 
     def _on_put(self, server: int, piece: _Piece, _: MPI.Status) -> None:
         """Flush and announce pieces in order; Rput completion is only local, and may be out of order."""
@@ -240,12 +237,12 @@ class Windows:
         while peer.inflight and peer.inflight[0].is_put:
             first = peer.inflight.popleft()
             began_s = time.monotonic()
-            self._slots.windows[peer.num_announced % NUM_SLOTS].Flush(server)
+            self.slots.windows[peer.num_announced % NUM_SLOTS].Flush(server)
             self.flush_s += time.monotonic() - began_s
             peer.num_announced += 1
-            notice = self._comm.Issend([first.notice, MPI.INT64_T], server, NOTICE_TAG)
-            self._requests.add_send(notice, partial(self._on_match, server, peer.num_announced))
-            self._local_peers.notify(server)
+            notice = self.comm.Issend([first.notice, MPI.INT64_T], server, NOTICE_TAG)
+            self.requests.add_send(notice, partial(self._on_match, server, peer.num_announced))
+            self.local_peers.notify(server)
             if first.done is not None:
                 first.done()
 
@@ -253,7 +250,7 @@ class Windows:
         peer = self._out[server]
         peer.num_matched = max(peer.num_matched, count)
         self._num_open -= 1
-        self._num_local -= server in self._local_peers.ranks
+        self._num_local -= server in self.local_peers.ranks
         self._start(server)
 
     # --- server ----------------------------------------------------------------------------------------
@@ -263,7 +260,7 @@ class Windows:
             self._in[worker].has_notice = True
             self._copy_out(worker)
 
-        self._requests.add(self._comm.Irecv([self._in[worker].notice, MPI.INT64_T], worker, NOTICE_TAG), on_notice)
+        self.requests.add(self.comm.Irecv([self._in[worker].notice, MPI.INT64_T], worker, NOTICE_TAG), on_notice)
 
     def _copy_out(self, worker: int) -> None:
         """Copy the announced piece out if its read is posted; until then the worker's later pieces wait."""
@@ -278,7 +275,7 @@ class Windows:
         slot = peer.num_copied % NUM_SLOTS
         filled = peer.filled_bytes + size
         if reads:
-            self._slots.windows[slot].Sync()
+            self.slots.windows[slot].Sync()
             reads[0][0][peer.filled_bytes : filled] = peer.slots[slot][:size]
         peer.has_notice = False
         peer.filled_bytes = 0 if is_last else filled

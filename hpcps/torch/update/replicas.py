@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import numpy as np
@@ -36,6 +37,7 @@ _STAGED_BYTES = 16 * MiB
 _AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
+@dataclass(eq=False, repr=False)
 class Replicas:
     """The replicas in this worker's group. All methods but ``was_edited`` and ``note_step`` are collective.
 
@@ -46,18 +48,13 @@ class Replicas:
         everyone: the replicas are those of all workers instead.
     """
 
-    def __init__(
-        self,
-        client: WorkerClient,
-        models: Sequence[TrainedModel],
-        trained: Sequence[torch.Tensor],
-        *,
-        everyone: bool = False,
-    ) -> None:
-        self._everyone = everyone
-        self._client = client
-        self._models = models
-        self._trained = trained
+    client: WorkerClient
+    models: Sequence[TrainedModel]
+    trained: Sequence[torch.Tensor]
+    _: KW_ONLY
+    everyone: bool = False
+
+    def __post_init__(self) -> None:
         self._num_steps = 0
         self._repaired = -REPAIR_STEPS
         self._versions = 0
@@ -98,7 +95,7 @@ class Replicas:
         if (is_due or was_edited or was_partial or self.have_diverged) and self.differ():
             if was_partial:
                 raise DataError(
-                    f"cannot continue training at rank {self._client.rank}: the script modified weights after a batch"
+                    f"cannot continue training at rank {self.client.rank}: the script modified weights after a batch"
                     " in which another worker had no samples, so that worker missed the change; use drop_last=True or a"
                     " global batch size that divides the dataset size"
                 )
@@ -106,7 +103,7 @@ class Replicas:
 
     def differ(self) -> bool:
         """Whether the checksum of any parameter differs between workers."""
-        words = [_real(param.detach()) for param in self._trained]
+        words = [_real(param.detach()) for param in self.trained]
         sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
         self._checksums = read_together(sums)
         checksum = hash(tuple(self._checksums)) % (1 << 52)
@@ -128,8 +125,8 @@ class Replicas:
     def copy_from(self, source: int = 0, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
         """Broadcast the optimizer state and parameters (all, or ``only`` some) of the worker with index ``source``."""
         if params:
-            self._broadcast_tensors(self._trained if only is None else only, source)
-        for model in self._models:
+            self._broadcast_tensors(self.trained if only is None else only, source)
+        for model in self.models:
             self._copy_state(model, source, None if only is None else set(map(id, only)))
             if model.has_custom_optimizer:  # third-party optimizers may keep counters in attributes
                 own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
@@ -138,13 +135,13 @@ class Replicas:
 
     def _differing(self, source: int) -> list[torch.Tensor]:
         theirs = np.array(self._checksums, np.int64)
-        self._client.broadcast(theirs, source=source, everyone=self._everyone)
+        self.client.broadcast(theirs, source=source, everyone=self.everyone)
         differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
-        self._client.control.wait(
+        self.client.control.wait(
             "the other workers to compare their parameters",
-            handles=(self._client.allreduce(differs, everyone=self._everyone),),
+            handles=(self.client.allreduce(differs, everyone=self.everyone),),
         )
-        return [param for param, each in zip(self._trained, differs, strict=True) if each]
+        return [param for param, each in zip(self.trained, differs, strict=True) if each]
 
     def _copy_state(self, model: TrainedModel, source: int, only: set[int] | None) -> None:
         """Broadcast optimizer state: in place if its structure matches, otherwise by loading it."""
@@ -170,11 +167,11 @@ class Replicas:
         model.load_state(kept | made.pop("state"), made)
 
     def _is_rounding(self) -> bool:
-        params = [_real(param.detach()).reshape(-1) for param in self._trained if param.numel()]
+        params = [_real(param.detach()).reshape(-1) for param in self.trained if param.numel()]
         samples = [each[:: max(1, len(each) // _NUM_SAMPLED)].cpu().double() for each in params]
         own = torch.cat(samples).numpy()
         first = own.copy()
-        self._client.broadcast(first, everyone=self._everyone)
+        self.client.broadcast(first, everyone=self.everyone)
         ulps = np.concatenate(
             [np.full(len(some), torch.finfo(each.dtype).eps) for some, each in zip(samples, params, strict=True)]
         )
@@ -183,19 +180,19 @@ class Replicas:
         return not self._gather(bool(is_far)).any()
 
     def _gather(self, number: float) -> Array:
-        return self._client.gather([number], "the other workers to compare their parameters", everyone=self._everyone)
+        return self.client.gather([number], "the other workers to compare their parameters", everyone=self.everyone)
 
     def _broadcast_tensors(self, tensors: Sequence[torch.Tensor], source: int) -> None:
-        broadcast_tensors(self._client, tensors, source=source, everyone=self._everyone)
+        broadcast_tensors(self.client, tensors, source=source, everyone=self.everyone)
 
     def _broadcast_bytes(self, data: bytes, source: int) -> bytes:
-        return self._client.broadcast_bytes(data, source=source, everyone=self._everyone)
+        return self.client.broadcast_bytes(data, source=source, everyone=self.everyone)
 
     def _count_versions(self) -> int:
-        return sum(param._version for param in self._trained)
+        return sum(param._version for param in self.trained)
 
     def _warn(self, text: str) -> None:
-        if not self._warned and self._client.rank == self._client.roles.workers[0]:
+        if not self._warned and self.client.rank == self.client.roles.workers[0]:
             logger.warning("%s", text)
         self._warned = True
 
