@@ -38,11 +38,11 @@ class RowFormat:
         """Whether the fields have exactly this order and these lengths."""
         return tuple(fields) == self._names and all(len(fields[name]) == n for _, name, n in self._vectors)
 
-    def pack(self, **fields: Any) -> list[float]:
+    def pack(self, fields: Fields | None = None, /, **named: Any) -> list[float]:
         """Return a row. Missing fields, and the end of a short vector, are 0."""
-        row = list((self._defaults | fields).values())
+        row = list({**self._defaults, **(fields or {}), **named}.values())
         if len(row) > len(self._names):
-            raise ValueError(f"cannot pack unknown fields {sorted(fields.keys() - self._names)}")
+            raise ValueError(f"cannot pack unknown fields {sorted({*(fields or ()), *named} - {*self._names})}")
         for at, name, length in self._vectors:
             num_missing = length - len(row[at])
             if num_missing < 0:

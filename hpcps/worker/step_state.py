@@ -421,11 +421,12 @@ class StepState:
         fields |= row if isinstance(row, Mapping) else {"num_steps": list(row[:1]), "others": list(row[1:])}
         if not self._format.fits(fields):  # the facts change with the place of the optimizer and with the group
             self._format = RowFormat.of(fields)
-        own = self._format.pack(**fields)
+        own = self._format.pack(fields)
         head_elems = len(totals) + num_shared
         summary = np.zeros(head_elems + num_members * len(own))
         summary[:head_elems] = [*totals, *gradient.present[:num_shared]]
-        summary[head_elems + member * len(own) :][: len(own)] = own
+        begin = head_elems + member * len(own)
+        summary[begin : begin + len(own)] = own
         return summary
 
     def on_summary(self, summary: Floats, *, num_members: int, num_shared: int) -> GroupSum:
@@ -439,7 +440,7 @@ class StepState:
         is_sum = self.sums_loss or totals.num_sums > 0
         table = summary[len(totals) + num_shared :].reshape(num_members, -1)
         rows = self._format.unpack(table)
-        shared = {name: rows[name].tolist() for name in _SHARED_FIELDS}
+        shared = dict(zip(_SHARED_FIELDS, table[:, : len(_SHARED_FIELDS)].T.tolist(), strict=True))
         self._check(rows["batch_id"].tolist(), num_custom=totals.num_custom, num_weights=totals.num_weighted)
         # A member may have skipped batches; the mean is over the contributions.
         full_weight = 1.0 if totals.num_custom else max(shared["group_weight"])
