@@ -86,7 +86,7 @@ def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def later(self: messages.Messenger, message: messages._Outgoing, busy: Collection[int]) -> bool:
         waited_s = time.monotonic() - since_s.setdefault(id(message), time.monotonic())
-        if message.tag is Tag.RESPONSE and self._envelopes.rank == 1 and waited_s < 0.02:
+        if message.tag is Tag.RESPONSE and self.envelopes.rank == 1 and waited_s < 0.02:
             return False
         since_s.pop(id(message))
         return may_start(self, message, busy)
