@@ -53,7 +53,7 @@ _OWN = ("--dry-run", "--test-only", "--wait", "--job-name", "--requeue")
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
-    from hpcps.launch.sbatch_flags import SWITCHES, WITH_VALUE
+    from hpcps.launch.sbatch import SWITCHES, WITH_VALUE
 
     parser = TieredParser(
         everyday=(*EVERYDAY_FLAGS, "--partition", "--ntasks", "--gpus", "--time", "--dry-run"),
@@ -172,7 +172,7 @@ def _check_components(components: Sequence[Sequence[str]]) -> None:
 
 def _split(arguments: Sequence[str]) -> tuple[list[tuple[str, ...]], list[str], list[str]]:
     """Split a command line into the directives of each component, the other flags, and the program."""
-    from hpcps.launch.sbatch_flags import read_flag
+    from hpcps.launch.sbatch import read_flag
 
     parser = make_parser()
     rest = list(arguments)

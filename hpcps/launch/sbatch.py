@@ -1,4 +1,4 @@
-"""Generates the batch script of a job that checkpoints, requeues and resumes. Writes no file.
+"""Reads sbatch's flags, and generates the batch script of a job that checkpoints, requeues and resumes. Writes no file.
 
 ``hpcps launch`` reads the allocation from the environment, so the script does not repeat it.
 """
@@ -13,13 +13,83 @@ from dataclasses import dataclass
 
 from hpcps.errors import ConfigError
 
-__all__ = ["JobSpec", "asks_for_gpus", "cpu_flags", "doubts_about", "has_task_count", "script_of"]
+__all__ = [
+    "SWITCHES",
+    "WITH_VALUE",
+    "JobSpec",
+    "asks_for_gpus",
+    "cpu_flags",
+    "doubts_about",
+    "has_task_count",
+    "read_flag",
+    "script_of",
+]
 
 _CPUS_PER_GPU = 4
 """CPUs for the script, the progress thread and two DataLoader workers. Slurm's default is one CPU per task."""
 _CPU_FLAGS = ("--cpus-per-", "--exclusive", "--mincpus", "--tres-per-task", "--ntasks-per-gpu", "--overcommit")
 _UNPRINTABLE = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029\ud800-\udfff]")
 """Line breaks, other control characters except the tab, and bytes that are not text."""
+WITH_VALUE = tuple(
+    f"--{name}"
+    for name in """
+    account acctg-freq array batch bb bbf begin chdir cluster-constraint clusters comment constraint container
+    container-id core-spec cores-per-socket cpu-freq cpus-per-gpu cpus-per-task deadline delay-boot dependency
+    distribution error exclude export export-file extra extra-node-info gid gpu-bind gpu-freq gpus gpus-per-node
+    gpus-per-socket gpus-per-task gres gres-flags hint input job-name kill-on-invalid-dep licenses mail-type mail-user
+    mcs-label mem mem-bind mem-per-cpu mem-per-gpu mincpus network nodefile nodelist nodes ntasks ntasks-per-core
+    ntasks-per-gpu ntasks-per-node ntasks-per-socket open-mode output partition power prefer priority profile qos
+    reservation segment signal sockets-per-node switches thread-spec threads-per-core time time-min tmp tres-bind
+    tres-per-task uid wait-all-nodes wckey wrap
+    """.split()  # noqa: SIM905
+)
+SWITCHES = tuple(
+    f"--{name}"
+    for name in """
+    contiguous exclusive get-user-env hold ignore-pbs nice no-kill no-requeue overcommit oversubscribe parsable
+    propagate quiet reboot requeue spread-job test-only use-min-nodes verbose wait
+    """.split()  # noqa: SIM905
+)
+"""Flags without a value, or with an optional one after ``=``."""
+
+_SHORT = {
+    "A": "account", "a": "array", "B": "extra-node-info", "b": "begin", "C": "constraint", "c": "cpus-per-task",
+    "D": "chdir", "d": "dependency", "e": "error", "F": "nodefile", "G": "gpus", "H": "hold", "i": "input",
+    "J": "job-name", "k": "no-kill", "L": "licenses", "M": "clusters", "N": "nodes", "n": "ntasks", "O": "overcommit",
+    "o": "output", "p": "partition", "Q": "quiet", "q": "qos", "S": "core-spec", "s": "oversubscribe", "t": "time",
+    "v": "verbose", "W": "wait", "w": "nodelist", "x": "exclude",
+}  # fmt: skip
+"""``-m`` is missing: it names a Python module."""
+_PATHS = ("--bbf", "--chdir", "--container", "--error", "--export-file", "--input", "--nodefile", "--output")
+"""Slurm does not expand ``~`` in these."""
+
+
+def read_flag(words: Sequence[str]) -> tuple[str, list[str]]:
+    """The first flag as ``--name`` or ``--name=value``, and the words after it; no flag if it is not one of sbatch's.
+
+    Raises:
+        ConfigError: the flag lacks its value.
+    """
+    word, *rest = words
+    if word.startswith("--"):
+        name, equals, value = word.partition("=")
+        name = name.replace("_", "-")
+    else:
+        name = f"--{_SHORT.get(word[1:2], '')}" if word.startswith("-") else ""
+        equals = "=" if word[2:] else ""
+        value = word[2:].removeprefix("=")
+        if name in SWITCHES and word[2:3] not in ("", "="):  # several in one word, as in -HQ
+            equals = ""
+            value = ""
+            rest = [f"-{word[2:]}", *rest]
+    if name not in (*WITH_VALUE, *SWITCHES):
+        return "", list(words)
+    if name in WITH_VALUE and not equals:
+        if not rest:
+            raise ConfigError(f"cannot accept flag {word!r}: no value, need one; write {name}=VALUE")
+        equals = "="
+        value = rest.pop(0)
+    return name + equals + (os.path.expanduser(value) if name in _PATHS else value), rest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

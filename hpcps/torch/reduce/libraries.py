@@ -3,30 +3,168 @@
 NCCL over the group    its members have a GPU each, on one host, or on several if NCCL wins the trial or is forced
 NCCL within hosts      before two hops, where a host's members have GPUs of one model
 gloo over the group    it has won the trial on CPUs, or ``comm.reduce=torch`` finds no NCCL
+
+The gloo group is not registered with ``torch.distributed``, so a script sees only its own process groups. Members
+exchange their addresses over MPI, which needs no further port or name resolution.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from datetime import timedelta
 from functools import partial
+from typing import Any
 
+import numpy as np
 import torch
+import torch.distributed as dist
 
 from hpcps.core.units import KiB
+from hpcps.errors import ChannelError
+from hpcps.exchange.endpoint import GetValue, SetValue
 from hpcps.exchange.planner import bucket_bytes_of
 from hpcps.torch.device.encoder import enter
 from hpcps.torch.device.stage import copy_trial
-from hpcps.torch.reduce.gloo_group import GlooGroup, open_gloo
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
-from hpcps.worker.client import WorkerClient
+from hpcps.transport.base import NO_BYTES
+from hpcps.worker.client import Array, RequestHandle, WorkerClient
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import Staging, TorchTrial, choose_exchange, choose_nccl, may_choose_nccl
 
-__all__ = ["GroupLibraries", "choose_native_reduction", "mpi_sums_on"]
+__all__ = ["GroupLibraries", "choose_native_reduction", "mpi_sums_on", "open_gloo"]
+
+logger = logging.getLogger(__name__)
 
 _MIN_GLOO_BYTES = 256 * KiB
 """The trial of a smaller gradient shows only noise, and the step's summary takes as long as its sum."""
+_CONNECT_S = 10.0
+"""Timeout of the connections. The members have just met, so only a firewall or a failed member takes this long."""
+_POLL_S = 0.002
+_FOREVER = timedelta(days=20)
+"""Timeout of a sum; gloo counts milliseconds in 32 bits. hpcps's own deadline ends a wait, and names the cause."""
+
+
+class _MpiStore(dist.Store):  # type: ignore[name-defined, misc]
+    """The part of torch's key-value store that gloo uses. The group's first member holds the values."""
+
+    def __init__(self, client: WorkerClient, prefix: str) -> None:
+        super().__init__()
+        self._ask = client.links.ask
+        self._holder = client.group.workers[0]
+        self._prefix = prefix
+
+    def set(self, key: str, value: Any) -> None:
+        self._ask([(self._holder, SetValue(self._prefix + key), np.frombuffer(value, np.uint8))])
+
+    def get(self, key: str) -> bytes:
+        end_s = time.monotonic() + _CONNECT_S
+        while not (value := self._ask([(self._holder, GetValue(self._prefix + key), NO_BYTES)])[0]).size:
+            if time.monotonic() > end_s:
+                raise RuntimeError("another member has not started gloo")
+            time.sleep(_POLL_S)
+        return value.tobytes()
+
+    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:
+        for key in keys:
+            self.get(key)
+
+
+class GlooGroup:
+    """The gloo connections of one member; see `open_gloo`."""
+
+    def __init__(self, client: WorkerClient, name: str) -> None:
+        self._client = client
+        members = client.group.workers
+        gloo: Any = dist.ProcessGroupGloo
+        options = gloo._Options()
+        options._timeout = timedelta(seconds=_CONNECT_S)
+        options._devices = [gloo.create_device(interface=each) for each in _interfaces(client)]
+        options._devices = options._devices or [gloo.create_default_device()]
+        self._store = _MpiStore(client, name)
+        self._group = gloo(self._store, members.index(client.rank), len(members), options)
+        self._options = dist.AllreduceOptions()
+        self._options.timeout = _FOREVER
+        self._started: queue.SimpleQueue[tuple[Any, Callable[[], None]] | None] = queue.SimpleQueue()
+        self._num_open = 0
+        self._thread = threading.Thread(target=self._watch, name="hpcps-gloo", daemon=True)
+        self._thread.start()
+
+    def all_reduce(self, buffer: Array, done: Callable[[], None]) -> None:
+        """See `AllReduce`. Progress thread only; all members must use the same order."""
+        self._num_open += 1
+        self._started.put((self._group.allreduce([torch.from_numpy(buffer)], self._options), done))
+
+    def trial(self, num_bytes: int, *, bucket_bytes: int) -> Callable[[], None]:
+        """See `TorchTrial`. It sums in buckets as training does, because each has a cost that grows with the group."""
+        channel = self._client.channel
+        buckets = np.array_split(np.zeros(num_bytes // 4, np.float32), max(1, round(num_bytes / bucket_bytes)))
+
+        def run() -> None:
+            handles = [RequestHandle() for _ in buckets]
+            for bucket, handle in zip(buckets, handles, strict=True):
+                channel.transport.call(partial(self.all_reduce, bucket, partial(channel.finish, handle)))
+            self._client.control.wait("the speed test of gloo", handles=handles)
+
+        return run
+
+    def close(self) -> None:
+        """Close the connections. After an error, a sum that cannot finish keeps them until the process exits."""
+        self._started.put(None)
+        if not self._num_open:
+            self._thread.join()
+            self._group = None
+
+    def _watch(self) -> None:
+        channel = self._client.channel
+        for work, done in iter(self._started.get, None):
+            try:
+                work.wait()
+            except RuntimeError as error:
+                # Usually a member has died. The failure detector names it, and ends the job so that it can restart.
+                time.sleep(2 * self._client.config.comm.heartbeat_timeout_s)
+                channel.interrupt(ChannelError(f"gloo cannot sum gradients: {error}", rank=channel.rank))
+                return
+            channel.transport.call(partial(self._finish, done))
+
+    def _finish(self, done: Callable[[], None]) -> None:
+        self._num_open -= 1
+        done()
+
+
+def open_gloo(client: WorkerClient) -> GlooGroup | None:
+    """Connect the members of this worker's group; None on all of them if any fails. Collective over the group."""
+    what = "the group to set up gloo"
+    name = f"{client.gather_group([time.monotonic()], what)[0, 0]}/"  # differs from that of every earlier group
+    group = None
+    try:
+        group = GlooGroup(client, name)
+    except (RuntimeError, AttributeError) as error:  # a build of torch may lack gloo
+        logger.warning("gloo is not used: %s; set GLOO_SOCKET_IFNAME, or skip gloo with comm.reduce=servers", error)
+    if client.gather_group([group is not None], what).all():
+        return group
+    if group is not None:
+        group.close()
+    return None
+
+
+def _interfaces(client: WorkerClient) -> list[str]:
+    """Return the user's interfaces, else the one that carries MPI's traffic; empty to use the host's name."""
+    if given := os.environ.get("GLOO_SOCKET_IFNAME"):
+        return given.split(",")
+    if not (client.channel.links and client.crosses_network(client.group.workers)):
+        return ["lo"]
+    host = client.channel.transport.host_of(client.rank)
+    # The first server's host has measured no link of its own, but usually has the same interfaces as the others.
+    links = sorted(client.channel.links, key=lambda link: link.host != host)
+    return [link.interface for link in links if link.interface and os.path.exists(f"/sys/class/net/{link.interface}")][
+        :1
+    ]
 
 
 def choose_native_reduction(client: WorkerClient, params: Sequence[torch.Tensor], *, place: str) -> None:

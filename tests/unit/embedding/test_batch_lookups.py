@@ -16,7 +16,7 @@ from hpcps.comm.channel import Channel
 from hpcps.core.config import PartitionConfig, RunConfig
 from hpcps.embedding.banks import make_banks, read_ids
 from hpcps.embedding.client import RowClient
-from hpcps.embedding.id_columns import IdColumns
+from hpcps.embedding.lookups import IdColumns
 from hpcps.embedding.protocol import RowGradients, RowRequest, unpack_rows
 from hpcps.embedding.server import RowServer
 from hpcps.protocol.table_spec import TableSpec

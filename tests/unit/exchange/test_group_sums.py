@@ -13,7 +13,7 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
-from hpcps.torch.reduce import gloo_group
+from hpcps.torch.reduce import libraries
 
 pytestmark = pytest.mark.slow
 GROUPINGS = ([[1, 2], [3, 4]], [[1], [2, 3, 4]], [[1, 2, 3, 4]], [[1, 4], [2, 3]])
@@ -42,8 +42,8 @@ def test_each_group_with_local_steps_has_a_server_of_its_own_and_no_top_k(monkey
 
 
 def test_a_group_falls_back_to_two_hops_if_gloo_fails_on_a_member(monkeypatch, caplog):
-    monkeypatch.setattr(gloo_group, "_CONNECT_S", 0.3)
-    monkeypatch.setattr(gloo_group, "_interfaces", lambda client: ["missing" if client.rank == 1 else "lo"])
+    monkeypatch.setattr(libraries, "_CONNECT_S", 0.3)
+    monkeypatch.setattr(libraries, "_interfaces", lambda client: ["missing" if client.rank == 1 else "lo"])
     outcome, expected = run(monkeypatch, [[[1, 2]]], reduce="torch")
     torch.testing.assert_close(outcome.results[0][0], expected, rtol=1e-5, atol=0)
     assert "gloo is not used" in caplog.text

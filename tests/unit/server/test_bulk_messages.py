@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from hpcps.checkpoint.file_transfer import FileTransfer, pack_file, unpack_file
+from hpcps.checkpoint.replicas import FileTransfer, pack_file, unpack_file
 from hpcps.errors import ProtocolError
 from hpcps.files.hdf5_file import FileInfo
 from hpcps.server.bulk_messages import (

@@ -23,7 +23,7 @@ import hpcps.torch as ht
 from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.data.file_costs import cut_by_cost
+from hpcps.torch.data.file_batches import cut_by_cost
 
 TOTAL = 1202
 """With batches of 100, the last one leaves a worker without samples."""

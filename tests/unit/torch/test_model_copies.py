@@ -9,7 +9,7 @@ import torch
 
 from hpcps.torch.model.model_copies import ModelCopies
 from hpcps.torch.model.write_watch import WriteWatch
-from hpcps.torch.update.group_state import state_holders
+from hpcps.torch.update.derived_state import state_holders
 
 
 @pytest.mark.slow

@@ -6,8 +6,7 @@ import pytest
 import torch
 
 from hpcps.core.layout import Piece, Shard
-from hpcps.torch.model.parameter_copies import ParameterCopies
-from hpcps.torch.model.shard_parameters import ShardParameters
+from hpcps.torch.model.shard_parameters import ParameterCopies, ShardParameters
 
 NUM_VALUES = 4000
 
