@@ -13,7 +13,7 @@ import dataclasses
 import enum
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 
 from hpcps.coordinator.batches import Loader, Pass
@@ -80,6 +80,7 @@ class Progress:
             self.weights[name] = self.weights.get(name, 0.0) + weight
 
 
+@dataclass(eq=False, repr=False)
 class BatchSizer:
     """The local batch sizes of the workers.
 
@@ -97,31 +98,27 @@ class BatchSizer:
         warmup: takes their steps until all speeds are known.
     """
 
-    def __init__(
-        self,
-        config: RunConfig,
-        workers: Sequence[int],
-        *,
-        speeds: Speeds,
-        partition: Partition,
-        progress: Progress,
-        report: Report,
-    ) -> None:
-        self._config = config
-        self._workers = tuple(workers)
-        self._speeds = speeds
-        self._partition = partition
-        self._progress = progress
-        self._report = report
-        self.min_batch_size = config.partition.min_batch_size
-        self.limits = SizeLimits(config.partition, workers)
-        self.warmup = Warmup(config.capacity, workers, limits=self.limits, partition=partition, report=report)
-        self._behind = dict.fromkeys(workers, 0)
+    config: RunConfig
+    workers: Sequence[int]
+    _: KW_ONLY
+    speeds: Speeds
+    partition: Partition
+    progress: Progress
+    report: Report
+
+    def __post_init__(self) -> None:
+        self._workers = tuple(self.workers)
+        self.min_batch_size = self.config.partition.min_batch_size
+        self.limits = SizeLimits(self.config.partition, self.workers)
+        self.warmup = Warmup(
+            self.config.capacity, self.workers, limits=self.limits, partition=self.partition, report=self.report
+        )
+        self._behind = dict.fromkeys(self.workers, 0)
         """Each worker's lag in batches at the last rebalancing."""
         self._reported_s_star = self._reported_memory_gain = 1.0
         self._first_step: int | None = None
         """The global step at which all speeds were first known; a resumed job does not start at 0."""
-        drift_steps = min(_MAX_DRIFT_STEPS, len(workers) // _WORKERS_PER_DRIFT_STEP)
+        drift_steps = min(_MAX_DRIFT_STEPS, len(self.workers) // _WORKERS_PER_DRIFT_STEP)
         self._gaps = {Urgency.LIMITS: 0, Urgency.JUMP: drift_steps // 4, Urgency.DRIFT: drift_steps}
         self._wanted_gap = self._reviewed = -math.inf
         """Steps from the latest review to the next one, negative if none is requested; and the step of that review."""
@@ -137,7 +134,7 @@ class BatchSizer:
             return False
         self._wanted_gap = -math.inf
         self._reviewed = step
-        self._speeds.note_balanced()
+        self.speeds.note_balanced()
         return True
 
     def rebalance(self, loader: Loader, grouping: Grouping, *, step: int) -> None:
@@ -152,18 +149,18 @@ class BatchSizer:
             grouping: the current groups.
             step: global batches so far.
         """
-        if not loader.trains or loader.is_even or not self._speeds.known:
+        if not loader.trains or loader.is_even or not self.speeds.known:
             return
         batch = loader.global_batch
-        progress = self._progress
-        groups = [group.workers for group in grouping.groups] if not (self._config.overlap or grouping.period) else []
-        fits = self._speeds.fits_in(groups)
+        progress = self.progress
+        groups = [group.workers for group in grouping.groups] if not (self.config.overlap or grouping.period) else []
+        fits = self.speeds.fits_in(groups)
         caps = self.limits.caps(loader)
         equal = equal_batch_sizes(batch, len(self._workers))
         current = loader.batch_sizes or loader.early_sizes or equal
-        cost_frac = uneven_cost_frac(fits, batch) if loader.is_script and self._speeds.measured else 0.0
+        cost_frac = uneven_cost_frac(fits, batch) if loader.is_script and self.speeds.measured else 0.0
         decide = partial(
-            self._partition.decide,
+            self.partition.decide,
             total=batch,
             current=current,
             caps=caps,
@@ -176,7 +173,7 @@ class BatchSizer:
             sizes = decide(fits, current=equal, dead_band_frac=2 * cost_frac)
         if not loader.batch_sizes and sizes.counts == loader.early_sizes:
             sizes = decide(fits, current=None)  # the dead band must not preserve the error of the early estimate
-        capacity = self._config.capacity
+        capacity = self.config.capacity
         self._first_step = step if self._first_step is None else self._first_step
         if (
             sizes.is_undecided
@@ -199,8 +196,8 @@ class BatchSizer:
         if changed or any(abs(ratio - 1) >= _S_STAR_CHANGE_FRAC for ratio in ratios):
             self._reported_s_star = progress.s_star
             self._reported_memory_gain = memory_gain
-            self._report(
-                self._speeds.to_event(
+            self.report(
+                self.speeds.to_event(
                     caps=tuple(caps), s_star=progress.s_star, memory_bound=bound, memory_gain=memory_gain
                 )
             )
@@ -208,9 +205,9 @@ class BatchSizer:
             loader.batch_sizes = sizes.counts
             # A prior gives the ratios of the speeds, and no seconds.
             by_prior = f"by the given speeds, {sizes.speedup:.2f} times as fast as equal batch sizes"
-            reason = sizes.reason if self._speeds.measured else by_prior
+            reason = sizes.reason if self.speeds.measured else by_prior
             event = SharesEvent(step=step, workers=tuple(self._workers), counts=sizes.counts, reason=reason)
-            self._report(event)
+            self.report(event)
 
     def _dead_band_frac(self, loader: Loader, step: int) -> float:
         """The gain that a change of the sizes needs.
@@ -218,11 +215,11 @@ class BatchSizer:
         The first fits come from the warm-up's sizes, and are a few percent off at the sizes that they lead to. The full
         dead band would keep that error for the whole job, so it is narrower until the fits' history has been renewed.
         """
-        capacity = self._config.capacity
+        capacity = self.config.capacity
         is_uneven = bool(loader.batch_sizes) and max(loader.batch_sizes) - min(loader.batch_sizes) > 1
         is_settling = self._first_step is not None and step - self._first_step < capacity.history_steps
         band_frac = capacity.dead_band_frac * (_SETTLING_BAND_FRAC if is_uneven and is_settling else 1.0)
-        return min(max(band_frac, self._speeds.noise_frac), 0.99)
+        return min(max(band_frac, self.speeds.noise_frac), 0.99)
 
     def current(self, loader: Loader, grouping: Grouping, *, index: int, step: int) -> tuple[int, ...]:
         """Each worker's local batch size for a full global batch, in rank order.
@@ -234,7 +231,7 @@ class BatchSizer:
             step: global batches so far.
         """
         num_workers = len(self._workers)
-        if not loader.trains or loader.is_even or not self._config.heterogeneous:
+        if not loader.trains or loader.is_even or not self.config.heterogeneous:
             return equal_batch_sizes(loader.global_batch, num_workers)
         jump_steps = max(1, self._gaps[Urgency.JUMP])
         is_first = not loader.batch_sizes and (self._first_step is None or index % jump_steps == 0)
@@ -264,7 +261,7 @@ class BatchSizer:
         Args:
             behind: each worker's lag in batches.
         """
-        changed = self._config.heterogeneous and any(
+        changed = self.config.heterogeneous and any(
             abs(batches - self._behind[rank]) >= _LAG_CHANGE_BATCHES for rank, batches in behind.items()
         )
         if changed:
@@ -277,7 +274,7 @@ class BatchSizer:
 
     def check(self, message: LoaderOpen) -> None:
         """Raise `PlanError` if the configured caps cannot hold a loader's global batch."""
-        partition = self._config.partition
+        partition = self.config.partition
         num_workers = len(self._workers)
         name = f"cannot split the batches of loader {message.loader}"
         batch = message.global_batch
@@ -306,7 +303,7 @@ class BatchSizer:
             )
         equal = equal_batch_sizes(batch, num_workers)
         over = [rank for rank, n, max_size in zip(self._workers, equal, high, strict=True) if n > max_size]
-        if over and not self._config.heterogeneous:
+        if over and not self.config.heterogeneous:
             raise PlanError(
                 f"{name}: equal local batches of {equal[0]} samples exceed partition.caps for rank {over[0]}; run with"
                 " --heterogeneous, raise its cap or lower global_batch",
@@ -342,7 +339,7 @@ class BatchSizer:
         given = self.limits.given_caps
         if list(caps) == given:
             return (), 1.0
-        decide = partial(self._partition.decide, fits, loader.global_batch, least=self.min_batch_size)
+        decide = partial(self.partition.decide, fits, loader.global_batch, least=self.min_batch_size)
         free = decide(caps=given)
         bound = self.limits.memory_bound(free.counts)
         return bound, decide(caps=caps).best_s / free.best_s if bound else 1.0

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, Message, Push
@@ -52,6 +53,7 @@ _IDLE_S = 1.0
 """Longest sleep of a server without a deadline; an incoming message wakes it immediately."""
 
 
+@dataclass(eq=False, repr=False)
 class ServerLoop:
     """One parameter server.
 
@@ -70,63 +72,55 @@ class ServerLoop:
         progress: displays the job's progress, on the first server.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        config: RunConfig,
-        *,
-        roles: Roles,
-        make_rule: MakeRule,
-        events: EventLog,
-        make_features: Callable[[ServerContext], Sequence[Feature]] = lambda _: (),
-        hosts: Sequence[str] = (),
-        emulated: Device | None = None,
-        measure: Callable[[float], float] = measure_throughput,
-        memory: Callable[[], int] = free_memory,
-        clock: Callable[[], float] = time.monotonic,
-        progress: ProgressMeter | None = None,
-    ) -> None:
-        self._channel = channel
-        self._config = config
-        self._roles = roles
-        self._make_rule = make_rule
-        self._events = events
-        self._emulated = emulated
-        self._measure = measure
-        self._memory = memory
-        self._clock = clock
-        self._index = roles.servers.index(channel.rank)
-        self._policies = Policies.of(config)
+    channel: Channel
+    config: RunConfig
+    _: KW_ONLY
+    roles: Roles
+    make_rule: MakeRule
+    events: EventLog
+    make_features: Callable[[ServerContext], Sequence[Feature]] = lambda _: ()
+    hosts: Sequence[str] = ()
+    emulated: Device | None = None
+    measure: Callable[[float], float] = measure_throughput
+    memory: Callable[[], int] = free_memory
+    clock: Callable[[], float] = time.monotonic
+    progress: ProgressMeter | None = None
+
+    def __post_init__(self) -> None:
+        self._index = self.roles.servers.index(self.channel.rank)
+        self._policies = Policies.of(self.config)
         self._coordinator = (
-            CoordinatorService(channel, config, self._policies, roles=roles, events=events, progress=progress)
+            CoordinatorService(
+                self.channel, self.config, self._policies, roles=self.roles, events=self.events, progress=self.progress
+            )
             if self._index == 0
             else None
         )
         self._registered: dict[int, Register] = {}
-        self._workers = frozenset(roles.workers)
+        self._workers = frozenset(self.roles.workers)
         self._done: set[int] = set()
         self._parts: ServerParts | None = None
         self._moves: list[tuple[Move, float]] = []
         """Shards to migrate at the end of this turn, each with the arrival time of its request."""
-        self._meter = LoadMeter(self._index, interval_steps=config.routing.interval_steps, memory=memory)
-        self._traces = ServerTraces(channel, events, num_workers=len(roles.workers))
+        self._meter = LoadMeter(self._index, interval_steps=self.config.routing.interval_steps, memory=self.memory)
+        self._traces = ServerTraces(self.channel, self.events, num_workers=len(self.roles.workers))
         self.stats = ServerStats()
         handlers = self._handlers = Handlers()
         handlers.on_control(Register, lambda message: self._registered.update({message.rank: message}))
         handlers.on_control(EndOfData, self._on_end_of_data)
         handlers.on_control(SyncLevel, lambda message: self._set_sync_level(message.level))
-        handlers.on_control(Move, lambda message: self._moves.append((message, clock())))
+        handlers.on_control(Move, lambda message: self._moves.append((message, self.clock())))
         handlers.on_control(Done, self._on_done)
         handlers.on_bulk(BulkKind.FRAME, lambda head, bulk: self._on_frame(head, bulk))
-        self._features = make_features(
+        self._features = self.make_features(
             ServerContext(
-                channel=channel,
-                config=config,
-                roles=roles,
+                channel=self.channel,
+                config=self.config,
+                roles=self.roles,
                 index=self._index,
-                hosts=hosts or [str(server) for server in roles.servers],
-                emulated=self._emulated,
-                clock=clock,
+                hosts=self.hosts or [str(server) for server in self.roles.servers],
+                emulated=self.emulated,
+                clock=self.clock,
                 handlers=handlers,
                 coordinator=self._coordinator,
                 send_to_coordinator=self._send_to_coordinator,
@@ -150,11 +144,11 @@ class ServerLoop:
             wait_s = min([_IDLE_S, *(feature.before_sleep() for feature in self._features)])
             deadline_s = self._parts.protocol.next_deadline_s if self._parts else None
             if deadline_s is not None:
-                wait_s = min(wait_s, max(0.0, deadline_s - self._clock()))
+                wait_s = min(wait_s, max(0.0, deadline_s - self.clock()))
             if self._coordinator is not None:
                 wait_s = min(wait_s, self._coordinator.idle())
             if not self.finished:
-                self._channel.wait_events(wait_s)
+                self.channel.wait_events(wait_s)
         self.close()
 
     def stop(self, *, job_ended: bool = True) -> None:
@@ -171,7 +165,7 @@ class ServerLoop:
     @property
     def finished(self) -> bool:
         """True once all workers are done and no shard will migrate any more."""
-        return self._roles.servers[0] in self._done and self._done >= self._workers
+        return self.roles.servers[0] in self._done and self._done >= self._workers
 
     @property
     def state_dir(self) -> str:
@@ -188,12 +182,12 @@ class ServerLoop:
         self.stop()
         for feature in self._features:
             feature.close()
-        self.stats.write(self._events, counts=self._parts.protocol.counts if self._parts else {})
+        self.stats.write(self.events, counts=self._parts.protocol.counts if self._parts else {})
 
     def turn(self) -> bool:
         """Handle all queued events; returns whether there were any."""
         self._meter.iteration_began()
-        events = self._channel.take()
+        events = self.channel.take()
         queue = sum(isinstance(event, (Push, BulkMessage)) for event in events)
         self.stats.queue_max = max(self.stats.queue_max, queue)
         self._meter.queued(queue)
@@ -211,9 +205,9 @@ class ServerLoop:
         due = False
         if parts is not None:
             deadline_s = parts.protocol.next_deadline_s
-            due = deadline_s is not None and deadline_s <= self._clock()
+            due = deadline_s is not None and deadline_s <= self.clock()
             if due:
-                self._execute(parts.protocol.on_timer(now_s=self._clock()))
+                self._execute(parts.protocol.on_timer(now_s=self.clock()))
             parts.store.settle()
         if self._coordinator is not None:
             self._coordinator.serve_requests(yields=True)
@@ -231,7 +225,7 @@ class ServerLoop:
             self._coordinator.idle()
             while own := self._coordinator.take_own_messages():
                 for message in own:
-                    self._dispatch(message, self._channel.rank)
+                    self._dispatch(message, self.channel.rank)
             self._finish_if_done(self._coordinator)
         return bool(events)
 
@@ -239,7 +233,7 @@ class ServerLoop:
 
     def _on_control(self, event: Control) -> None:
         message = decode_control(event.data)
-        check_sender(message, event.source, servers=self._roles.servers, workers=self._workers)
+        check_sender(message, event.source, servers=self.roles.servers, workers=self._workers)
         if isinstance(message, ClockSync):
             self._traces.on_tick(message, event.came_s)
             return
@@ -250,7 +244,7 @@ class ServerLoop:
             self._coordinator.serve_requests()  # a worker's messages keep their order
         self._dispatch(message, event.source)
         ready = self._coordinator is None or self._coordinator.has_facts
-        if ready and len(self._registered) == len(self._roles.workers):
+        if ready and len(self._registered) == len(self.roles.workers):
             self._open()
 
     def _dispatch(self, message: ControlMessage, source: int) -> None:
@@ -262,16 +256,16 @@ class ServerLoop:
             self._coordinator.on_message(message)
         else:
             raise version_error(
-                f"cannot accept {type(message).__name__} from rank {source}: rank {self._channel.rank} is not"
+                f"cannot accept {type(message).__name__} from rank {source}: rank {self.channel.rank} is not"
                 " the first server",
-                rank=self._channel.rank,
+                rank=self.channel.rank,
             )
 
     def _on_end_of_data(self, message: EndOfData) -> None:
         if self._parts is None:
             return
         protocol = self._parts.protocol
-        when: dict[str, Any] = {"generation": message.generation, "now_s": self._clock()}
+        when: dict[str, Any] = {"generation": message.generation, "now_s": self.clock()}
         if message.shard_clocks:
             self._execute(protocol.on_end_of_changes(message.group, message.shard_clocks, **when))
         else:
@@ -286,29 +280,29 @@ class ServerLoop:
 
     def _send_facts(self) -> None:
         """Announce this server's capacity, which the workers need to place shards."""
-        byte_s = (self._emulated or REAL_DEVICE).seconds(0, 1)
+        byte_s = (self.emulated or REAL_DEVICE).seconds(0, 1)
         facts = ServerFacts(
             server=self._index,
-            bytes_per_s=self._measure(1 / byte_s if byte_s else 0.0),
-            memory_bytes=self._memory(),
+            bytes_per_s=self.measure(1 / byte_s if byte_s else 0.0),
+            memory_bytes=self.memory(),
         )
-        for rank in self._roles.workers:
-            self._channel.send(rank, encode_control(facts))
+        for rank in self.roles.workers:
+            self.channel.send(rank, encode_control(facts))
         self._send_to_coordinator(facts)
 
     def _send_to_coordinator(self, message: ControlMessage) -> None:
         if self._coordinator is not None:
-            self._dispatch(message, self._channel.rank)
+            self._dispatch(message, self.channel.rank)
         else:
-            self._channel.send(self._roles.servers[0], encode_control(message))
+            self.channel.send(self.roles.servers[0], encode_control(message))
 
     def _report_load(self, parts: ServerParts) -> None:
-        if self._roles.is_single_process:
+        if self.roles.is_single_process:
             return
         load = self._meter.report(parts.store.newest, parts.store.keys)
         if load is None:
             return
-        self._events.write(
+        self.events.write(
             LoadEvent(
                 server=load.server,
                 version=load.version,
@@ -326,15 +320,15 @@ class ServerLoop:
 
     def _set_sync_level(self, level: int) -> None:
         if self._parts is not None:
-            self._execute(self._parts.protocol.set_sync_level(level, now_s=self._clock()))
+            self._execute(self._parts.protocol.set_sync_level(level, now_s=self.clock()))
 
     def _finish_if_done(self, coordinator: CoordinatorService) -> None:
         """Once all workers are done and the coordinator is idle, let all servers exit."""
-        own = self._roles.servers[0]
+        own = self.roles.servers[0]
         if own not in self._done and self._done >= self._workers and coordinator.is_quiescent:
             self._done.add(own)
-            for rank in self._roles.servers[1:]:
-                self._channel.send(rank, encode_control(Done(rank=own)))
+            for rank in self.roles.servers[1:]:
+                self.channel.send(rank, encode_control(Done(rank=own)))
 
     def _open(self) -> None:
         """All workers have registered: compare their shard layouts, and prepare for the first pushes.
@@ -343,7 +337,7 @@ class ServerLoop:
         """
         registered = self._registered
         self._registered = {}
-        first = registered[self._roles.workers[0]]
+        first = registered[self.roles.workers[0]]
         refusal = ""
         for rank, message in sorted(registered.items()):
             if message.digest != first.digest:
@@ -351,22 +345,22 @@ class ServerLoop:
                     f"cannot start training: rank {rank} has shard layout {message.digest}, rank {first.rank} has"
                     f" {first.digest}; build the same model and optimizer on every worker"
                 )
-        for rank in self._roles.workers:
-            self._channel.send(rank, encode_control(RegisterResponse(refusal=refusal)))
+        for rank in self.roles.workers:
+            self.channel.send(rank, encode_control(RegisterResponse(refusal=refusal)))
         if refusal:
             return
         parts = self._parts = make_parts(
-            self._channel,
+            self.channel,
             first,
-            config=self._config,
+            config=self.config,
             policies=self._policies,
-            roles=self._roles,
-            new_rule=self._make_rule,
+            roles=self.roles,
+            new_rule=self.make_rule,
             stats=self.stats,
             meter=self._meter,
-            emulated=self._emulated,
-            memory=self._memory,
-            clock=self._clock,
+            emulated=self.emulated,
+            memory=self.memory,
+            clock=self.clock,
         )
         self._handlers.on_control(OptimizerStateRequest, parts.optimizer_state.enqueue)
         self._handlers.on_control(OptimizerStateMessage, parts.optimizer_state.enqueue)
@@ -387,14 +381,14 @@ class ServerLoop:
         key = header.key
         if parts is not None and parts.protocol.holds(key):
             frame = parts.store.frame(header, head, message, shape=parts.shapes[key])
-            self._execute(parts.protocol.on_push(header, frame, now_s=self._clock()))
+            self._execute(parts.protocol.on_push(header, frame, now_s=self.clock()))
         elif parts is not None and parts.migration.target(key) is not None:
             parts.migration.forward(key, head, message)
         else:
             raise ProtocolError(
-                f"cannot accept a push of shard {key} from rank {header.sender}: rank {self._channel.rank} holds"
+                f"cannot accept a push of shard {key} from rank {header.sender}: rank {self.channel.rank} holds"
                 f" {sorted(parts.store.keys) if parts else []}; build the same model on every rank",
-                rank=self._channel.rank,
+                rank=self.channel.rank,
                 key=key,
                 op="push",
             )
@@ -405,19 +399,19 @@ class ServerLoop:
         if handler is None:
             lacks = "no shard layout yet" if self._parts is None else f"no handler for {kind.name}"
             raise version_error(
-                f"cannot accept a bulk message from rank {bulk.source}: rank {self._channel.rank} has {lacks}",
-                rank=self._channel.rank,
+                f"cannot accept a bulk message from rank {bulk.source}: rank {self.channel.rank} has {lacks}",
+                rank=self.channel.rank,
                 op="move",
             )
         handler(head, bulk)
 
     def _on_shard(self, parts: ServerParts, head: bytes, bulk: BulkMessage) -> None:
-        began_s = self._clock()
+        began_s = self.clock()
         moved, actions = parts.migration.receive_shard(head, bulk.body, began_s=began_s)
         bulk.release()
         self._execute(actions)
         self._send_to_coordinator(moved)
-        self._meter.exclude(self._clock() - began_s)
+        self._meter.exclude(self.clock() - began_s)
 
     def _migrate(self, parts: ServerParts) -> None:
         """Send away the shards that the coordinator has reassigned, including this turn's pushes.
@@ -425,7 +419,7 @@ class ServerLoop:
         Runs after the load report, which may make the coordinator move a shard of this very server.
         """
         if self._coordinator is not None:
-            self._moves += [(move, self._clock()) for move in self._coordinator.take_own_moves()]
+            self._moves += [(move, self.clock()) for move in self._coordinator.take_own_moves()]
         moves = self._moves
         self._moves = []
         for move, began_s in moves:

@@ -10,7 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from types import MappingProxyType
 
 import numpy as np
@@ -74,6 +74,7 @@ class _ShardData:
     """Sent in those responses instead of the values."""
 
 
+@dataclass(eq=False, repr=False)
 class ShardStore:
     """The shards of one server.
 
@@ -88,26 +89,18 @@ class ShardStore:
         merge: configures the outer optimizer; None for the defaults.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        *,
-        num_options: Sequence[int],
-        stats: ServerStats,
-        meter: LoadMeter,
-        device: Device = REAL_DEVICE,
-        responses: ResponseStreams | None = None,
-        option_names: Sequence[Sequence[str]] = (),
-        merge: MergeConfig | None = None,
-    ) -> None:
-        self._merge = merge or MergeConfig()
-        self._responses = responses
-        self._option_names = option_names
-        self._channel = channel
-        self._num_options = num_options
-        self._stats = stats
-        self._meter = meter
-        self._device = device
+    channel: Channel
+    _: KW_ONLY
+    num_options: Sequence[int]
+    stats: ServerStats
+    meter: LoadMeter
+    device: Device = REAL_DEVICE
+    responses: ResponseStreams | None = None
+    option_names: Sequence[Sequence[str]] = ()
+    merge: MergeConfig | None = None
+
+    def __post_init__(self) -> None:
+        self._merge = self.merge or MergeConfig()
         self._states: dict[int, _ShardData] = {}
         self._restored_residuals: dict[int, dict[str, Array]] = {}
         self.newest = -1
@@ -121,7 +114,7 @@ class ShardStore:
     def add(self, shard: Shard, rule: Rule) -> None:
         """Add a shard, with the rule's current values."""
         state = self._new_state(shard, rule)
-        if not self._channel.shares_memory:
+        if not self.channel.shares_memory:
             self._allocate_values(state)
         self._states[shard.key] = state
         self._update_agreement_shards()
@@ -135,22 +128,22 @@ class ShardStore:
 
     def frame(self, header: PushHeader, head: bytes, message: Message, *, shape: FrameShape) -> Frame:
         """Parse and count a frame of a shard on this server; see `parse_frame`."""
-        if self._responses is not None:
-            self._responses.note_push(header)
+        if self.responses is not None:
+            self.responses.note_push(header)
         if header.kind is Kind.ASK:
             message.release()
             return Frame(header=header, head=head, options=(), presence=b"", message=message)
         raw_bytes = self._states[header.key].shard.num_bytes
-        frame = parse_frame(header, head, message, shape=shape, raw_bytes=raw_bytes, rank=self._channel.rank)
+        frame = parse_frame(header, head, message, shape=shape, raw_bytes=raw_bytes, rank=self.channel.rank)
         if header.kind is Kind.GRADIENT:
-            self._stats.count_push(header, raw_bytes=raw_bytes)
-            self._meter.arrived(header.key, raw_bytes)
+            self.stats.count_push(header, raw_bytes=raw_bytes)
+            self.meter.arrived(header.key, raw_bytes)
         return frame
 
     def uncount(self, frame: Frame, shard: Shard) -> None:
         """Undo the counts of a frame that migrates with its shard; the new server counts it."""
-        self._stats.count_push(frame.header, raw_bytes=shard.num_bytes, times=-1)
-        self._meter.arrived(shard.key, shard.num_bytes, times=-1)
+        self.stats.count_push(frame.header, raw_bytes=shard.num_bytes, times=-1)
+        self.meter.arrived(shard.key, shard.num_bytes, times=-1)
 
     def load(self, action: Load) -> None:
         """Load a shard's values from a worker's frame."""
@@ -158,7 +151,7 @@ class ShardStore:
         state = self._states[action.key]
         frame = action.token
         values = frame.payload.view(state.shard.dtype)
-        if self._channel.shares_memory:
+        if self.channel.shares_memory:
             state.rule.adopt(values)
         else:
             self._copy_on_write(state)
@@ -171,8 +164,8 @@ class ShardStore:
         state = self._states[action.key]
         frame = action.token
         header = frame.header
-        self._stats.count_applied(header, staleness=action.staleness, weight=action.weight)
-        self._meter.admitted(staleness=action.staleness, offset_s=action.offset_s, late=action.late)
+        self.stats.count_applied(header, staleness=action.staleness, weight=action.weight)
+        self.meter.admitted(staleness=action.staleness, offset_s=action.offset_s, late=action.late)
         state.lookahead.note_push(action.staleness, num_groups=header.num_groups)
         if header.clock > state.options_clock:
             state.options = frame.options
@@ -197,11 +190,11 @@ class ShardStore:
         """Update the shard. A window without weight only advances the version."""
         state = self._states[action.key]
         began_s = time.monotonic()
-        self._stats.num_windows += 1
+        self.stats.num_windows += 1
         self._restored_residuals.pop(action.key, None)
         agreement = self._agreement.close(action.key)
         if agreement is not None:
-            self._meter.compared(agreement)
+            self.meter.compared(agreement)
         if action.total_weight > 0:
             self.before_change(action.key)
             self._copy_on_write(state)
@@ -213,14 +206,14 @@ class ShardStore:
             else:
                 self._step(state, mean, step_frac=action.step_frac)
         else:
-            self._stats.num_skipped += 1
-        self._device.pace(action.version, state.window_bytes, began_s=began_s)
+            self.stats.num_skipped += 1
+        self.device.pace(action.version, state.window_bytes, began_s=began_s)
         self._free_pending(state)
         state.window_bytes = 0
         state.is_new = True
         state.presence = bytearray(len(state.shard.pieces))
         self._set_version(state, action.version)
-        self._channel.timeline.add("apply", began_s, what=f"shard {action.key}")
+        self.channel.timeline.add("apply", began_s, what=f"shard {action.key}")
 
     def respond(self, action: Response) -> None:
         """Send the values to the workers that wait for them."""
@@ -232,8 +225,8 @@ class ShardStore:
         state.readers = [handle for handle in state.readers if not handle.done]
         for rank, clock in action.to:
             body = Body(values)
-            if self._responses is not None and action.kind is Kind.GRADIENT:
-                body = self._responses.encode(action.key, rank, values, version=action.version, is_new=state.is_new)
+            if self.responses is not None and action.kind is Kind.GRADIENT:
+                body = self.responses.encode(action.key, rank, values, version=action.version, is_new=state.is_new)
             header = ResponseHeader(
                 kind=action.kind,
                 key=action.key,
@@ -243,7 +236,7 @@ class ShardStore:
                 base_version=body.base_version,
                 is_predicted=predicted is not None,
             )
-            handle = self._channel.respond(rank, header.pack(), body.data)
+            handle = self.channel.respond(rank, header.pack(), body.data)
             if body.data is values and predicted is None:
                 state.readers.append(handle)
         state.is_new = False
@@ -252,8 +245,8 @@ class ShardStore:
         """Release a frame unused."""
         header = action.token.header
         if header.kind is Kind.GRADIENT:
-            self._stats.num_refused += 1
-            self._stats.refused_weight += header.weight
+            self.stats.num_refused += 1
+            self.stats.refused_weight += header.weight
         quiet = action.dropped_in_a_row > 0 or math.isclose(header.weight, 0.0)
         level = logging.DEBUG if quiet else logging.WARNING
         logger.log(level, "rejected a push of shard %d from rank %d: %s", header.key, header.sender, action.reason)
@@ -274,7 +267,7 @@ class ShardStore:
                 began_s = time.monotonic()
                 state.total.flush()
                 self._free_pending(state)
-                self._channel.timeline.add("apply", began_s, what=f"a sum of shard {state.shard.key}")
+                self.channel.timeline.add("apply", began_s, what=f"a sum of shard {state.shard.key}")
 
     # --- optimizer state ---------------------------------------------------------------------------
 
@@ -372,7 +365,7 @@ class ShardStore:
             raise version_error(
                 f"cannot take over shard {shard.key}: got {sorted(given.arrays)} and {len(given.presence)} presence"
                 f" flags, need values of {shard.numel} {shard.dtype} and {len(shard.pieces)} flags",
-                rank=self._channel.rank,
+                rank=self.channel.rank,
                 key=shard.key,
                 op="move",
             )
@@ -381,7 +374,7 @@ class ShardStore:
             state.total.put_sum(total)
         rule.restore(state.outer.take_state({name[len(_RULE) :]: array for name, array in arrays.items()}))
         rule.load(values)
-        if not self._channel.shares_memory:
+        if not self.channel.shares_memory:
             self._allocate_values(state)
         state.presence = bytearray(mark & 0xFF for mark in given.presence)
         state.options = tuple(given.options)
@@ -399,18 +392,18 @@ class ShardStore:
         return _ShardData(shard, rule, rule.accumulator(), outer, presence=bytearray(len(shard.pieces)))
 
     def _step(self, state: _ShardData, gradient: Array, *, step_frac: float) -> None:
-        width = self._num_options[state.shard.part]
+        width = self.num_options[state.shard.part]
         rows = [state.options[at : at + width] for at in range(0, len(state.options), width)]
         present = [bool(byte) for byte in state.presence]
-        ahead = state.lookahead.updates_ahead(step_frac) if self._option_names else 0.0
-        predicts = ahead > 0 and has_momentum(self._option_names[state.shard.part], rows)
+        ahead = state.lookahead.updates_ahead(step_frac) if self.option_names else 0.0
+        predicts = ahead > 0 and has_momentum(self.option_names[state.shard.part], rows)
         before = state.rule.values.copy() if predicts else None
         state.rule.step(gradient, present=present, hyper=rows, step_frac=step_frac)
         state.predicted = None if before is None else Lookahead.predict(before, state.rule.values, ahead)
 
     def _reset_responses(self, key: int) -> None:
-        if self._responses is not None:
-            self._responses.reset(key)
+        if self.responses is not None:
+            self.responses.reset(key)
 
     def _update_agreement_shards(self) -> None:
         self._agreement.select_shard(state.shard for state in self._states.values())
@@ -424,7 +417,7 @@ class ShardStore:
                 state.memory = self._retired.pop(at)[0]
                 break
         else:
-            state.memory = self._channel.allocate(size)
+            state.memory = self.channel.allocate(size)
         state.rule.move_to(state.memory[:num_bytes].view(state.shard.dtype))
 
     def _set_version(self, state: _ShardData, version: int) -> None:

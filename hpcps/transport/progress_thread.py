@@ -12,6 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator
+from dataclasses import KW_ONLY, dataclass
 from typing import TypeAlias
 
 from hpcps.transport.wakeup import WakeupPipe
@@ -43,6 +44,7 @@ _IDLE_GROWTH = 1.02
 """Slow growth, so that a one-second pause adds only a few milliseconds of latency."""
 
 
+@dataclass(eq=False, repr=False)
 class ProgressThread:
     """Runs operations on a dedicated thread.
 
@@ -59,34 +61,24 @@ class ProgressThread:
         on_error: called once with the exception of an operation or a poll; the thread then exits.
     """
 
-    def __init__(
-        self,
-        name: str,
-        poll: Callable[[], bool],
-        *,
-        has_inflight: Callable[[], bool],
-        is_polled: Callable[[], bool] = lambda: False,
-        is_urgent: Callable[[], bool] = lambda: False,
-        wake_interval_s: Callable[[], float] = lambda: 0.0,
-        engine_sleep: Callable[[], bool] | None = None,
-        wakeup: WakeupPipe,
-        backoff: Backoff,
-        on_error: Callable[[BaseException], None],
-    ) -> None:
-        self._poll = poll
-        self._has_inflight = has_inflight
-        self._is_polled = is_polled
-        self._is_urgent = is_urgent
-        self._on_error = on_error
-        self._wakeup = wakeup
-        self._backoff = backoff
+    name: str
+    poll: Callable[[], bool]
+    _: KW_ONLY
+    has_inflight: Callable[[], bool]
+    is_polled: Callable[[], bool] = lambda: False
+    is_urgent: Callable[[], bool] = lambda: False
+    wake_interval_s: Callable[[], float] = lambda: 0.0
+    engine_sleep: Callable[[], bool] | None = None
+    wakeup: WakeupPipe
+    backoff: Backoff
+    on_error: Callable[[BaseException], None]
+
+    def __post_init__(self) -> None:
         self._queue: queue.SimpleQueue[Operation] = queue.SimpleQueue()
         self._calls: deque[Callable[[], None]] = deque()
-        self._wake_interval_s = wake_interval_s
-        self._engine_sleep = engine_sleep
         self._woken_s = 0.0
         self._stopping = self._abandoned = False
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, name=self.name, daemon=True)
 
     def start(self) -> None:
         """Start the thread."""
@@ -104,7 +96,7 @@ class ProgressThread:
 
     def wake(self) -> None:
         """Wake the thread if it sleeps."""
-        self._wakeup.notify()
+        self.wakeup.notify()
 
     def abandon(self, timeout_s: float) -> bool:
         """Stop without finishing the running operations; return False if the thread hangs."""
@@ -127,29 +119,29 @@ class ProgressThread:
                 progressed = self._take_new(active)
                 if active:
                     progressed |= _advance(active)
-                if self._poll() or progressed:
-                    self._backoff.reset()
+                if self.poll() or progressed:
+                    self.backoff.reset()
                     progressed_s = time.monotonic()
                     continue
-                if self._is_urgent() and time.monotonic() < progressed_s + _URGENT_S:
+                if self.is_urgent() and time.monotonic() < progressed_s + _URGENT_S:
                     os.sched_yield()
                     continue
-                needs_polling = bool(active) or self._is_polled()
-                interval_s = 0.0 if needs_polling else self._wake_interval_s()
-                if self._engine_sleep is not None and not (needs_polling or interval_s):
-                    self._wakeup.wait_in(self._engine_sleep, unless=self._has_new)
+                needs_polling = bool(active) or self.is_polled()
+                interval_s = 0.0 if needs_polling else self.wake_interval_s()
+                if self.engine_sleep is not None and not (needs_polling or interval_s):
+                    self.wakeup.wait_in(self.engine_sleep, unless=self._has_new)
                     continue
-                sleep_s = self._backoff.next_s(needs_polling=needs_polling, has_inflight=self._has_inflight())
+                sleep_s = self.backoff.next_s(needs_polling=needs_polling, has_inflight=self.has_inflight())
                 if sleep_s > 0 and self._sleep(sleep_s, interval_s):
-                    self._backoff.on_wakeup()
+                    self.backoff.on_wakeup()
         except BaseException as error:  # the main thread must learn of every failure
-            self._on_error(error)
+            self.on_error(error)
 
     def _sleep(self, sleep_s: float, interval_s: float) -> bool:
         """Return whether a wakeup has ended the sleep. The network's wakeups are ``interval_s`` apart."""
         deaf_s = self._woken_s + interval_s - time.monotonic()
-        is_woken = deaf_s > 0 and self._wakeup.wait(deaf_s, unless=self._has_new, hears_network=False)
-        is_woken = is_woken or self._wakeup.wait(max(sleep_s, interval_s), unless=self._has_new)
+        is_woken = deaf_s > 0 and self.wakeup.wait(deaf_s, unless=self._has_new, hears_network=False)
+        is_woken = is_woken or self.wakeup.wait(max(sleep_s, interval_s), unless=self._has_new)
         self._woken_s = time.monotonic()
         return is_woken
 

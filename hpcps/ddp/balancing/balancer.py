@@ -16,7 +16,7 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import numpy as np
@@ -71,6 +71,7 @@ class _Agreement:
     sent: tuple[Array, RequestHandle] | None = None
 
 
+@dataclass(eq=False, repr=False)
 class Balancer:
     """One worker's part of the agreement.
 
@@ -85,15 +86,14 @@ class Balancer:
         quiet: the passes without an agreement.
     """
 
-    def __init__(
-        self,
-        worker: WorkerContext,
-        loaders: Loaders,
-        *,
-        assignments: AssignmentClient,
-        notices: Notices,
-        weighting: LossWeighting,
-    ) -> None:
+    worker: WorkerContext
+    loaders: Loaders
+    _: KW_ONLY
+    assignments: AssignmentClient
+    notices: Notices
+    weighting: LossWeighting
+
+    def __post_init__(self) -> None:
         self.weighs = False
         self.is_uneven = False
         self.feeds = False
@@ -104,11 +104,6 @@ class Balancer:
         self.quiet = QuietPasses()
         self._uneven_loaders: weakref.WeakSet[ScriptLoader] = weakref.WeakSet()
         self._passes = PassGuard()
-        self._worker = worker
-        self._loaders = loaders
-        self._assignments = assignments
-        self._notices = notices
-        self._weighting = weighting
         self._deferred: _Agreement | None = None
         self._postponed: deque[_Agreement] = deque()
         self._num_since_regroup = 0
@@ -134,14 +129,14 @@ class Balancer:
         self.finish_deferred()
         if self.quiet.num_left:
             self.pass_quietly(batch)
-            return self._weighting.apply_predicted(loss)
+            return self.weighting.apply_predicted(loss)
         agreement = _Agreement(loss, batch, syncs)
         if loss.is_predicted:
             self._deferred = agreement
-            return self._weighting.apply_predicted(loss)
+            return self.weighting.apply_predicted(loss)
         self._start(agreement)
-        if self._has_several_groups and self._weighting.prediction.has_failed:
-            self._notices.say_groups_wait(
+        if self._has_several_groups and self.weighting.prediction.has_failed:
+            self.notices.say_groups_wait(
                 "the weights of its loss depend on all workers' batches, as those of tokens do"
             )
         rows = self._finish(agreement, rebalances=self._is_rebalance_due(batch))
@@ -153,18 +148,18 @@ class Balancer:
         if batch.needs_sizes and rows["kept"].all():  # each worker has only guessed how the batch was split
             size_ratios = rows["size"] / rows["size"].mean()
             loss.batch = batch._replace(is_uneven=bool(np.ptp(size_ratios)))
-        return self._weighting.apply(loss, rows["loss"], samples=rows["size"], size_ratios=size_ratios)
+        return self.weighting.apply(loss, rows["loss"], samples=rows["size"], size_ratios=size_ratios)
 
     def pass_quietly(self, batch: Match) -> None:
         """Count one of the `quiet` passes."""
-        assert self._assignments.shape is not None
+        assert self.assignments.shape is not None
         self.quiet.take()
-        self._loaders.take_active()
-        self._loaders.num_agreements += 1
+        self.loaders.take_active()
+        self.loaders.num_agreements += 1
         if batch.source is not None:
             batch.source.num_trained += batch.is_new
             _note_replay(batch)
-        self._assignments.advance(self._assignments.shape)
+        self.assignments.advance(self.assignments.shape)
 
     def start_deferred(self) -> None:
         """Start the agreement of a backward pass with predicted weights, once that pass has ended."""
@@ -184,7 +179,7 @@ class Balancer:
         try:
             self._count(agreement.batch)
         finally:
-            self._loaders.lock.release()
+            self.loaders.lock.release()
 
     def before_regroup(self) -> None:
         """Check the postponed agreements. Collective over the workers."""
@@ -203,13 +198,13 @@ class Balancer:
         """Tell workers that continue to train that this one has ended. Collective over the workers."""
         self._check_postponed()
         if self._has_gathered and not self.quiet.num_left:
-            rows = self._receive(*self._send(state=_State.ENDED, last_numbers=self._weighting.late.numbers_digest))
+            rows = self._receive(*self._send(state=_State.ENDED, last_numbers=self.weighting.late.numbers_digest))
             if (rows["state"] == _State.ENDED).all():
-                self._weighting.last_verdict(rows["last_numbers"])
+                self.weighting.last_verdict(rows["last_numbers"])
 
     @property
     def _has_several_groups(self) -> bool:
-        return len(self._worker.client.grouping.groups) > 1
+        return len(self.worker.client.grouping.groups) > 1
 
     def _is_rebalance_due(self, batch: Match) -> bool:
         if not self._has_several_groups or _is_undecided(batch):
@@ -225,7 +220,7 @@ class Balancer:
     def _checked_rows(self, agreement: _Agreement) -> Rows:
         assert agreement.sent is not None
         rows = self._receive(*agreement.sent)
-        self.replicas.check_group(rows["sampled"], self._worker.client)
+        self.replicas.check_group(rows["sampled"], self.worker.client)
         check_lengths(rows["lengths"])
         if self.is_uneven and not rows["kept"].any():  # a worker without batches may run dummies
             self._passes.note(rows["is_new"])
@@ -233,24 +228,24 @@ class Balancer:
 
     def _count(self, batch: Match) -> None:
         """Count a backward pass that keeps the partition."""
-        self._loaders.num_agreements += 1
+        self.loaders.num_agreements += 1
         if batch.source is not None:
             loader = batch.source.loader
             batch.source.num_trained += batch.is_new
             self.feeds = loader.status is Status.BALANCED
             if self.feeds and batch.is_new:
-                self._assignments.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
+                self.assignments.advance(LoaderSize(loader.global_batch, loader.num_batches, True))
 
     def _verify(self, agreement: _Agreement, rows: Rows) -> None:
         if self.weighs and not is_unpooled(agreement.batch, rows):
-            self._weighting.verify(agreement.loss, rows["loss"], samples=rows["size"], size_ratios=rows["size_ratio"])
+            self.weighting.verify(agreement.loss, rows["loss"], samples=rows["size"], size_ratios=rows["size_ratio"])
 
     def _start(self, agreement: _Agreement) -> None:
         """Send this worker's row. No batch is drawn from then until `_finish` has scheduled the partition."""
-        loss_columns = self._weighting.columns(agreement.loss)
+        loss_columns = self.weighting.columns(agreement.loss)
         is_checked = self.weighs and agreement.syncs
         sampled = self.replicas.sample(is_uneven=self.is_uneven) if is_checked else []
-        self._loaders.lock.acquire()
+        self.loaders.lock.acquire()
         batch = agreement.batch
         agreement.sent = self._send(
             **self._loader_fields(batch),
@@ -270,9 +265,9 @@ class Balancer:
         source = agreement.batch.source
         if source is None or not agreement.loss.is_predicted or agreement.batch.is_uneven:
             return 0
-        if self._uneven_loaders or any(part.total for part in source.parts) or self._worker.config.wants_local_steps:
+        if self._uneven_loaders or any(part.total for part in source.parts) or self.worker.config.wants_local_steps:
             return 0
-        if self._weighting.late.follows_rows:
+        if self.weighting.late.follows_rows:
             return 0
         if source.loader.kept.split_totals:  # after its end the script may return to those batches
             return source.loader.num_batches - source.schedule.num_drawn - 1
@@ -287,20 +282,20 @@ class Balancer:
             if not rebalances:
                 self._count(agreement.batch)
                 return rows
-            self._loaders.num_agreements += 1
+            self.loaders.num_agreements += 1
             if source is not None and not np.ptp(rows["loader_pass"]):
                 self._rebalance(source, rows, agreement.loss)
             is_steady = (rows["state"] == _State.BALANCED).all() and rows["is_new"].all() and rows["num_quiet"].all()
             is_equal = not (np.ptp(rows["loader_pass"]) or (source is not None and source.loader.is_uneven))
             self.quiet.agree(rows["num_quiet"], is_steady=bool(is_steady and is_equal and self.feeds))
         finally:
-            self._loaders.lock.release()
+            self.loaders.lock.release()
         return rows
 
     def _loader_fields(self, batch: Match) -> dict[str, float]:
         """Return the fields of `ROW` that describe the loader of a batch."""
         source = batch.source
-        active = self._loaders.take_active()
+        active = self.loaders.take_active()
         state = _State.OTHER
         if source is None:
             return {"state": state, "loader_pass": -1}
@@ -321,7 +316,7 @@ class Balancer:
             "loader_pass": source.schedule.number,
             "num_drawn": source.schedule.num_drawn,
             "order": source.order,
-            "proposal": self._assignments.proposal,
+            "proposal": self.assignments.proposal,
             "obstacle": _OBSTACLES.index(obstacle),
         }
 
@@ -338,7 +333,7 @@ class Balancer:
             obstacle = Obstacle.REPLAYED
         source.is_ending |= loader.is_stream and bool(rows["kept"].any() and not rows["kept"].all())
         source.num_trained += bool(rows["is_new"][0])
-        verdict = self._weighting.verdict(rows["loss"])
+        verdict = self.weighting.verdict(rows["loss"])
         if obstacle is None and not verdict.reason and (rows["state"] == _State.READY).all():
             obstacle = None if loader.global_batch else self._check(source)
             if obstacle is None and verdict.is_safe:
@@ -346,26 +341,26 @@ class Balancer:
         if obstacle is None and verdict.reason and loader.status is Status.UNDECIDED and rows["size"].max() == 1:
             obstacle = Obstacle.SMALL  # with one sample, the trace cannot tell it from a statistic of the batch
         reason = verdict.reason
-        if reason and self._notices.not_reassigned:  # its remedy may be the easier one
-            reason = f"{reason}. Also, {self._notices.not_reassigned}"
+        if reason and self.notices.not_reassigned:  # its remedy may be the easier one
+            reason = f"{reason}. Also, {self.notices.not_reassigned}"
         if obstacle is not None:
-            cause = obstacle.explain(may_reassign=self.may_reassign, not_reassigned=self._notices.not_reassigned)
+            cause = obstacle.explain(may_reassign=self.may_reassign, not_reassigned=self.notices.not_reassigned)
             reason = f"at {loader.site}, {cause}"
         if reason and loader.status is not Status.UNBALANCED:
             loader.status = Status.UNBALANCED
             source.use((), start=start)
             text = f"the loader of {_name(loader)} keeps equal batch sizes: {reason}"
-            self._notices.warn_unbalanced(text)
+            self.notices.warn_unbalanced(text)
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
             shape = LoaderSize(loader.global_batch, loader.num_batches, True)
             partition = tuple(map(int, rows["proposal"]))
             partition = self.fixed_partition or partition
-            if shape == self._assignments.shape:
+            if shape == self.assignments.shape:
                 source.use(partition, start=start)
                 self.is_uneven |= loader.is_uneven
-            if rows["is_new"][0] or shape != self._assignments.shape:
-                self._assignments.advance(shape)
+            if rows["is_new"][0] or shape != self.assignments.shape:
+                self.assignments.advance(shape)
         if loader.is_uneven:
             self._uneven_loaders.add(loader)
         else:
@@ -377,7 +372,7 @@ class Balancer:
         if (row_form := getattr(source.first, "row_form", None)) is not None:
             counts, forms = self._exchange(row_form).T
             source.loader.global_batch = int(counts.sum())
-            is_small = counts.max() <= self._loaders.min_batch_size
+            is_small = counts.max() <= self.loaders.min_batch_size
             found = {
                 Obstacle.NO_ROWS: not forms.all(),
                 Obstacle.SMALL: is_small,
@@ -387,7 +382,7 @@ class Balancer:
         loader = source.loader
         pooled = [index for part in source.first.parts or () for index in part]
         if self._digest[0] is not loader.dataset:
-            with self._worker.metrics.waiting():
+            with self.worker.metrics.waiting():
                 digest = digest_dataset(loader.dataset, pooled, loader.child_context) if pooled else 0
                 self._digest = loader.dataset, digest
         order = zlib.crc32(repr(pooled).encode())
@@ -402,7 +397,7 @@ class Balancer:
             Obstacle.SAMPLER: not faithful.all() or (ignores_rank and np.ptp(orders)),
             Obstacle.DATA: np.ptp(sizes) or (digests.all() and np.ptp(digests)),
             Obstacle.ORDER: np.ptp(orders),
-            Obstacle.SMALL: len(pooled) <= self._loaders.min_batch_size * self._worker.num_workers,
+            Obstacle.SMALL: len(pooled) <= self.loaders.min_batch_size * self.worker.num_workers,
         }
         return next((obstacle for obstacle, holds in obstacles.items() if holds), None)
 
@@ -410,7 +405,7 @@ class Balancer:
         """Begin to balance a loader, or return the reason against it. Collective over the workers."""
         assert source.first is not None
         loader = source.loader
-        padding = agree_on_padding(self._worker, loader, exchange=self._exchange)
+        padding = agree_on_padding(self.worker, loader, exchange=self._exchange)
         loader.observed.clear()
         loader.is_uniform = padding.is_uniform
         loader.by_length = padding.split
@@ -420,42 +415,42 @@ class Balancer:
             return Obstacle.COLLATES
         loader.status = Status.BALANCED
         self.weighs = True
-        self._notices.say(
+        self.notices.say(
             f"balancing the loader of {_name(loader)}: global batches of {loader.global_batch} samples;"
             " divide a rank's training metrics by the samples that it has seen, not by len(sampler) or batch_size"
         )
-        self._notices.say(f"loss weights: {self._weighting.describe(loss)}")
+        self.notices.say(f"loss weights: {self.weighting.describe(loss)}")
         if padding.split is not None:
-            self._notices.say("the batches are padded, and are split by length as well as speed")
+            self.notices.say("the batches are padded, and are split by length as well as speed")
         elif padding.reason:
-            self._notices.say(f"the batches are padded, but are not split by length: {padding.reason}")
+            self.notices.say(f"the batches are padded, but are not split by length: {padding.reason}")
         return None
 
     def _combines_samples(self, loader: ScriptLoader, parts: list[list[Any]]) -> bool:
         """Check the ``collate_fn``, each worker from its own samples on. Collective over the workers."""
         found = Collation.SEPARATE
         if (collate := loader.collate()) is not None:
-            own = self._worker.worker_index
+            own = self.worker.worker_index
             indices = [index for part in parts[own:] + parts[:own] for index in part]
-            with self._worker.metrics.waiting():
+            with self.worker.metrics.waiting():
                 found = check_collation(collate, loader.dataset, indices=indices, context=loader.child_context)
         found = Collation(int(self._exchange([found]).max()))
         if found is Collation.UNKNOWN:
-            self._weighting.check.unverified.add(BlindSpot.HIDDEN, f"the collate_fn of the loader at {loader.site}")
+            self.weighting.check.unverified.add(BlindSpot.HIDDEN, f"the collate_fn of the loader at {loader.site}")
         return found is Collation.COMBINED
 
     def _send(self, **fields: Any) -> tuple[Array, RequestHandle]:
         self._has_gathered = True
-        rows = np.zeros((self._worker.num_workers, ROW.width))
-        rows[self._worker.worker_index] = ROW.pack(**fields)
-        return rows, self._worker.client.allreduce(rows.reshape(-1), everyone=True)
+        rows = np.zeros((self.worker.num_workers, ROW.width))
+        rows[self.worker.worker_index] = ROW.pack(**fields)
+        return rows, self.worker.client.allreduce(rows.reshape(-1), everyone=True)
 
     def _receive(self, table: Array, handle: RequestHandle) -> Rows:
-        with self._worker.metrics.waiting():
-            self._worker.client.control.wait("the other workers to reach backward", handles=(handle,))
+        with self.worker.metrics.waiting():
+            self.worker.client.control.wait("the other workers to reach backward", handles=(handle,))
         rows = ROW.unpack(table)
         ended = rows["state"] == _State.ENDED
-        index = self._worker.worker_index
+        index = self.worker.worker_index
         if ended.any() and not ended[index]:
             raise DataError(
                 f"cannot continue training on worker {index}: the script of worker {ended.argmax()} has ended; make"
@@ -474,8 +469,8 @@ class Balancer:
         return rows
 
     def _exchange(self, row: Sequence[float]) -> Array:
-        with self._worker.metrics.waiting():
-            return self._worker.client.gather(row, "the other workers to reach backward")
+        with self.worker.metrics.waiting():
+            return self.worker.client.gather(row, "the other workers to reach backward")
 
 
 def _is_undecided(batch: Match) -> bool:

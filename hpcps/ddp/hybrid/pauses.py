@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import torch
@@ -40,6 +41,7 @@ _END = "its end"
 _OWN = "a collective of hpcps"
 
 
+@dataclass(eq=False, repr=False)
 class Pauses:
     """The pauses of one worker.
 
@@ -55,22 +57,16 @@ class Pauses:
         routine_collective: where the script last called a routine collective of all workers; empty for hpcps's own.
     """
 
-    def __init__(
-        self,
-        worker: WorkerContext,
-        notices: Notices,
-        *,
-        merge: Callable[[], bool],
-        end_pushes: Callable[[], None],
-        on_collective: Callable[[object], None],
-    ) -> None:
+    worker: WorkerContext
+    notices: Notices
+    _: KW_ONLY
+    merge: Callable[[], bool]
+    end_pushes: Callable[[], None]
+    on_collective: Callable[[object], None]
+
+    def __post_init__(self) -> None:
         self.is_split = False
         self.routine_collective: str | None = None
-        self._worker = worker
-        self._notices = notices
-        self._merge = merge
-        self._end_pushes = end_pushes
-        self._report_collective = on_collective
         self._is_paused = False
         self._num_calls = 0
         self._owner = os.getpid(), threading.get_ident()
@@ -89,8 +85,8 @@ class Pauses:
         self._routine: set[int] = set()
         self._listings: set[int] = set()
         self._responses: list[PauseEnd] = []
-        worker.client.control.register(PauseEnd, self._responses.append)
-        worker.client.before_collective = self._on_own_collective
+        self.worker.client.control.register(PauseEnd, self._responses.append)
+        self.worker.client.before_collective = self._on_own_collective
         watch_reads(self.on_read)
         watch_collectives(self._on_collective)
 
@@ -138,11 +134,11 @@ class Pauses:
         if is_routine or self._is_merged or not self.is_split:
             return
         if not self._pause(wants_merge=True):
-            self._notices.say(
+            self.notices.say(
                 "the script reads its model while other workers train, as for a periodic checkpoint of the first rank,"
                 " or after it has replaced the weights on some ranks:"
                 " it gets the parameters of its own group, which lack the other groups' last"
-                f" {self._worker.client.grouping.period} steps or so"
+                f" {self.worker.client.grouping.period} steps or so"
             )
 
     def close(self) -> None:
@@ -150,14 +146,14 @@ class Pauses:
         if self._is_watching and self.is_split and not self._is_merged:
             self._pause(wants_merge=False, call=_END, site="its exit")
         elif self._has_unmerged_read:
-            self._notices.warn(
+            self.notices.warn(
                 "the script has saved its group's parameters, not the merged model: its last forward pass had gradients"
                 " and no backward pass; call model.eval() before that pass, or run it under torch.no_grad()",
                 is_local=True,
             )
         self._enter(_END, "its exit")
         self.begin_pass(may_be_last=True)
-        self._worker.client.before_collective = None
+        self.worker.client.before_collective = None
         watch_reads(None)
         watch_collectives(None)
 
@@ -166,7 +162,7 @@ class Pauses:
         return self._is_between_steps and self._owner == (os.getpid(), threading.get_ident())
 
     def _on_collective(self, name: str, group: Any, arguments: object) -> None:
-        if group.size() < self._worker.num_workers or name.startswith(_POINT_TO_POINT):
+        if group.size() < self.worker.num_workers or name.startswith(_POINT_TO_POINT):
             if self._is_watching:
                 self._send()
                 self._num_partial += 1
@@ -176,7 +172,7 @@ class Pauses:
         elif not _is_in_backward():  # on a GPU, backward runs on a thread that is not watched
             self._enter(_END if name == "shutdown" else name)
         if self._is_watching and group.size() > 1:
-            self._report_collective(arguments)
+            self.on_collective(arguments)
 
     def _on_own_collective(self) -> None:
         if self._is_watching:
@@ -217,12 +213,12 @@ class Pauses:
 
     def _pause(self, *, wants_merge: bool, call: str = "", site: str = "") -> bool:
         """Wait for the coordinator's decision, and return whether the groups have merged."""
-        control = self._worker.client.control
-        limit_s = _MERGE_WAIT_S + _MERGE_WAIT_PERIODS * self._worker.client.grouping.period * self._step_s
+        control = self.worker.client.control
+        limit_s = _MERGE_WAIT_S + _MERGE_WAIT_PERIODS * self.worker.client.grouping.period * self._step_s
         self._send(waits=True, wants_merge=wants_merge, call=call, site=site)
-        with self._worker.metrics.waiting(), self._unwatched():
+        with self.worker.metrics.waiting(), self._unwatched():
             if wants_merge and not control.wait_at_most(limit_s, lambda: bool(self._responses)):
-                self._notices.warn(
+                self.notices.warn(
                     f"the script reads its model at {call_site()}, but for {limit_s:.0f} s the other workers have"
                     " neither trained nor ended, so it gets the parameters of its own group; call"
                     " torch.distributed.barrier() on all ranks after it",
@@ -230,21 +226,21 @@ class Pauses:
                 )
                 self._send(call=call)
             while (response := self._next_response()).is_overtaken:
-                self._end_pushes()
+                self.end_pushes()
             if response.steps:
                 self._num_steps = response.steps[-1]
                 self._num_passes = 0
-                self._notices.warn(
+                self.notices.warn(
                     f"the groups have left the training loop at different steps, from {response.steps[0]} to"
                     f" {response.steps[-1]}, because each has its own weights and gradients, and they merge only now;"
                     " all_reduce the condition to stop together",
                     key="steps",
                 )
-            self._is_merged = response.merges and self._merge()
+            self._is_merged = response.merges and self.merge()
         return self._is_merged
 
     def _next_response(self) -> PauseEnd:
-        control = self._worker.client.control
+        control = self.worker.client.control
         control.wait("the other workers to continue or to stop training", until=lambda: bool(self._responses))
         return self._responses.pop(0)
 
@@ -261,8 +257,8 @@ class Pauses:
     def _send(self, **fields: Any) -> None:
         if self.is_split:
             place = [self._num_passes, self._num_collectives, self._num_partial]
-            self._worker.client.control.send_to_coordinator(
-                Pause(rank=self._worker.rank, step=self._num_steps, place=place, num_calls=self._num_calls, **fields)
+            self.worker.client.control.send_to_coordinator(
+                Pause(rank=self.worker.rank, step=self._num_steps, place=place, num_calls=self._num_calls, **fields)
             )
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from typing import Any
 
@@ -53,6 +53,7 @@ class _Reading:
     """The length of the order that the coordinator knows."""
 
 
+@dataclass(eq=False, repr=False)
 class JobSplitter:
     """The `Splitter` of one loader of a job. All workers must create the same ones in the same order.
 
@@ -70,53 +71,48 @@ class JobSplitter:
         runner: runs the epochs.
     """
 
-    def __init__(
-        self,
-        batches: Iterable[Sequence[int]],
-        job: Job,
-        *,
-        global_batch: int | None = None,
-        train: bool = True,
-        seed: int | None = None,
-        costs: SampleCosts | None = None,
-        digest_samples: Callable[[], str] = str,
-    ) -> None:
-        if global_batch is not None and global_batch < 1:
-            raise DataError(f"cannot use a global batch of {global_batch}; need at least 1")
-        self._loop = loop = job.loop
-        self._batches = batches
-        self._train = train
-        self._costs = costs
+    batches: Iterable[Sequence[int]]
+    job: Job
+    _: KW_ONLY
+    global_batch: int | None = None
+    train: bool = True
+    seed: int | None = None
+    costs: SampleCosts | None = None
+    digest_samples: Callable[[], str] = str
+
+    def __post_init__(self) -> None:
+        if self.global_batch is not None and self.global_batch < 1:
+            raise DataError(f"cannot use a global batch of {self.global_batch}; need at least 1")
+        self._loop = loop = self.job.loop
         self._selector = SampleSelector(loop.config.partition)
         self._unclaimed: _Reading | None = None
-        self._digest_samples = digest_samples
         self._order_digest = ""
         self.order_settings = ""
         self.source = OrderSource(
-            batches,
-            global_batch,
+            self.batches,
+            self.global_batch,
             # With less, the coordinator might merge the last two batches.
-            min_size=max(NUM_FILLERS, loop.config.partition.min_batch_size) * job.num_workers,
+            min_size=max(NUM_FILLERS, loop.config.partition.min_batch_size) * self.job.num_workers,
             entropy=(loop.config.seed, loop.num_loaders),
-            seed=seed,
-            reshuffles=train,
+            seed=self.seed,
+            reshuffles=self.train,
             is_restored=lambda source: any(hook.restores(source) for hook in loop.hooks),
         )
         index = loop.open_loader(
             self.source.length,
             self.source.size,
-            trains=train,
-            costs=costs.digest if costs is not None else "",
-            num_features=costs.num_features if costs is not None else 0,
-            samples=digest_samples() if job.num_workers > 1 else "",
+            trains=self.train,
+            costs=self.costs.digest if self.costs is not None else "",
+            num_features=self.costs.num_features if self.costs is not None else 0,
+            samples=self.digest_samples() if self.job.num_workers > 1 else "",
             fingerprints=self,
         )
-        self.runner = EpochRunner(loop, index, global_batch=self.source.size, train=train)
+        self.runner = EpochRunner(loop, index, global_batch=self.source.size, train=self.train)
 
     def digest_data(self) -> str:
         """Hash the selection of samples; empty if that is not possible, as for sparse tensors or keys that are text."""
         try:
-            return self._digest_samples() + self.source.digest_subset()
+            return self.digest_samples() + self.source.digest_subset()
         except (RuntimeError, TypeError, ValueError):
             return ""
 
@@ -126,12 +122,12 @@ class JobSplitter:
 
     def num_batches(self) -> int:
         """Return the number of global batches in an epoch, after a last one that is too small has been merged."""
-        batches: Any = self._batches
+        batches: Any = self.batches
         if self.source.varies:
             return len(batches)
         full, tail = divmod(len(batches.sampler), self.source.size)
         min_size = self._loop.client.min_batch_size
-        merges_tail = self._train and min_size > 1 and tail < min_size * self._loop.worker.num_workers
+        merges_tail = self.train and min_size > 1 and tail < min_size * self._loop.worker.num_workers
         return max(1, full + (tail > 0 and not batches.drop_last and not merges_tail))
 
     def iterate(self, read: Reader, *, lookahead: int, rows: Rows | None = None) -> Iterator[Any]:
@@ -211,18 +207,18 @@ class JobSplitter:
 
     def _local_indices(self, reading: _Reading, nominal: BatchAssignment) -> SampleIndices:
         """Queue a batch in its epoch, and return the indices of this worker's samples."""
-        min_size = self._loop.client.min_batch_size if self._train else 1
+        min_size = self._loop.client.min_batch_size if self.train else 1
         assignment, group = reading.order.locate(nominal, min_size=min_size)
         first = assignment.start - assignment.group_start
         work = None
         own = group[first : first + assignment.count]
-        if self._costs is not None and assignment.fixed_s:
-            costs = self._costs.of(group, assignment.cost_weights)
+        if self.costs is not None and assignment.fixed_s:
+            costs = self.costs.of(group, assignment.cost_weights)
             assignment, mine = self._selector.select(assignment, costs)
             own = group[mine]
-            work = BatchWork(own=float(costs[mine].sum()), group=float(costs.sum()), features=self._costs.sums(own))
+            work = BatchWork(own=float(costs[mine].sum()), group=float(costs.sum()), features=self.costs.sums(own))
         reading.epoch.add(assignment, work)
-        return reading.order.fillers(nominal) if self._train and not own.size else own
+        return reading.order.fillers(nominal) if self.train and not own.size else own
 
     def _draw_ahead(self, reading: _Reading, position: int) -> None:
         """Draw the batches after a position, so that the coordinator knows the end before it assigns beyond it."""

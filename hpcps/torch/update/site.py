@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 import torch
@@ -45,6 +46,7 @@ gradients, and the temporaries of the optimizer step.
 """
 
 
+@dataclass(eq=False, repr=False)
 class UpdateSite:
     """Where one worker's update runs. Every method that moves the update is collective over the workers.
 
@@ -59,25 +61,19 @@ class UpdateSite:
         ConfigError: the job needs servers that cannot run an optimizer, or the settings are contradictory.
     """
 
-    update: Update
+    update: Update = field(init=False)
 
-    def __init__(
-        self,
-        worker: WorkerContext,
-        models: Sequence[TrainedModel],
-        specs: Sequence[TensorSpec],
-        *,
-        facts: OptimizerFacts,
-        hooks: Sequence[StepHooks],
-    ) -> None:
-        self._worker = worker
-        self._client = worker.client
-        self._models = models
-        self._specs = specs
-        self._hooks = hooks
-        self._facts = facts
-        self._place = place_optimizer(worker.config, self._facts)
-        for model in models:
+    worker: WorkerContext
+    models: Sequence[TrainedModel]
+    specs: Sequence[TensorSpec]
+    _: KW_ONLY
+    facts: OptimizerFacts
+    hooks: Sequence[StepHooks]
+
+    def __post_init__(self) -> None:
+        self._client = self.worker.client
+        self._place = place_optimizer(self.worker.config, self.facts)
+        for model in self.models:
             if model.refusal is not None and self._place.needs_servers:
                 remedy = "; try --sync-mode sync" if self._place.follows_groups else ""
                 raise ConfigError(
@@ -85,7 +81,7 @@ class UpdateSite:
                     f" {self.server_reason}{remedy}"
                 )
         if self._place.steps_locally:
-            check_not_shared(models)
+            check_not_shared(self.models)
         self._on_servers: ServerUpdate | None = None
         self._has_chosen_transport = False
         self.saved_group: tuple[Sequence[int], Sequence[Mapping[str, Any]]] = (), ()
@@ -100,7 +96,7 @@ class UpdateSite:
         self._fits = True
         self._chosen_for: set[str] = set()
         """The places of the optimizer for which a reduction has been chosen."""
-        self._offloaded = OffloadedState(models)
+        self._offloaded = OffloadedState(self.models)
         self.lacks_memory = False
         """The optimizer is on the servers because a worker lacks memory."""
 
@@ -131,7 +127,7 @@ class UpdateSite:
 
     def begin(self) -> None:
         """Start from the first worker's parameters and optimizer state, once the shard layout is registered."""
-        if self._worker.config.sync_mode == "hybrid" or self._place.steps_locally:
+        if self.worker.config.sync_mode == "hybrid" or self._place.steps_locally:
             survey_links(self._client)
         if self._may_lack_memory() and not self._all(self._state_fits(beside_batch=False)) and self._can_move():
             self._note_low_memory()
@@ -146,14 +142,14 @@ class UpdateSite:
                 self._local_update().enter_group()
             self.note_state()
         self._report(self._place.reason)
-        if self._worker.config.sync_mode != "async":
+        if self.worker.config.sync_mode != "async":
             self._choose_reduction()
 
     def note_state(self, *, has_fitted: bool = False) -> None:
         """Offload newly loaded optimizer state during the first batch, unless it is known to have fitted beside one."""
         if has_fitted:
             self._offloaded.restore()
-        elif not self.on_servers and self._num_unchecked == len(self._models) and self._may_lack_memory():
+        elif not self.on_servers and self._num_unchecked == len(self.models) and self._may_lack_memory():
             self._offloaded.offload(self._client.free_memory())
 
     def close(self) -> None:
@@ -183,7 +179,7 @@ class UpdateSite:
 
     def before_step(self) -> None:
         """Check the memory before the first step on the workers, when a batch's peak is known and no state exists."""
-        if self._num_unchecked == len(self._models) and self._may_lack_memory():
+        if self._num_unchecked == len(self.models) and self._may_lack_memory():
             self._fits = self._state_fits(beside_batch=True)
         self._offloaded.restore()
         self.saved_group = (), ()
@@ -193,8 +189,8 @@ class UpdateSite:
         self._num_unchecked -= 1
         if self._num_unchecked or self.on_servers:
             return
-        self._worker.metrics.reset_memory_peaks()
-        is_registered = len(gradients.reducer.params) == len(self._specs)
+        self.worker.metrics.reset_memory_peaks()
+        is_registered = len(gradients.reducer.params) == len(self.specs)
         if self._may_lack_memory() and is_registered and not self._all(self._fits) and self._can_move():
             self._note_low_memory()
             self._move_to_servers(gradients, self._place.reason)
@@ -268,7 +264,7 @@ class UpdateSite:
 
     def _level_clocks(self) -> None:
         """Advance ``job.clock`` to that of the group with the most steps."""
-        own = self._worker.metrics.num_steps + self._client.num_skipped_steps
+        own = self.worker.metrics.num_steps + self._client.num_skipped_steps
         self._client.num_skipped_steps += int(self._client.gather([own], "the other workers to regroup").max()) - own
 
     def _local_update(self) -> LocalUpdate:
@@ -276,55 +272,55 @@ class UpdateSite:
             if isinstance(self.update.reducer, ChunkReducer):
                 self.update.reducer.drop_residuals()  # those of gradients cannot be added to a change
             self._choose_transport()
-            self.update = LocalUpdate(self._worker, self._models, self.update.reducer, self._hooks)
+            self.update = LocalUpdate(self.worker, self.models, self.update.reducer, self.hooks)
         return self.update
 
     def _choose_transport(self) -> None:
-        if not (self._has_chosen_transport or self._facts.is_embedded):
+        if not (self._has_chosen_transport or self.facts.is_embedded):
             self._has_chosen_transport = True
             choose_push_transport(self._client)
 
     def _note_low_memory(self) -> None:
         self.lacks_memory = True
-        self._place = place_optimizer(self._worker.config, dataclasses.replace(self._facts, lacks_memory=True))
+        self._place = place_optimizer(self.worker.config, dataclasses.replace(self.facts, lacks_memory=True))
 
     def _clear_states(self) -> None:
-        for model in self._models:
+        for model in self.models:
             model.optimizer.state.clear()
 
     def _choose_reduction(self, place: str = "") -> None:
         """Run the trial of reduction methods once per place of the optimizer, in the first generation that needs it."""
         client = self._client
         place = place or ("servers" if self.on_servers else "workers")
-        if len(client.grouping.groups) == self._worker.num_workers or place in client.reductions:
+        if len(client.grouping.groups) == self.worker.num_workers or place in client.reductions:
             return
         if place in self._chosen_for and not spans_hosts(client):
             return
         self._chosen_for.add(place)
-        if self._facts.is_sharded:
+        if self.facts.is_sharded:
             choose_shard_sums(client, self._model_bytes, all_members=False)
         else:
-            choose_native_reduction(client, [param for model in self._models for param in model.params], place=place)
+            choose_native_reduction(client, [param for model in self.models for param in model.params], place=place)
 
     @property
     def _model_bytes(self) -> int:
-        return sum(param.nbytes for model in self._models for param in model.params)
+        return sum(param.nbytes for model in self.models for param in model.params)
 
     def _server_update(self) -> ServerUpdate:
         if self._on_servers is None:
             self._choose_transport()
-            self._on_servers = ServerUpdate(self._worker, self._models, self._specs, self._hooks)
+            self._on_servers = ServerUpdate(self.worker, self.models, self.specs, self.hooks)
         return self._on_servers
 
     def _worker_update(self) -> WorkerUpdate:
-        params = [param for model in self._models for param in model.params]
+        params = [param for model in self.models for param in model.params]
         reducer: Reducer = LocalReducer(params, self._client)
-        if self._worker.num_workers > 1:
+        if self.worker.num_workers > 1:
             self._choose_reduction("workers")
             self._exchange = self._exchange or GroupExchange(self._client)
-            reducer = ChunkReducer(params, [each.codec for each in self._specs], self._client, self._exchange)
-        self.update = update = WorkerUpdate(self._worker, self._models, reducer, self._hooks)
-        self._num_unchecked = len(self._models)
+            reducer = ChunkReducer(params, [each.codec for each in self.specs], self._client, self._exchange)
+        self.update = update = WorkerUpdate(self.worker, self.models, reducer, self.hooks)
+        self._num_unchecked = len(self.models)
         return update
 
     def _move_to_servers(self, gradients: GroupGradients, reason: str) -> None:
@@ -340,30 +336,30 @@ class UpdateSite:
 
     def _may_lack_memory(self) -> bool:
         """Return True if a lack of worker memory would move the optimizer to the servers."""
-        is_free = self._worker.config.optimizer_on == "auto" and self._facts.is_portable and not self._facts.is_embedded
+        is_free = self.worker.config.optimizer_on == "auto" and self.facts.is_portable and not self.facts.is_embedded
         may_work = not self._place.on_servers or self._place.follows_groups
-        may_work &= not (self._place.steps_locally and self._worker.config.fixed_period)
-        return is_free and may_work and any(model.num_moments for model in self._models)
+        may_work &= not (self._place.steps_locally and self.worker.config.fixed_period)
+        return is_free and may_work and any(model.num_moments for model in self.models)
 
     def _can_move(self) -> bool:
         """Return True if the servers can train the models with the shard layout that they have."""
-        ported = [for_servers(model, self._models, self._client) for model in self._models]
+        ported = [for_servers(model, self.models, self._client) for model in self.models]
         return all(
             new.refusal is None and new.rule.numbers == old.rule.numbers
-            for new, old in zip(ported, self._models, strict=True)
+            for new, old in zip(ported, self.models, strict=True)
         )
 
     def _state_fits(self, *, beside_batch: bool) -> bool:
         """Return whether the optimizer state fits on this worker: for a first step, or beside the last batch's peak."""
         needs: dict[torch.device, int] = {}
-        for model in self._models:
+        for model in self.models:
             for param in model.params:
                 copies = model.num_moments * (param not in model.optimizer.state) + (
                     0 if beside_batch else _FIRST_COPIES
                 )
                 needs[param.device] = needs.get(param.device, 0) + copies * param.nbytes
-                if param.is_cpu and self._worker.config.checkpoint.is_on:  # this worker's part of a checkpoint's copy
-                    needs[param.device] += (1 + model.num_moments) * param.nbytes // self._worker.num_workers
+                if param.is_cpu and self.worker.config.checkpoint.is_on:  # this worker's part of a checkpoint's copy
+                    needs[param.device] += (1 + model.num_moments) * param.nbytes // self.worker.num_workers
         for device in needs if beside_batch else ():  # the first batch's peak included neither of these
             needs[device] += self._offloaded.bytes_for(device) + self.update.reducer.residual_bytes(device)
         spares = {device: available_memory(device, self._client.free_memory, at_peak=beside_batch) for device in needs}
@@ -375,5 +371,5 @@ class UpdateSite:
     def _report(self, reason: str) -> None:
         place = "servers" if self.on_servers else "workers"
         self._client.report(OptimizerEvent(on=place, reason=reason, model_bytes=self._model_bytes))
-        if self._worker.config.wants_local_steps:
+        if self.worker.config.wants_local_steps:
             self._client.report_local_steps(is_supported=self._place.steps_locally)
