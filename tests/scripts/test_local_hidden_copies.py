@@ -125,9 +125,7 @@ both = pytest.mark.parametrize("run", [native, ddp])
 
 @pytest.mark.full(ci=1)
 @both
-@pytest.mark.parametrize(
-    ("kind", "period"), [(InAttribute, 8), (InGroup, 2), (GradualInAttribute, 8), (GradualInAttribute, 2)]
-)
+@pytest.mark.parametrize(("kind", "period"), [(InAttribute, 8), (InGroup, 2)])
 def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
     with pytest.raises(ConfigError, match="undone 8 merges.*--sync-mode sync"):
         run(kind, period)
@@ -142,10 +140,19 @@ def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(ru
 
 
 @pytest.mark.full(ci=1)
+@both
 @pytest.mark.parametrize("period", [2, 8])
-def test_an_anchor_outside_the_state_gives_the_result_of_weight_decay(period):
-    expected = native(partial(torch.optim.SGD, lr=0.01, momentum=0.9, weight_decay=0.1), period)
-    torch.testing.assert_close(native(partial(Anchored, lr=0.01, momentum=0.9), period), expected, rtol=0, atol=1e-9)
+def test_each_worker_warns_of_a_copy_that_undoes_merges_gradually(caplog, run, period):
+    run(GradualInAttribute, period)
+    assert caplog.text.count("merges keep correcting the same") == 2
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize(("period", "momentum"), [(2, 0.99), (8, 0.9)])
+def test_an_anchor_outside_the_state_gives_the_result_of_weight_decay(period, momentum):
+    expected = native(partial(torch.optim.SGD, lr=0.01, momentum=momentum, weight_decay=0.1), period)
+    found = native(partial(Anchored, lr=0.01, momentum=momentum), period)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-9)
 
 
 class Delegating(DualAveraging):

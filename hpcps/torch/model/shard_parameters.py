@@ -1,8 +1,8 @@
 """Reads and writes a model's parameters by shard, wherever they are stored. Their storage and versions stay.
 
 Some optimizers compute the parameters from their state instead of continuing from them: master weights, the initial
-point of MADGRAD, the ``z`` of schedule-free optimizers. A merge must move it too, or the next step would undo it.
-Such state is recognized by its correlation with the parameters, and by having their scale; zeros, by their effect.
+point of MADGRAD, the ``z`` of schedule-free optimizers. A merge moves that state too, or a step would undo it.
+Such state correlates with the parameters, and has their scale. State that is all zeros is tested by a few steps.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class ParameterCopies:
         return list(copies.values())
 
 
-def has_hidden_tensors(optimizer: Optimizer) -> bool:
+def _has_hidden_tensors(optimizer: Optimizer) -> bool:
     """Whether an optimizer keeps tensors in its attributes or parameter groups, where a merge cannot update a copy."""
     visible = {id(each) for each in walk([optimizer.state, [group["params"] for group in optimizer.param_groups]])}
     tensors = (each for each in walk(vars(optimizer)) if torch.is_tensor(each) and id(each) not in visible)
@@ -136,6 +136,7 @@ class ShardParameters:
         self._merges: dict[Piece, tuple[torch.Tensor, torch.Tensor]] = {}
         """Some values before and after each merge that no step has followed."""
         self._num_undone: dict[Piece, int] = {}
+        self._num_repeated = 0
         self._corrections: dict[Piece, deque[torch.Tensor]] = defaultdict(deque)
         """What the merges of the last ``_MOMENTUM_STEPS`` steps have added to those values."""
 
@@ -179,14 +180,14 @@ class ShardParameters:
             self._merges[piece] = before, self._watched(piece)
 
     def check_merges(self, period: int) -> None:
-        """Raise `ConfigError` if the steps after each merge return to the values before it, at once or gradually."""
+        """Raise `ConfigError` if the step after each merge returns to the values before it."""
         max_frac = min(0.5, 0.15 * period)  # a group's own momentum takes back up to 1 / period of a merge in one step
         for piece, (before, merged) in list(self._merges.items()):
             if torch.equal(stepped := self._watched(piece), merged):
                 continue
             del self._merges[piece]
-            is_repeated = self._is_repeated(piece, merged - before, period)
-            is_undone = is_repeated or stepped.dist(before) < max_frac * merged.dist(before)
+            self._check_repetition(piece, merged - before, period)
+            is_undone = stepped.dist(before) < max_frac * merged.dist(before)
             self._num_undone[piece] = self._num_undone.get(piece, 0) + 1 if is_undone else 0
             if self._num_undone[piece] >= _MAX_UNDONE:
                 raise ConfigError(
@@ -217,18 +218,20 @@ class ShardParameters:
         num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
         return num_changed / max(1, sum(old.numel() for old, _ in pairs))
 
-    def _is_repeated(self, piece: Piece, correction: torch.Tensor, period: int) -> bool:
-        """Whether a merge corrects the same as an earlier one, and an optimizer may have a copy that pulls back.
-
-        Repetition alone is no proof: a high momentum causes it too.
-        """
+    def _check_repetition(self, piece: Piece, correction: torch.Tensor, period: int) -> None:
+        """Warn once of merges that keep correcting the same. It is no error: momentum and unequal data cause it too."""
         corrections = self._corrections[piece]
         corrections.append(correction)
         if (len(corrections) - 1) * period < _MOMENTUM_STEPS:
-            return False
+            return
         earlier = corrections.popleft()
         is_alike = bool(earlier @ correction > _MIN_REPEAT_COSINE * earlier.norm() * correction.norm())
-        return is_alike and any(map(has_hidden_tensors, self._optimizers()))
+        self._num_repeated += is_alike
+        if is_alike and self._num_repeated == _MAX_UNDONE and any(map(_has_hidden_tensors, self._optimizers())):
+            logger.warning(
+                "merges keep correcting the same difference, and the optimizer has tensors outside its state. If it"
+                " computes the parameters from them, it undoes the merges: keep them in optimizer.state[param]"
+            )
 
     def _range(self, piece: Piece) -> torch.Tensor:
         return _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
