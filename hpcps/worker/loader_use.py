@@ -7,8 +7,9 @@ import math
 from collections import deque
 from collections.abc import Callable
 
+from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.current_batch import CurrentBatch, WorkerEpoch
-from hpcps.worker.loss_checks import LossReport, is_misfit
+from hpcps.worker.loss_checks import Finding, LossReport, is_misfit
 
 __all__ = ["LoaderUse"]
 
@@ -42,12 +43,17 @@ class LoaderUse:
         self._was_uneven = False
         self._sizes: set[int] = set()
         """All local batch sizes so far."""
-        self._held: deque[int] = deque()
-        """The sizes of the latest batches: as many as the script has fetched before an epoch's first gradient."""
+        self._held: deque[BatchAssignment] = deque()
+        """The latest batches: as many as the script has fetched before an epoch's first gradient."""
         self._is_fetching = False
         """The latest epoch has no gradient yet."""
         self._began_late = False
         """Its first batch had none: the script has skipped it, or prefetches."""
+
+    @property
+    def held_size(self) -> int:
+        """The size of the batch that the script trains on if it prefetches; 0 without a sign of that."""
+        return self._held[0].count if len(self._held) > 1 else 0
 
     def size_misfit(self, shapes: Callable[[], list[tuple[int, ...]]]) -> float:
         """Return the logarithm of a loss's batch size over the size that it is weighted by; NaN if that is unknown.
@@ -59,15 +65,15 @@ class LoaderUse:
         if assignment is None or self._batch.is_stale:  # all members have weight 1
             size = next((shape[0] for shape in shapes()), 0) if self._was_uneven else 0
             return math.log(size) if size and size in self._sizes else math.nan
-        if len(self._held) < 2 or self._batch.micro is not None:
+        held = self.held_size
+        if not (held and assignment.count) or self._batch.micro is not None:
             return math.nan
-        held = self._held[0]
-        if held == assignment.count:
+        if (held, self._held[0].group_count) == (assignment.count, assignment.group_count):
             return 0.0
         dims = {size for shape in shapes() for size in shape[:-1] or shape}  # the last one counts features
         if assignment.count in dims:
             return 0.0
-        return math.log(held / assignment.count) if held in dims and held and assignment.count else math.nan
+        return math.log(held / assignment.count) if held in dims else math.nan
 
     def begin_batch(self, num_members: int) -> None:
         """Record the current batch, which a group of ``num_members`` shares."""
@@ -83,7 +89,7 @@ class LoaderUse:
         if self._held and not (self._is_fetching and len(self._held) <= assignment.index):
             self._held.popleft()
         self._sizes.add(assignment.count)
-        self._held.append(assignment.count)
+        self._held.append(assignment)
         if self._unsaid:
             self.check()
             self._untrained += [
@@ -116,13 +122,15 @@ class LoaderUse:
         """
         is_wrong = is_misfit([each.misfit for each in reports])
         is_unchecked = is_wrong is None or accumulates
-        if by_samples and (is_wrong or is_unchecked) and is_misfit([each.size_misfit for each in reports], of_all=True):
-            return True
+        has_other_size = by_samples and bool(is_misfit([each.size_misfit for each in reports], of_all=True))
         if self._batch.assignment is not None:
-            return False
-        if self._began_late and 0 in self._held:  # the samples of such a batch are fillers, which need weight 0
+            fits_held = is_misfit([each.held_misfit for each in reports], of_all=True) is False
+            return bool(is_wrong and fits_held) or (is_unchecked and has_other_size)
+        # Outside the loop, a loss of unknown form may carry the script's own weights.
+        has_other_size &= not any(int(each.findings) & Finding.UNKNOWN for each in reports)
+        if self._began_late and not all(each.count for each in self._held):  # an empty batch has fillers of weight 0
             return True
-        return by_samples and self._was_uneven and (is_wrong or (is_unchecked and self._began_late))
+        return by_samples and self._was_uneven and (is_wrong or (is_unchecked and (self._began_late or has_other_size)))
 
     def check(self) -> None:
         """Warn if an epoch has ended without a gradient, unless the script only looked at its first batch."""

@@ -67,6 +67,7 @@ class LossReport(NamedTuple):
         count_value: the tensor by which the script divided a sum; 0 if there is none.
         num_elems: elements of that sum.
         samples: the local batch size.
+        held_misfit: its ``misfit`` with the weight of `LoaderUse.held_size`; NaN if the loss cannot be of that batch.
         size_misfit: the sum of `LoaderUse.size_misfit` over its losses.
     """
 
@@ -77,6 +78,7 @@ class LossReport(NamedTuple):
     count_value: float = 0.0
     num_elems: float = 0.0
     samples: float = 0.0
+    held_misfit: float = math.nan
     size_misfit: float = math.nan
 
 

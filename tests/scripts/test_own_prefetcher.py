@@ -31,7 +31,9 @@ def classes(outputs, y):
     return cross_entropy(outputs, y.argmax(1))
 
 
-def train(job, fetch=ahead, *, criterion=mse_loss, batch=13, sets_weight=False, every=1, history=None, **options):
+def train(
+    job, fetch=ahead, *, criterion=mse_loss, batch=13, sets_weight=False, every=1, history=None, views=1, **options
+):
     model = make_model()
     optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.01), model, job, **options)
     loader = loader_of(job, batch)
@@ -39,7 +41,7 @@ def train(job, fetch=ahead, *, criterion=mse_loss, batch=13, sets_weight=False, 
         if job and sets_weight:
             optimizer.set_batch_weight(len(x))
         with optimizer.no_sync() if job and number % every else contextlib.nullcontext():
-            criterion(model(x), y).backward()
+            criterion(model(torch.cat([x] * views)), torch.cat([y] * views)).backward()
         if number % every == 0:
             optimizer.step()
             optimizer.zero_grad()
@@ -65,13 +67,21 @@ LOSSES = {
     "classes": {"criterion": classes},
     "not inspected": {"loss": "mean"},
     "unknown": {"criterion": lambda *pair: mse_loss(*pair).abs()},
+    "flattened": {"views": 16},
     "accumulated": {"loss": "mean", "every": 2},
 }
 
 
 @pytest.mark.full(ci=5)
-@pytest.mark.parametrize("loss", LOSSES)
-@pytest.mark.parametrize("fetch", [*FETCHES.values(), across_epochs], ids=[*FETCHES, "across epochs"])
+@pytest.mark.parametrize(
+    ("fetch", "loss"),
+    [
+        pytest.param(fetch, loss, id=f"{name}-{loss}")
+        for name, fetch in (FETCHES | {"across epochs": across_epochs}).items()
+        for loss in LOSSES
+        if not (name in ("list", "cycle") and loss == "unknown")  # that loss may weight kept batches itself
+    ],
+)
 def test_the_job_ends_before_its_first_wrong_update(fetch, loss):
     found, expected = {}, {}
     train(None, fetch, history=expected, **LOSSES[loss])
@@ -131,6 +141,7 @@ def filtered(outputs, y):
         pytest.param({"fetch": after_a_pass_without_gradients, "loss": "mean", "batch": 29}, id="evaluates"),
         pytest.param({"fetch": skipping, "criterion": by_class, "batch": 7}, id="skips, reduced by class"),
         pytest.param({"fetch": skipping, "loss": "mean", "every": 2}, id="skips and accumulates"),
+        pytest.param({"fetch": skipping, "loss": "mean", "views": 2, "batch": 7}, id="skips, with two views"),
         pytest.param({"fetch": peeking}, id="peeks"),
         pytest.param({"fetch": lambda loader: itertools.chain(skipping(loader), [DATA[:6]])}, id="own batch"),
     ],
@@ -143,3 +154,11 @@ def test_a_script_whose_weights_are_right_equals_one_process(options):
 def test_so_does_one_with_equal_batch_sizes(fetch):
     script = partial(train, fetch=FETCHES[fetch], batch=14)
     torch.testing.assert_close(run_ranks(script, num_workers=2).results, [script(None)] * 2)
+
+
+def test_a_script_may_weight_kept_batches_itself():
+    def script(job):
+        factor = job.num_workers if job else 1
+        return train(job, list, batch=20, criterion=lambda *pair: mse_loss(*pair, reduction="sum") * factor / 40)
+
+    check(script)

@@ -104,8 +104,8 @@ class LossWeights:
     def start(self, *, only_micro: bool = False, is_auto: bool = True) -> None:
         """Inspect the losses of this thread's backward passes from now on. Call it on all workers or on none.
 
-        A single worker passes ``only_micro``: only its micro-batches need weights. Without ``is_auto``, a loss only
-        shows which batch it is of.
+        A single worker passes ``only_micro``: only its micro-batches need weights. Without ``is_auto``, losses are
+        not reweighted, but only checked for a prefetched batch.
         """
         self._checks.is_trusted &= is_auto
         self._is_started = True
@@ -322,6 +322,8 @@ class LossWeights:
         ):
             findings |= Finding.MISFIT
         is_divided = form.kind is LossKind.COUNTED and classify(form.terms[0].term) is Count.DIVISOR
+        held = self._worker.metrics.loader_use.held_size
+        may_be_held = held and all(math.prod(each.term.shape) % held == 0 for each in form.terms)
         report = LossReport(
             kind=form.kind,
             is_weighted=density != 1,
@@ -330,6 +332,7 @@ class LossWeights:
             count_value=counts[0] if is_divided else 0.0,
             num_elems=form.terms[0].num_elems if is_divided else 0.0,
             samples=batch.samples,
+            held_misfit=_misfit(form.terms, counts, held) if may_be_held else math.nan,
         )
         return _Reading(
             report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro
