@@ -3,7 +3,7 @@
 They are known from the loader's ``rows=``, which also prefetches them; from `request_rows`; or from the columns that
 earlier batches have looked up (`IdColumns`). Any other lookup is a request of its own.
 
-A model calls its tables one after another. With a prediction, the first call fetches the rows of all in one request.
+A model calls its tables one after another. If the ids are known, the first call fetches the rows of all tables.
 """
 
 from __future__ import annotations

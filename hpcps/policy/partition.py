@@ -170,7 +170,7 @@ class Partition:
             # `SharesEvent` recognizes this case by the word "kept", also in stored events.
             kept = f"sizes kept: worst-case gain of a change {max(gain, 0):.1%}, threshold {dead_band_frac:.1%}{note}"
             return sizes(counts=current, finish_s=finish_s(fits, current), reason=kept)
-        why = f"gain {gain:.1%} over the current sizes" if legal else "the current sizes are out of bounds"
+        why = f"{gain:.1%} shorter than with the previous sizes" if legal else "the current sizes are out of bounds"
         return sizes(counts=counts, finish_s=best_s, reason=f"{reason}; {why}")
 
     def _lower_bounds(self, total: int, high: Sequence[int], least: int) -> tuple[list[int], str]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, InitVar, dataclass
 
 from hpcps.comm.channel import Bytes, Channel, Message
 from hpcps.core.layout import Route, Shard
@@ -46,7 +46,7 @@ class Migration:
 
     channel: Channel
     _: KW_ONLY
-    route: Route
+    route: InitVar[Route]
     server: int
     protocol: ServerProtocol
     store: ShardStore
@@ -54,9 +54,9 @@ class Migration:
     stats: ServerStats
     clock: Callable[[], float]
 
-    def __post_init__(self) -> None:
-        self._num_servers = self.route.num_servers
-        self._shards = {shard.key: shard for shard in self.route.shards}
+    def __post_init__(self, route: Route) -> None:
+        self._num_servers = route.num_servers
+        self._shards = {shard.key: shard for shard in route.shards}
         self._targets: dict[int, int] = {}
 
     def target(self, key: int) -> int | None:

@@ -171,7 +171,7 @@ class Evidence:
             )
         text = f"{lost_frac:.0%} of the throughput is lost waiting for straggler rank {rank}"
         kind = "slowest"
-        remedy = "check its data loading, its memory, other processes on its host and partition.min_batch_size"
+        remedy = "check its data loading, memory and host; or raise the global batch, or leave that worker out"
         if not self._config.heterogeneous:
             kind = "shares"
             text = f"{text}, because all workers have the same batch size"

@@ -130,10 +130,10 @@ class ExchangeCauses:
             return
         step_s = possible / sum(each.speed / each.step_s for each, _ in members)
         busy = max(self.busy_frac().values(), default=0.0)
-        remedy = "prefetch rows with DistributedLoader(rows=...), or raise the global batch"
+        remedy = "raise the global batch"  # rows= prefetches only from a network or a disk
         if busy >= BUSY_FRAC:
             remedy = f"add a server with --server-num, because one is busy {busy:.0%} of the time"
-        elif len(set(self._network.hosts)) > 1:
+        elif len(set(self._network.hosts)) > 1 or self._config.tables.memory_bytes:
             remedy = "prefetch with DistributedLoader(rows=...), use --compression, or add a server host"
         for kind, what, part, fix in (
             ("lookups", "embedding lookups", frac, remedy),

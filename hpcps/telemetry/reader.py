@@ -168,7 +168,7 @@ class RunReader:
         if not files:
             raise DataError(
                 f"cannot read run {str(self._folder)!r}: got no event, need files events-r000.jsonl and so on; pass the"
-                " run's --log-dir, or wait until its job has started. A single process writes events only if it is"
+                " run's --log-dir, or try again once its job is training. A single process writes events only if it is"
                 " started with --log-dir"
             )
         newest = max((file.run for file in files), key=lambda run: run.began_s)

@@ -110,7 +110,7 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
         lines += map(str, (*judged.run.optimizers[-1:], *judged.run.groupings[-1:], *paths.values()))
         lines += _checks(judged, runs)
-        lines.append(f"{'rank':>6} {'samples/step':>13} {'compute':>10} {'wait':>10} {'step':>10}")
+        lines.append(f"{'rank':>6} {'mean batch':>13} {'compute':>10} {'wait':>10} {'step':>10}")
         longest = sorted(workers, key=lambda worker: -worker.compute_s)[:MAX_ROWS]
         for worker in workers if len(workers) <= MAX_ROWS else longest:
             times = " ".join(

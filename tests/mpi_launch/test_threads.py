@@ -15,7 +15,7 @@ with hpcps.init() as job:
     job.barrier()
 """
 THREADS_LINE = re.compile(
-    r"CPU threads: (\d+) for hpcps, (\d+) for torch \((\d+) cores, (?:not shared|shared by (\d+) ranks)\)"
+    r"CPU threads: (\d+) for hpcps, (\d+) for torch \((\d+) cores?, (?:not shared|shared by (\d+) ranks)\)"
 )
 
 

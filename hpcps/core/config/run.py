@@ -177,7 +177,7 @@ class RunConfig:
     server_num: Count = setting(1, "number of server ranks; a single process is both server and worker")
     worker_num: Natural = setting(0, "number of worker ranks; 0: all ranks that are not servers")
     heterogeneous: bool = setting(
-        False, "give faster workers larger batches; off: equal batch sizes; on by default except in sync mode"
+        False, "give faster workers larger batches; implied by --ddp, hpcps sbatch, and hybrid or async mode"
     )
     sync_mode: Literal["sync", "async", "hybrid"] = setting(
         "sync",

@@ -1,6 +1,6 @@
 """Reads the batches that the coordinator assigns from a ``FileDataset``; ``torch/files/order.py`` has their order.
 
-With costs, each member reads those of its group's samples, and takes a consecutive part, to stay in its lanes.
+If samples have costs, each member reads the costs of its group's batch, and takes a consecutive part of that batch.
 """
 
 from __future__ import annotations

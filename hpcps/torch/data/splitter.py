@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, InitVar, dataclass, field
 from functools import partial
 from typing import Any
 
@@ -72,7 +72,7 @@ class JobSplitter:
     """
 
     batches: Iterable[Sequence[int]]
-    job: Job
+    job: InitVar[Job]
     _: KW_ONLY
     global_batch: int | None = None
     train: bool = True
@@ -80,10 +80,10 @@ class JobSplitter:
     costs: SampleCosts | None = None
     digest_samples: Callable[[], str] = str
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, job: Job) -> None:
         if self.global_batch is not None and self.global_batch < 1:
             raise DataError(f"cannot use a global batch of {self.global_batch}; need at least 1")
-        self._loop = loop = self.job.loop
+        self._loop = loop = job.loop
         self._selector = SampleSelector(loop.config.partition)
         self._unclaimed: _Reading | None = None
         self._order_digest = ""
@@ -92,7 +92,7 @@ class JobSplitter:
             self.batches,
             self.global_batch,
             # With less, the coordinator might merge the last two batches.
-            min_size=max(NUM_FILLERS, loop.config.partition.min_batch_size) * self.job.num_workers,
+            min_size=max(NUM_FILLERS, loop.config.partition.min_batch_size) * job.num_workers,
             entropy=(loop.config.seed, loop.num_loaders),
             seed=self.seed,
             reshuffles=self.train,
@@ -104,7 +104,7 @@ class JobSplitter:
             trains=self.train,
             costs=self.costs.digest if self.costs is not None else "",
             num_features=self.costs.num_features if self.costs is not None else 0,
-            samples=self.digest_samples() if self.job.num_workers > 1 else "",
+            samples=self.digest_samples() if job.num_workers > 1 else "",
             fingerprints=self,
         )
         self.runner = EpochRunner(loop, index, global_batch=self.source.size, train=self.train)

@@ -8,7 +8,7 @@ They get the groups' weighted mean, which is right for whatever is linear in the
 masks, get the first worker's values. A warning names what differs and cannot be merged, and all else
 that each group has computed for itself (`GroupState`).
 
-To find those, workers compare all tensors of their processes by a sample of the values:
+`GroupState` compares all tensors of the workers' processes by a sample of the values:
 
     equal on all workers                        shared, or merged
     different within a group                    a rank's own, as under DDP

@@ -86,7 +86,7 @@ def test_small_gains_leave_the_partition_unchanged() -> None:
     assert "sizes kept: worst-case gain of a change 3.8%, threshold 5.0%" in kept.reason
     moved = partition(dead_band_frac=0.0)(fits, 200, current=(148, 52))
     assert moved.counts == (150, 50)
-    assert "gain 3.8% over the current sizes" in moved.reason
+    assert "3.8% shorter than with the previous sizes" in moved.reason
 
 
 # standard error of a sample's cost, batch sizes in use, chosen, whether it takes more steps to be sure

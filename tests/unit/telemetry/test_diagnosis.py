@@ -246,7 +246,7 @@ def test_local_steps_are_named_where_a_link_is_the_limit_and_they_are_not_in_use
 @pytest.mark.parametrize(
     ("wait_s", "busy_frac", "kind", "text"),
     [
-        (0.25, 0.34, "lookups", "waiting for embedding lookups: 250.0 ms of a step of 800.0 ms; prefetch rows with"),
+        (0.25, 0.34, "lookups", "waiting for embedding lookups: 250.0 ms of a step of 800.0 ms; raise the global"),
         (0.25, 0.8, "lookups", "add a server with --server-num, because one is busy 80% of the time"),
         (0.05, 0.34, "server", "waiting for server 0"),
     ],
