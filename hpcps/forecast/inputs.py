@@ -5,23 +5,207 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import itertools
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
+import numpy as np
+import numpy.typing as npt
+
+from hpcps.coordinator.cluster_facts import with_event
+from hpcps.coordinator.stalls import MIN_STALL_FRAC, MIN_STALL_S, MIN_STALLS
+from hpcps.core.cluster import HostLink
 from hpcps.core.units import counted, format_bytes
+from hpcps.errors import ConfigError, DataError
 from hpcps.forecast.flags import Typed, refusal
-from hpcps.forecast.measured import Measured, read_measured
 from hpcps.forecast.scenario import DDP_BUCKET_BYTES, Scenario
 from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.chunk_placement import HostRates
+from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.cost_model import ClusterFacts
+from hpcps.policy.racks import place_in_racks
+from hpcps.telemetry.profile import Profile, model_bytes_of, read_profile
+from hpcps.telemetry.reader import RunEvents, read_run
 
-__all__ = ["read_scenario"]
+__all__ = ["Measured", "read_measured", "read_scenario"]
 
 _SERVER_BYTES_PER_S = 1e9
 """Assumed for a server that was not measured: about what one core sums and applies."""
 GOODPUT_FRAC = 0.95
 """The part of a nominal link rate that packet headers leave."""
+_Floats = npt.NDArray[np.float64]
+MAX_STEPS = 1000
+"""Steps to read per rank."""
+RECENT_STEPS = 16
+"""The last steps, which give a worker's speed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measured:
+    """A job on a cluster. Workers are listed host by host.
+
+    Args:
+        fits: each worker's step time.
+        caps: its largest local batch size; 0: unknown.
+        stalls_s: its excess time in each recent step; empty: no worker stalls.
+        jitter_frac: standard deviation of a step's compute time between stalls, relative to its mean.
+        exchange_factor: measured time of the reduction over the time that the links need.
+        network: the hosts, those with workers first, and their rates; no rates if all ranks share one host.
+        num_servers: the number of servers of the job.
+        server_bytes_per_s: throughput of one server's optimizer; 0: not measured.
+        model_bytes: size of the dense gradient.
+        global_batch: samples of a step.
+        is_ddp: the script was written for torchrun.
+        notes: what the user should know about the source.
+    """
+
+    fits: Sequence[CapacityFit]
+    caps: Sequence[int]
+    stalls_s: Sequence[Sequence[float]] = ()
+    jitter_frac: float = 0.0
+    exchange_factor: float = 1.0
+    network: ClusterFacts
+    num_servers: int
+    server_bytes_per_s: float = 0.0
+    model_bytes: int
+    global_batch: int
+    is_ddp: bool = False
+    notes: Sequence[str] = ()
+
+
+def read_measured(path: Path) -> Measured:
+    """Read a profile, or the directory of a run or of a probe.
+
+    Raises:
+        HpcpsError: it is neither, or the run has too few steps.
+    """
+    if not path.exists():
+        raise ConfigError(
+            f"cannot read {str(path)!r}: it does not exist, need a probe's profile or a run's --log-dir; write for"
+            " example hpcps plan hpcps-run"
+        )
+    return _of_run(read_run(path, most_steps=MAX_STEPS)) if path.is_dir() else _of_profile(read_profile(path), path)
+
+
+def _of_profile(profile: Profile, path: Path) -> Measured:
+    speeds = {each.rank: each.speed for each in profile.ranks if each.speed is not None}
+    is_valid = all(0 <= each.fixed_s < math.inf and 0 < each.per_sample_s < math.inf for each in speeds.values())
+    if not (speeds and is_valid and profile.model_bytes > 0):
+        raise ConfigError(
+            f"cannot read profile {str(path)!r}: need a model_bytes above 0, and workers with a speed whose"
+            " per_sample_s is above 0 and whose fixed_s is not negative; run hpcps probe again"
+        )
+    network = _by_links({each.rank: each.host for each in profile.ranks}, list(speeds), profile.links)
+    ranks = [rank for host in network.hosts[: network.num_nodes] for rank in host]
+    return Measured(
+        fits=[CapacityFit(fixed_s=speeds[rank].fixed_s, per_sample_s=speeds[rank].per_sample_s) for rank in ranks],
+        caps=[speeds[rank].max_samples for rank in ranks],
+        network=network,
+        num_servers=max(1, len(profile.ranks) - len(speeds)),
+        model_bytes=profile.model_bytes,
+        global_batch=sum(each.share for each in speeds.values()),
+    )
+
+
+def _of_run(run: RunEvents) -> Measured:
+    steps = {rank: own[own.num_samples > 0] for rank, own in run.by_rank().items()}
+    workers = sorted(each.rank for each in run.runs if each.role == "worker")
+    world_size = run.runs[0].world_size
+    config = run.runs[0].config
+    drop_steps = config.capacity.drop_steps
+    num_steps = min((len(steps.get(rank, ())) for rank in workers), default=0) - drop_steps
+    if len(run.runs) < world_size or num_steps < 1:
+        raise DataError(
+            f"cannot forecast from {str(run.folder)!r}: need the events of all {world_size} ranks, with more than"
+            f" {drop_steps} batches from a loader on each worker; run longer, or use hpcps probe"
+        )
+    if run.topologies:
+        network = with_event(ClusterFacts(), run.topologies[-1])
+    else:
+        hosts = {each.rank: each.host for each in run.runs}
+        network = _by_links(hosts, workers, run.networks[0].links if run.networks else ())
+    ranks = [rank for host in network.hosts[: network.num_nodes] for rank in host]
+    shapes = {}
+    caps = {}
+    for fitted in run.capacities[-1:]:
+        shapes = dict(zip(fitted.workers, zip(fitted.fixed_s, fitted.per_sample_s, strict=True), strict=True))
+        caps = dict(zip(fitted.workers, fitted.caps, strict=True))
+    timed = [steps[rank][drop_steps:][:num_steps] for rank in ranks]
+    paces = [
+        _Pace.of(own.num_samples, own.compute_s, *shapes.get(rank, (0.0, 1.0)))
+        for rank, own in zip(ranks, timed, strict=True)
+    ]
+    busy_s = sum(each.busy_s for each in run.loads)
+    num_stalls = sum(np.count_nonzero(each.stalls_s) for each in paces)
+    notes = []
+    if num_steps + drop_steps < config.capacity.settle_steps + RECENT_STEPS:
+        notes.append(f"the run has only {num_steps + drop_steps} steps, so its speeds are uncertain")
+    if config.ddp:
+        notes.append("the run used a DDP script; if the script has an adapter, launch it without --ddp")
+    return Measured(
+        is_ddp=config.ddp,
+        notes=notes,
+        fits=[each.fit for each in paces],
+        caps=[caps.get(rank, 0) for rank in ranks],
+        stalls_s=[each.stalls_s.tolist() for each in paces] if num_stalls >= MIN_STALLS else (),
+        jitter_frac=math.sqrt(np.mean([each.jitter_frac**2 for each in paces])),
+        exchange_factor=_exchange_factor(run, network),
+        network=network,
+        num_servers=max(1, len(run.runs) - len(workers)),
+        server_bytes_per_s=sum(each.raw_bytes for each in run.loads) / busy_s if busy_s else 0.0,
+        model_bytes=max(1, model_bytes_of(run)),
+        global_batch=round(float(np.median(np.sum([own.num_samples for own in timed], axis=0)))),
+    )
+
+
+def _exchange_factor(run: RunEvents, network: ClusterFacts) -> float:
+    """Compare the start-up timing of the reduction with the links; on fast ones, software is the limit."""
+    trials = [each for each in run.paths if (each.what, each.optimizer_on) == ("reduction", "workers")]
+    rate = trials[-1].bytes_per_s.get(trials[-1].chosen) if trials else None
+    if not (rate and network.rates and network.num_nodes > 1):
+        return 1.0
+    one_byte = Volume(raw_bytes=1, push_bytes=(1,) * network.num_nodes, response_bytes=1)
+    return max(1.0, 1 / rate / place_in_racks(network.rates, one_byte).seconds)
+
+
+class _Pace(NamedTuple):
+    """One worker's step time as a line, its jitter around that line, and its stall in each step."""
+
+    fit: CapacityFit
+    jitter_frac: float
+    stalls_s: _Floats
+
+    @classmethod
+    def of(cls, sizes: _Floats, compute_s: _Floats, fixed_s: float, per_sample_s: float) -> _Pace:
+        """Scale a line to the last steps. A stall is measured against the median of the steps around it."""
+        shape_s = fixed_s + per_sample_s * sizes
+        ratios = np.maximum(1e-12, compute_s / shape_s)
+        around = np.lib.stride_tricks.sliding_window_view(
+            np.pad(ratios, RECENT_STEPS // 2, "reflect"), RECENT_STEPS + 1
+        )
+        usual_s = np.median(around, axis=1) * shape_s
+        is_stall = compute_s - usual_s > np.maximum(MIN_STALL_S, MIN_STALL_FRAC * usual_s)
+        recent = ratios[~is_stall][-RECENT_STEPS:]
+        level = float(recent.mean())
+        stalls_s = np.where(is_stall, compute_s - usual_s, 0.0)
+        fit = CapacityFit(fixed_s=level * fixed_s, per_sample_s=level * per_sample_s)
+        return cls(fit, float(recent.std()) / level, stalls_s)
+
+
+def _by_links(hosts: Mapping[int, str], workers: Sequence[int], links: Sequence[HostLink]) -> ClusterFacts:
+    """The hosts with their start-up rates. The first server's own link is at least as fast as any path to it."""
+    by_host: dict[str, list[int]] = {}
+    for rank in workers:
+        by_host.setdefault(hosts[rank], []).append(rank)
+    names = dict.fromkeys([*by_host, *hosts.values()])
+    known = {link.host: link.bytes_per_s for link in links if 0 < link.bytes_per_s < math.inf}
+    fastest = max(known.values(), default=0.0)
+    return ClusterFacts(
+        hosts=tuple(tuple(by_host.get(name, ())) for name in names),
+        num_nodes=len(by_host),
+        rates=tuple(HostRates(link_bytes_per_s=known.get(name, fastest)) for name in names if known),
+    )
 
 
 def read_scenario(options: argparse.Namespace) -> Scenario:
