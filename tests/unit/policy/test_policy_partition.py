@@ -127,7 +127,7 @@ def test_the_partition_becomes_equal_if_others_gain_almost_nothing() -> None:
 def test_large_gains_change_the_partition() -> None:
     decision = partition()(fits_of(3, 1), 40, current=(20, 20))
     assert decision.counts == (30, 10)
-    assert "gain 50.0%" in decision.reason
+    assert "50.0% shorter" in decision.reason
 
 
 def test_a_current_partition_outside_the_bounds_is_not_kept() -> None:
