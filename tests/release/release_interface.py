@@ -24,6 +24,12 @@ from hpcps.cli.options import read_request
 from hpcps.core.config import RunConfig
 from hpcps.runtime.job import Job
 
+ADAPTERS = {
+    "hpcps.integrations.accelerate": ["Accelerator"],
+    "hpcps.integrations.lightning": ["DDPStrategy"],
+    "hpcps.integrations.transformers": ["Trainer"],
+}
+"""Pinned by name, because their frameworks decide most of their parameters."""
 EXAMPLES = (
     "--server-num 2 --worker-num 3 --seed 7",
     "--heterogeneous",
@@ -100,7 +106,8 @@ def documented_names(reference: str) -> dict[str, list[str] | None]:
     """Those of `public_names` that the API reference has, with the special methods of its classes."""
     documented = {name for name, _ in _entries(reference)}
     names = public_names()
-    if unknown := documented - {*names, "Job", "hpcps.errors"}:
+    adapters = {f"{module}.{name}" for module, classes in ADAPTERS.items() for name in classes}
+    if unknown := documented - {*names, *adapters, "Job", "hpcps.errors", "hpcps.integrations"}:
         raise LookupError(f"cannot pin {', '.join(sorted(unknown))}: run make docs, or add the module to public_names")
     return {name: each for name, each in names.items() if re.sub(r"\.__\w+__$", "", name) in documented}
 
@@ -151,7 +158,7 @@ if __name__ == "__main__":
         "settings": values_of(RunConfig()),
         "command_lines": {line: effect_of(line) for line in (*EXAMPLES, *EARLY_EXAMPLES)},
         "attributes": documented_attributes(api),
-        "modules": {"hpcps.errors": hpcps.errors.__all__},
+        "modules": {"hpcps.errors": hpcps.errors.__all__, **ADAPTERS},
     }
     blocks = (
         f' "{title}": {{\n'

@@ -21,9 +21,11 @@ def test_the_recorded_names_are_those_of_the_api_reference() -> None:
     assert set(pins) == {"names", "attributes", "modules", "flags", "settings", "command_lines"}
     headings = {each.removeprefix("ht.") for each in re.findall(r"^##+ (\S+)$", text, re.MULTILINE)}
     names = {name.removeprefix("hpcps.torch.") for name in pins["names"] if not name.endswith("__")}
-    assert names == headings - {"Job", "hpcps.errors"}
+    errors = pins["modules"].pop("hpcps.errors")
+    names |= {f"{module}.{name}" for module, classes in pins["modules"].items() for name in classes}
+    assert names == headings - {"Job", "hpcps.errors", "hpcps.integrations"}
     assert {"Job.__enter__", "hpcps.torch.DistributedLoader.__len__"} <= set(pins["names"])
-    assert pins["modules"] == {"hpcps.errors": re.findall(r"^\| `(\w+)`", text.partition("## hpcps.errors")[2], re.M)}
+    assert errors == re.findall(r"^\| `(\w+)`", text.partition("## hpcps.errors")[2], re.M)
     assert len(pins["attributes"]) == text.count("\nAttributes:")
     assert pins["attributes"]["Job"] == ["device"]
     # a default that shows its address would differ in every process
