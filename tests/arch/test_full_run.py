@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 MAKEFILE = """
 first last:
 \t@echo $@ >>build/ran
-toy:
+toy chaos:
 \t@{python} -m pytest -p xdist {flags} --passed-dir=$(PASSED_DIR) test_toy.py
 \t@test "$$FAULT" != after
 """
@@ -56,12 +56,12 @@ def make_tree(tree: Path, flags: str = "") -> None:
     subprocess.run(["git", "init", "-q"], cwd=tree, check=True)
 
 
-def run(tree: Path, fault: str = "", *, settings: str = "") -> tuple[str, str]:
+def run(tree: Path, fault: str = "", *, settings: str = "", verb: str = "toy") -> tuple[str, str]:
     """What ran, and the summary. The run must succeed exactly if it has no fault."""
     (tree / "build" / "ran").write_text("")
     support = ROOT / "tests" / "support"
     done = subprocess.run(
-        [sys.executable, support / "full_run.py", "--settings", settings, "first", "toy", "last"],
+        [sys.executable, support / "full_run.py", "--settings", settings, "first", verb, "last"],
         cwd=tree,
         env={"PATH": os.environ["PATH"], "PYTHONPATH": support, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "FAULT": fault},
         capture_output=True,
@@ -108,6 +108,25 @@ def test_a_change_of_files_or_settings_starts_over(tmp_path: Path, change: str) 
     run(tmp_path, "failure")
     subprocess.run(change, shell=True, cwd=tmp_path, check=True)
     assert run(tmp_path, settings="" if change else "mpich")[0] == EVERYTHING
+
+
+@pytest.mark.full(ci=2)
+@pytest.mark.parametrize(
+    ("path", "again"),
+    [
+        ("README.md", "b first last"),
+        ("tests/unit/core/test_new.py", "b first last"),
+        ("tests/mpi_launch/test_new.py", EVERYTHING),
+        ("tests/support/new.py", EVERYTHING),
+        ("hpcps/new.py", EVERYTHING),
+    ],
+)
+def test_a_long_suite_starts_over_only_for_files_that_it_reads(tmp_path: Path, path: str, again: str) -> None:
+    make_tree(tmp_path)
+    run(tmp_path, "failure", verb="chaos")
+    (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / path).touch()
+    assert run(tmp_path, verb="chaos")[0] == again
 
 
 @pytest.mark.full

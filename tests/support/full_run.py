@@ -9,6 +9,7 @@ build/test-full. They hold for one content of the files that git does not ignore
 from __future__ import annotations
 
 import argparse
+import fnmatch
 import hashlib
 import json
 import os
@@ -21,6 +22,9 @@ from pathlib import Path
 
 RECORDS = Path("build/test-full").resolve()
 STATE = RECORDS / "state.json"
+LONG_SUITES = {"test-generated": "tests/generated/", "chaos": "tests/mpi_launch/"}
+"""The verbs that take hours, with their folders. Their records outlast changes to `NOT_READ` elsewhere."""
+NOT_READ = ("docs/*", "*.md", "tests/bench/results/*", "tests/*/test_*.py")
 
 
 def file_digests() -> dict[str, str]:
@@ -36,49 +40,60 @@ def file_digests() -> dict[str, str]:
     }
 
 
+def is_input(path: str, verb: str) -> bool:
+    """Whether a file can change the outcome of a suite."""
+    if verb not in LONG_SUITES or path.startswith(LONG_SUITES[verb]):
+        return True
+    return not any(fnmatch.fnmatch(path, pattern) for pattern in NOT_READ)
+
+
 class FullRun:
-    def __init__(self, settings: str) -> None:
+    def __init__(self, settings: str, verbs: list[str]) -> None:
         self._files = file_digests()
         # these choose tests, or give them data without which they skip
         variables = {name: text for name, text in os.environ.items() if name.startswith(("HPCPS_", "PYTEST_ADDOPTS"))}
-        inputs = json.dumps([self._files, settings, variables, os.geteuid()], sort_keys=True)
-        key = hashlib.sha256(inputs.encode()).hexdigest()
-        self._state = json.loads(STATE.read_text()) if STATE.exists() else {}
-        if self._files and self._state.get("key") == key:
-            print(f"test-full: resuming; to start over, remove {RECORDS}")
-            return
-        reason = "no earlier run had these files and settings" if self._files else "only a git checkout can resume"
-        print(f"test-full: running everything: {reason}")
-        if RECORDS.exists():
-            shutil.rmtree(RECORDS)
-        RECORDS.mkdir(parents=True)
-        self._state = {"key": key, "passed": [], "failed": [], "seconds": {}}
+        self._suites = json.loads(STATE.read_text()) if self._files and STATE.exists() else {}
+        resumed = []
+        for verb in verbs:
+            files = {path: digest for path, digest in self._files.items() if is_input(path, verb)}
+            inputs = json.dumps([files, settings, variables, os.geteuid()], sort_keys=True)
+            key = hashlib.sha256(inputs.encode()).hexdigest()
+            if self._suites.get(verb, {}).get("key") == key:
+                resumed.append(verb)
+                continue
+            if (RECORDS / verb).exists():
+                shutil.rmtree(RECORDS / verb)
+            self._suites[verb] = {"key": key, "outcomes": [], "seconds": 0}
+        if resumed:
+            print(f"test-full: resuming {', '.join(resumed)}; to start over, remove {RECORDS}")
+        else:
+            reason = "no earlier run had these files and settings" if self._files else "only a git checkout can resume"
+            print(f"test-full: running everything: {reason}")
+        RECORDS.mkdir(parents=True, exist_ok=True)
         self._save()
 
     def seconds(self, verb: str) -> int:
         """The duration of a suite, over all attempts."""
-        return self._state["seconds"].get(verb, 0)
+        return self._suites[verb]["seconds"]
 
-    def flaky(self) -> list[str]:
-        """The suites that have both failed and passed on this tree."""
-        return [verb for verb in self._state["passed"] if verb in self._state["failed"]]
+    def is_flaky(self, verb: str) -> bool:
+        """Whether a suite has both failed and passed on this tree."""
+        return {"FAILED", "passed"} <= set(self._suites[verb]["outcomes"])
 
     def run(self, verb: str) -> str:
         """Run a suite unless it has passed, and return its outcome."""
+        suite = self._suites[verb]
         changed = self._changed()
-        if verb in self._state["passed"] and not changed:
+        if "passed" in suite["outcomes"] and not changed:
             return "passed earlier"
         print(f"=== make {verb}", flush=True)
         began_s = time.monotonic()
         outcome = make(verb, "" if changed else str(RECORDS / verb))
-        self._state["seconds"][verb] = self.seconds(verb) + round(time.monotonic() - began_s)
+        suite["seconds"] += round(time.monotonic() - began_s)
         if changed := changed or self._changed():
             shutil.rmtree(RECORDS / verb, ignore_errors=True)
             outcome += f", but DOES NOT COUNT: {changed[0]} changed during the run"
-        elif outcome == "passed":
-            self._state["passed"].append(verb)
-        elif outcome == "FAILED":
-            self._state["failed"].append(verb)
+        suite["outcomes"].append(outcome)
         self._save()
         return outcome
 
@@ -87,7 +102,7 @@ class FullRun:
 
     def _save(self) -> None:
         part = STATE.with_suffix(".part")
-        part.write_text(json.dumps(self._state))
+        part.write_text(json.dumps(self._suites))
         part.replace(STATE)
 
 
@@ -108,7 +123,7 @@ def main() -> int:
     parser.add_argument("verbs", nargs="+")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    full_run = FullRun(args.settings)
+    full_run = FullRun(args.settings, args.verbs)
     outcomes = dict.fromkeys(args.verbs, "not run")
     for verb in args.verbs:
         outcomes[verb] = full_run.run(verb)
@@ -120,7 +135,7 @@ def main() -> int:
     print("=== suites")
     for name, seconds, outcome in rows:
         print(f"{name:<18} {seconds // 60:3} min {seconds % 60:02} s  {outcome}")
-    if flaky := full_run.flaky():
+    if flaky := list(filter(full_run.is_flaky, args.verbs)):
         print(f"test-full: these passed only after a failure on the same tree: {', '.join(flaky)}")
     return int(num_passed < len(outcomes))
 
