@@ -137,7 +137,6 @@ class Merger:
         self._pushed_work: list[_Work] = []
         self.has_stepped = False
         """Whether the group has stepped since the last `merge`."""
-        """A step has followed the last `merge`."""
         self._has_ended = False
         """`end_pushes` has followed the last `flush`."""
         self._touched: set[int] = set()

@@ -60,6 +60,26 @@ class GradualInAttribute(torch.optim.SGD):
         param.lerp_(target.sub_(param.grad, alpha=0.1), 0.1)
 
 
+def gradual_in_closure(params):
+    (param,) = params
+    target = param.detach().clone()
+
+    class Closed(torch.optim.SGD):
+        @torch.no_grad()
+        def step(self, closure=None):
+            param.lerp_(target.sub_(param.grad, alpha=0.1), 0.1)
+
+    return Closed([param])
+
+
+def gradual_in_hook(params):
+    (param,) = params
+    target = param.detach().clone()
+    optimizer = torch.optim.SGD([param], lr=0)
+    optimizer.register_step_post_hook(lambda *_: param.data.lerp_(target.sub_(param.grad, alpha=0.1), 0.1))
+    return optimizer
+
+
 class Anchored(torch.optim.SGD):
     """Decays the parameters toward their initial values, which merges must not change."""
 
@@ -139,12 +159,21 @@ def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(ru
     torch.testing.assert_close(run(kind, 8), expected, rtol=0, atol=1e-9)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.full(ci=3)
 @both
 @pytest.mark.parametrize("period", [2, 8])
-def test_each_worker_warns_of_a_copy_that_undoes_merges_gradually(caplog, run, period):
-    run(GradualInAttribute, period)
+@pytest.mark.parametrize("kind", [GradualInAttribute, gradual_in_closure, gradual_in_hook])
+def test_each_worker_warns_of_a_copy_that_undoes_merges_gradually(caplog, run, period, kind):
+    run(kind, period)
     assert caplog.text.count("merges keep correcting the same") == 2
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("period", [2, 8])
+@pytest.mark.parametrize("kind", [Gradual, partial(Anchored, lr=0.01, momentum=0.9)])
+def test_an_ordinary_momentum_gets_no_warning(caplog, period, kind):
+    native(kind, period)
+    assert "merges keep correcting the same" not in caplog.text
 
 
 @pytest.mark.full(ci=1)

@@ -23,7 +23,6 @@ from hpcps.errors import ConfigError
 from hpcps.torch.model.flat import wire_dtype
 from hpcps.torch.model.optimizer_trial import is_initial_point
 from hpcps.torch.model.write_watch import WriteWatch
-from hpcps.torch.state.undo import walk
 from hpcps.worker.client import Array
 
 __all__ = ["ShardParameters"]
@@ -38,6 +37,8 @@ _MAX_UNDONE = 8
 _MOMENTUM_STEPS = 24
 """After this many steps, a momentum of 0.9 no longer makes two merges alike."""
 _MIN_REPEAT_COSINE = 0.5
+_MAX_REPEATED = 6
+"""Similar merges of a shard in a row."""
 _TORCH_STATE = frozenset(
     {"acc_delta", "ax", "exp_avg", "exp_avg_sq", "exp_inf", "grad_avg", "max_exp_avg_sq", "momentum_buffer", "prev"}
     | {"eta", "mu", "mu_product", "square_avg", "step", "step_size", "sum", "variance"}
@@ -80,11 +81,8 @@ class ParameterCopies:
         return list(copies.values())
 
 
-def _has_hidden_tensors(optimizer: Optimizer) -> bool:
-    """Whether an optimizer keeps tensors in its attributes or parameter groups, where a merge cannot update a copy."""
-    visible = {id(each) for each in walk([optimizer.state, [group["params"] for group in optimizer.param_groups]])}
-    tensors = (each for each in walk(vars(optimizer)) if torch.is_tensor(each) and id(each) not in visible)
-    return any(each.numel() > 1 and each.is_floating_point() for each in tensors)
+def _steps_as_torch(optimizer: Optimizer) -> bool:
+    return type(optimizer).step.__module__.startswith("torch.optim.") and not optimizer._optimizer_step_post_hooks
 
 
 def _shaped_state(optimizer: Optimizer, param: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
@@ -136,7 +134,8 @@ class ShardParameters:
         self._merges: dict[Piece, tuple[torch.Tensor, torch.Tensor]] = {}
         """Some values before and after each merge that no step has followed."""
         self._num_undone: dict[Piece, int] = {}
-        self._num_repeated = 0
+        self._num_repeated: dict[Piece, int] = {}
+        self._has_warned = False
         self._corrections: dict[Piece, deque[torch.Tensor]] = defaultdict(deque)
         """What the merges of the last ``_MOMENTUM_STEPS`` steps have added to those values."""
 
@@ -171,8 +170,8 @@ class ShardParameters:
 
     @contextmanager
     def merging(self, shard: Shard) -> Iterator[None]:
-        """Remember a merge for `check_merges`, unless the optimizers are torch's, which keep no copy."""
-        is_torch = [type(each).step.__module__.startswith("torch.optim.") for each in self._optimizers()]
+        """Remember a merge for `check_merges`, unless only torch's code steps, which keeps no copy."""
+        is_torch = [*map(_steps_as_torch, self._optimizers())]
         piece = max(shard.pieces, key=lambda each: each.numel * self._params[each.tensor].requires_grad)
         before = None if is_torch and all(is_torch) else self._watched(piece)
         yield
@@ -226,11 +225,13 @@ class ShardParameters:
             return
         earlier = corrections.popleft()
         is_alike = bool(earlier @ correction > _MIN_REPEAT_COSINE * earlier.norm() * correction.norm())
-        self._num_repeated += is_alike
-        if is_alike and self._num_repeated == _MAX_UNDONE and any(map(_has_hidden_tensors, self._optimizers())):
+        self._num_repeated[piece] = self._num_repeated.get(piece, 0) + 1 if is_alike else 0
+        if self._num_repeated[piece] >= _MAX_REPEATED and not self._has_warned:
+            self._has_warned = True
             logger.warning(
-                "merges keep correcting the same difference, and the optimizer has tensors outside its state. If it"
-                " computes the parameters from them, it undoes the merges: keep them in optimizer.state[param]"
+                "merges keep correcting the same difference. That is harmless with a high momentum. But if the"
+                " optimizer pulls the parameters toward a copy of them, it undoes the merges: keep that copy in"
+                " optimizer.state[param], or use --sync-mode sync"
             )
 
     def _range(self, piece: Piece) -> torch.Tensor:
