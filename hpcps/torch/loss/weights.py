@@ -182,7 +182,8 @@ class LossWeights:
             self._handles.pop().remove()
         batch = self.local_batch()
         self._next = None
-        self._next_size_misfit = self._worker.metrics.loader_use.size_misfit(lambda: activation_shapes(losses))
+        if self._state.custom_weight is None:  # the script's own weight needs no check, which walks the graph
+            self._next_size_misfit = self._worker.metrics.loader_use.size_misfit(lambda: activation_shapes(losses))
         if not self._inspects(batch):
             return
         try:
