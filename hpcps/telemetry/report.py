@@ -28,7 +28,7 @@ h1{font-size:1rem;font-weight:600;color:#52606d;margin:0}h2{font-size:1.15rem;ma
 .verdict{font-size:1.55rem;line-height:1.3;font-weight:600;margin:.3rem 0 .6rem}
 section .verdict::first-letter{text-transform:uppercase}
 p.note{color:#52606d;margin:.1rem 0 .6rem}ul{padding-left:1.2rem}
-dl{display:flex;gap:.8rem 1.2rem;flex-wrap:wrap;margin:1rem 0}
+dl{display:flex;gap:.8rem 1.2rem;flex-wrap:wrap;margin:.2rem 0 1rem}
 dt{color:#52606d;font-size:.85rem}dd{margin:0;font-size:1.25rem}
 svg{display:block;width:100%;height:auto}
 table{border-collapse:collapse;font-size:.87rem;width:100%}td{border-top:1px solid #e4e8ec;padding:.3rem 1rem .3rem 0;
@@ -77,7 +77,8 @@ def _checks(judged: DiagnosedRun, runs: Sequence[DiagnosedRun]) -> list[str]:
     ]
 
 
-def _numbers(judged: DiagnosedRun) -> dict[str, str]:
+def _numbers(judged: DiagnosedRun) -> dict[str, dict[str, str]]:
+    """Named values, by the steps that they cover."""
     diagnosis = judged.diagnosis
     run = judged.run
     steps = [own[-max(1, len(own) - 1) :] for own in run.by_rank().values()]  # the first step includes startup
@@ -85,19 +86,21 @@ def _numbers(judged: DiagnosedRun) -> dict[str, str]:
     def per_s(name: str) -> float:
         return float(sum(own[name].sum() / own["step_s"].sum() for own in steps))
 
-    numbers = {
+    latest = {
         "samples/s": f"{diagnosis.samples_per_s:,.0f}",
         "efficiency": f"{diagnosis.reached_frac:.0%}",
         "ideal speedup (S*)": f"{diagnosis.s_star:.2f}",
         "workers": str(len(diagnosis.workers)),
+    }
+    whole = {
         "time with start-up": format_seconds(run.steps.t_s.max() - judged.began_s),
         "samples/s with warm-up and pauses": f"{per_s('num_samples'):,.0f}",
     }
     if rows_per_s := per_s("num_rows"):
-        numbers["rows/s"] = f"{rows_per_s:,.0f}"
-        numbers["row cache hit rate"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
-        numbers["waiting for rows over the whole run"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
-    return numbers
+        whole["rows/s"] = f"{rows_per_s:,.0f}"
+        whole["row cache hit rate"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
+        whole["waiting for rows"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
+    return {"since speeds, groups or codecs last changed": latest, "over the whole run": whole}
 
 
 def make_text(runs: Sequence[DiagnosedRun]) -> str:
@@ -106,7 +109,7 @@ def make_text(runs: Sequence[DiagnosedRun]) -> str:
     for judged in runs:
         workers = judged.diagnosis.workers
         lines = [f"{judged.name}: " + "\nalso: ".join(map(str, judged.diagnosis.findings))]
-        lines.append(", ".join(f"{name} {value}" for name, value in _numbers(judged).items()))
+        lines += [f"{span}: {', '.join(map(' '.join, each.items()))}" for span, each in _numbers(judged).items()]
         paths = {(each.what, each.optimizer_on): each for each in judged.run.paths}
         lines += map(str, (*judged.run.optimizers[-1:], *judged.run.groupings[-1:], *paths.values()))
         lines += _checks(judged, runs)
@@ -140,11 +143,11 @@ def make_page(runs: Sequence[DiagnosedRun]) -> str:
         name = f"<h1>{escape(judged.name)}</h1>" if len(runs) > 1 else ""
         remedy = f"<p>Fix: {escape(first.remedy)}</p>" if first.remedy else ""
         also = "".join(f"<li>{escape(str(each))}</li>" for each in (*others, *_checks(judged, runs)))
-        numbers = "".join(
-            f"<div><dt>{escape(key)}</dt><dd>{value}</dd></div>" for key, value in _numbers(judged).items()
-        )
-        parts.append(f'<section>{name}<p class="verdict">{escape(first.text)}</p>{remedy}')
-        parts.append(f"<ul>{also}</ul><dl>{numbers}</dl></section>")
+        parts.append(f'<section>{name}<p class="verdict">{escape(first.text)}</p>{remedy}<ul>{also}</ul>')
+        for span, numbers in _numbers(judged).items():
+            cells = "".join(f"<div><dt>{escape(key)}</dt><dd>{value}</dd></div>" for key, value in numbers.items())
+            parts.append(f"<b>{span.capitalize()}</b><dl>{cells}</dl>")
+        parts.append("</section>")
     parts.append("</div>")
     for drawing in FIGURES:
         if svg := draw(drawing, runs):

@@ -24,7 +24,8 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = save(made_run(SPEEDS, exchange_s=0.01), tmp_path / "<b>run")
     assert main(["report", str(folder)]) == 0
     out = capsys.readouterr().out
-    assert out.startswith("<b>run: balanced: 98% of this cluster's ideal throughput\nsamples/s 686, efficiency 98%")
+    assert out.startswith("<b>run: balanced: 98% of this cluster's ideal throughput\n")
+    assert re.search(r"last changed: samples/s 686, efficiency 98%.*\nover the whole run: time with start-up", out)
     assert "     1           150   500.0 ms    10.0 ms   510.0 ms\n" in out
     assert out.endswith(f"figures: {folder / 'report.html'}\n")
     page = (folder / "report.html").read_text()
@@ -50,7 +51,7 @@ def test_rows_of_tables_are_reported(tmp_path: Path, capsys: pytest.CaptureFixtu
     run = made_run(SPEEDS, exchange_s=0.5)
     run.steps.num_rows[:], run.steps.num_kept_rows[:], run.steps.rows_wait_s[:] = 1000, 600, 0.25
     assert main(["report", str(save(run, tmp_path / "run"))]) == 0
-    assert "rows/s 4,000, row cache hit rate 60%, waiting for rows over the whole run 25%" in capsys.readouterr().out
+    assert "rows/s 4,000, row cache hit rate 60%, waiting for rows 25%" in capsys.readouterr().out
 
 
 def test_findings_as_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
