@@ -45,6 +45,11 @@ _COMMON_FLAGS = (
     ("--mail-user", "ADDRESS", "recipient of Slurm's mail"),
 )
 """The flags of sbatch that ``--help-all`` lists."""
+_JOB_DEFAULTS = {
+    "--log-dir": "directory for per-rank logs and events; default: hpcps-run-JOBID",
+    "--checkpoint-dir": "where a native script saves and resumes; default: hpcps-checkpoints-JOBID",
+    "--heterogeneous": "give faster workers larger local batches; default: on",
+}
 _PROFILE = ("--capacity-prior", ".json")
 _OTHER = "--slurm"
 _OWN = ("--dry-run", "--test-only", "--wait", "--job-name", "--requeue")
@@ -88,6 +93,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--dry-run", action="store_true", help="print the batch script without submitting it")
     parser.add_argument("--test-only", action="store_true", help="only ask Slurm when the job would start")
     add_flags(parser)
+    for flag, text in _JOB_DEFAULTS.items():
+        parser._option_string_actions[flag].help = text
     return parser
 
 

@@ -79,11 +79,7 @@ def _imported_names(source: bytes) -> Iterator[str]:
 def warn_of_torchrun_script(program: Sequence[str]) -> None:
     """Warn before a script starts whose ranks would all train, servers included."""
     if kind_of(program) is Kind.TORCHRUN:
-        print(
-            f"hpcps run: the script does not import hpcps, or only its micro_batches; {_REMEDY}",
-            file=sys.stderr,
-            flush=True,
-        )
+        print(f"hpcps run: the script does not seem to call hpcps.init(); {_REMEDY}", file=sys.stderr, flush=True)
 
 
 @contextlib.contextmanager

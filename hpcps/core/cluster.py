@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from hpcps.core.units import format_bit_rate
 from hpcps.errors import ConfigError
 
 __all__ = ["Cluster", "Host", "HostLink", "RankPlace"]
@@ -51,7 +52,7 @@ class HostLink:
     error_frac: float = 0.0
 
     def __str__(self) -> str:
-        rate = f"{self.bytes_per_s / 1e6:.0f} MB/s" if self.bytes_per_s else ""
+        rate = format_bit_rate(self.bytes_per_s) if self.bytes_per_s else ""
         return f"{self.host}: {', '.join(filter(None, [self.interface, self.way, rate]))}"
 
 

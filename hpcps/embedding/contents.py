@@ -13,7 +13,7 @@ import torch
 
 from hpcps.checkpoint.keyed_rows import KeyedRows
 from hpcps.comm.channel import Array
-from hpcps.core.units import format_bytes
+from hpcps.core.units import MiB, format_bytes
 from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.messages import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.modules import ANY_ID
@@ -103,6 +103,8 @@ class TableContents(StepHooks, ABC):
         if why := self._why_no_matrix(spec):
             self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
             return None
+        if (num_bytes := 4 * spec.num_rows * spec.dim) > 256 * MiB:
+            logger.info("reading all %s of table %r from the servers into TMPDIR", format_bytes(num_bytes), spec.name)
         pieces = (
             self._rows.look_up({table: np.arange(begin, min(begin + CHUNK_ROWS, spec.num_rows))}, exact=True)[table]
             for begin in range(0, spec.num_rows, CHUNK_ROWS)

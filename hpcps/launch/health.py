@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from hpcps.core.units import GiB, MiB, counted, format_bytes, format_number
+from hpcps.core.units import GiB, MiB, counted, format_bit_rate, format_bytes, format_number
 from hpcps.launch.threads import choose_threads
 
 __all__ = ["Finding", "Folder", "RankHealth", "by_host", "find_faults", "format_rate", "num_threads"]
@@ -158,7 +158,7 @@ def num_threads(ranks: Sequence[RankHealth]) -> list[int]:
 
 
 def format_rate(bytes_per_s: float) -> str:
-    """A bandwidth with three significant digits."""
+    """A bandwidth in bytes per second, for callers of earlier releases."""
     return f"{format_number(bytes_per_s / 1e9)} GB/s" if bytes_per_s >= 999.5e6 else f"{bytes_per_s / 1e6:.3g} MB/s"
 
 
@@ -295,11 +295,11 @@ def _links(hosts: _Hosts) -> Iterator[Finding]:
     typical = min(statistics.median_high(best.values()), nominal or math.inf)
     slow = [host for host, rate in best.items() if 0 < rate < _SLOW_FRAC * typical]
     for host in slow:
-        yield _slow(host, f"{format_rate(best[host])} to other hosts", typical, hosts[host][0])
+        yield _slow(host, f"{format_bit_rate(best[host])} to other hosts", typical, hosts[host][0])
     for pair, rate in rates.items():
         if rate < _SLOW_FRAC * typical and pair.isdisjoint(slow):
             first, second = sorted(pair, key=list(hosts).index)
-            yield _slow(first, f"{format_rate(rate)} to {second}", typical, hosts[first][0])
+            yield _slow(first, f"{format_bit_rate(rate)} to {second}", typical, hosts[first][0])
 
 
 def _slow(host: str, got: str, typical: float, rank: RankHealth) -> Finding:
@@ -308,7 +308,7 @@ def _slow(host: str, got: str, typical: float, rank: RankHealth) -> Finding:
         host=host,
         line="network",
         got=got,
-        need=f"need about {format_rate(typical)} as between the other hosts",
+        need=f"need about {format_bit_rate(typical)} as between the other hosts",
         remedy=f"check cable and port: ethtool {rank.interface or 'INTERFACE'}; until then {leave_out}",
     )
 

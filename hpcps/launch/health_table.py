@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from hpcps.core.units import counted, format_bytes, format_seconds
-from hpcps.launch.health import Finding, RankHealth, by_host, format_rate, num_threads
+from hpcps.core.units import counted, format_bit_rate, format_bytes, format_seconds
+from hpcps.launch.health import Finding, RankHealth, by_host, num_threads
 
 __all__ = ["fold_names", "report"]
 
@@ -102,7 +102,7 @@ def _text_rows(ranks: _Ranks) -> dict[str, str]:
 
 
 _NUMERIC_ROWS: Mapping[str, tuple[Callable[[_Ranks], float], Callable[[float], str], str]] = {
-    "network": (lambda ranks: max(ranks[0].rates.values(), default=0.0), format_rate, ""),
+    "network": (lambda ranks: max(ranks[0].rates.values(), default=0.0), format_bit_rate, ""),
     "memory": (lambda ranks: ranks[0].memory_bytes, lambda number: format_bytes(int(number)), " free"),
     "/dev/shm": (lambda ranks: ranks[0].shared_bytes, lambda number: format_bytes(int(number)), " free"),
     "clock": (lambda ranks: abs(ranks[0].clock_ahead_s), format_seconds, " from the first host's"),

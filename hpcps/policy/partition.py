@@ -160,15 +160,15 @@ class Partition:
         gain = saved(even, part * SLOPE_SIGMAS)
         is_clear = current != even and saved(even, 0.0) >= CLEAR_GAIN_FRAC
         if is_legal(even) and gain < part * dead_band_frac and not is_clear:
-            why = f"equal batch sizes: the worst-case gain of other sizes is {max(gain, 0):.1%}"
-            why += f", and a change needs {part * dead_band_frac:.1%} at the current noise{note}"
+            why = f"equal batch sizes: allowing for noise, other sizes would gain {max(gain, 0):.1%}"
+            why += f", and a change needs {part * dead_band_frac:.1%}{note}"
             is_undecided = saved(even, -SLOPE_SIGMAS) > dead_band_frac
             return sizes(counts=even, finish_s=finish_s(fits, even), reason=why, is_undecided=is_undecided)
         gain = saved(current, SLOPE_SIGMAS)
         legal = is_legal(current) and (multiples is None or multiples.may_halve or rounded(current) == current)
         if legal and (gain <= 0 or gain < dead_band_frac):
             # `SharesEvent` recognizes this case by the word "kept", also in stored events.
-            kept = f"sizes kept: worst-case gain of a change {max(gain, 0):.1%}, threshold {dead_band_frac:.1%}{note}"
+            kept = f"sizes kept: a change is sure to gain {max(gain, 0):.1%}, and needs {dead_band_frac:.1%}{note}"
             return sizes(counts=current, finish_s=finish_s(fits, current), reason=kept)
         why = f"{gain:.1%} shorter than with the previous sizes" if legal else "the current sizes are out of bounds"
         return sizes(counts=counts, finish_s=best_s, reason=f"{reason}; {why}")

@@ -52,7 +52,7 @@ def queue_lengths(run: RunEvents, diagnosis: Diagnosis) -> str:
         return "not reported yet; a server reports every routing.interval_steps updates, and when the job ends"
     if not (run.loads or any(each.num_pushes for each in run.servers)):
         others = f" (other messages: at most {max(peaks.values())})" if any(peaks.values()) else ""
-        return f"0 pushes, because no server updates dense parameters in this run{others}"
+        return f"0, because the workers update the dense parameters themselves{others}"
     parts = []
     for server in sorted(sorted(peaks, key=lambda server: -peaks[server])[:_MAX_SERVERS]):
         usual = f", usually up to {statistics.median_high(samples[server])}" if server in samples else ""

@@ -116,7 +116,7 @@ def check_replicas(baseline: Sequence[Recording], ours: Sequence[Recording]) -> 
         return "replicas: not compared; that needs sync mode without --overlap, and an --out that all hosts share"
     drift = _drift(ours)
     if not drift:
-        return f"replicas: equal on all {len(ours)} workers"
+        return f"replicas: equal on the {len(ours)} workers"
     if _drift(baseline):
         return f"replicas: DIFFER ({drift}), and they differ with equal batches too"
     return f"replicas: DIFFER ({drift}); the update depends on the local batch size, so pass --heterogeneous off"

@@ -147,7 +147,7 @@ for x, y in loader:
 def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict):
     output = compare(run_mpi, run_mpi.script(HEAD + STEP.format(line="copy.deepcopy(layers)", casts=casts)))
     assert f"gradient: {verdict}" in output and "4 with unequal batch sizes" in output, output
-    assert "replicas: equal on all 2 workers" in output
+    assert "replicas: equal on the 2 workers" in output
 
 
 @pytest.mark.slow

@@ -120,7 +120,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
     @property
     def method(self) -> str:
         """The chosen path, in words."""
-        return "within a host" if self.reason == ONE_HOST else PATH_NAMES.get(self.chosen, self.chosen)
+        return "within their host" if self.reason == ONE_HOST else PATH_NAMES.get(self.chosen, self.chosen)
 
     @property
     def evidence(self) -> str:
@@ -129,7 +129,8 @@ class PathEvent(Event, frozen=True, kw_only=True):
         return f"{self.reason}; measured {', '.join(rates)}" if rates else self.reason
 
     def __str__(self) -> str:
-        return f"{_PATH_USES.get((self.what, self.optimizer_on), self.what)}: {self.method} ({self.evidence})"
+        why = "" if self.evidence == ONE_HOST else f" ({self.evidence})"
+        return f"{_PATH_USES.get((self.what, self.optimizer_on), self.what)}: {self.method}{why}"
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):

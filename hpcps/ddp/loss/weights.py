@@ -180,7 +180,7 @@ def _describe(part: Part) -> str:
     if term.kind is TermKind.PARAMETERS:
         return "a penalty on parameters counts once"
     if part.count in (Count.SAMPLES, Count.ELEMENTS, Count.TARGETS):
-        return f"{name} is a mean, and is weighted by its {part.count.name.lower()}"
+        return f"{name} is a mean, so each worker is weighted by its number of {part.count.name.lower()}"
     if term.divisors:
         return f"{name} has a divided sum, which is weighted by its divisor if that differs between workers"
     return f"{name} is a sum, and needs no weight"

@@ -363,7 +363,7 @@ def test_the_first_lines_name_the_loader_and_the_weights():
     assert with_hpcps(train(LIKE_TORCHRUN["mean"])).notes.splitlines() == [
         "balancing the loader of TensorDataset (200 samples): global batches of 16 samples;"
         " divide a rank's training metrics by the samples that it has seen, not by len(sampler) or batch_size",
-        "loss weights: NllLoss is a mean, and is weighted by its targets",
+        "loss weights: NllLoss is a mean, so each worker is weighted by its number of targets",
     ]
 
 

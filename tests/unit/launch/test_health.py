@@ -115,11 +115,11 @@ FAULTS = {
     ),
     "a slow host": (
         {**TO_SLOW, "gn3/0": {"rates": SLOW}},
-        ("gn3", "network", "12 MB/s to other hosts", "ethtool eth0; until then srun --exclude=gn3"),
+        ("gn3", "network", "96 Mb/s to other hosts", "ethtool eth0; until then srun --exclude=gn3"),
     ),
     "a slow link": (
         {"gn1/0": ONE_SLOW, "gn4/0": OTHER_SLOW},
-        ("gn1", "network", "12 MB/s to gn4", "ethtool eth0"),
+        ("gn1", "network", "96 Mb/s to gn4", "ethtool eth0"),
     ),
     "a quicker interface": (
         {"gn1": IDLE_IB, "gn3": IDLE_IB},
@@ -237,7 +237,7 @@ def test_the_report_lists_failures_first_with_their_fix() -> None:
         "gn3 (rank 4-5)",
         "  software    Python 3.11, torch 2.6.0, numpy 2.4.6",
         "  MPI         Open MPI v5.0.11, by srun",
-        "  network     eth0 of 1 Gb/s, measured 110 MB/s",
+        "  network     eth0 of 1 Gb/s, measured 880 Mb/s",
         "  GPUs        none",
         "  cores       4 for 2 ranks, 2 threads each",
         "  memory      16.0 GiB free",
@@ -251,7 +251,7 @@ def test_the_report_lists_failures_first_with_their_fix() -> None:
         "3 identical hosts: gn[1-2,4] (rank 0-3,6-7)",
         "  software    Python 3.11, torch 2.6.0, numpy 2.4.6",
         "  MPI         Open MPI v5.0.11, by srun",
-        "  network     eth0 of 1 Gb/s, measured 110 MB/s",
+        "  network     eth0 of 1 Gb/s, measured 880 Mb/s",
         "  GPUs        none",
         "  cores       4 for 2 ranks, 2 threads each",
         "  memory      16.0 GiB free",

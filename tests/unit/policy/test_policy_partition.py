@@ -83,7 +83,7 @@ def test_small_gains_leave_the_partition_unchanged() -> None:
     kept = partition()(fits, 200, current=(148, 52))
     assert kept.counts == (148, 52)
     assert kept.finish_s == 52.0
-    assert "sizes kept: worst-case gain of a change 3.8%, threshold 5.0%" in kept.reason
+    assert "sizes kept: a change is sure to gain 3.8%, and needs 5.0%" in kept.reason
     moved = partition(dead_band_frac=0.0)(fits, 200, current=(148, 52))
     assert moved.counts == (150, 50)
     assert "3.8% shorter than with the previous sizes" in moved.reason
@@ -107,7 +107,7 @@ def test_an_equal_partition_changes_only_for_a_certain_gain(
     ]
     decision = partition()(fits, 64, current=current)
     assert (decision.counts, decision.is_undecided) == (counts, is_open)
-    assert ("equal batch sizes: the worst-case gain of other sizes" in decision.reason) is (counts == (32, 32))
+    assert ("equal batch sizes: allowing for noise, other sizes would gain" in decision.reason) is (counts == (32, 32))
 
 
 def test_an_uncertain_cost_per_sample_does_not_give_a_straggler_the_equal_batch() -> None:

@@ -50,7 +50,7 @@ def test_neither_a_token_mean_nor_compression_excuses_a_difference():
 
 
 def test_replicas(tmp_path):
-    assert "equal on all 2" in check_replicas(run(), run(ends=(2, 2 + 1e-6)))
+    assert "equal on the 2 workers" in check_replicas(run(), run(ends=(2, 2 + 1e-6)))
     assert "depends on the local batch size" in check_replicas(run(), run(ends=(2, 2.1)))
     assert "with equal batches too" in check_replicas(run(ends=(2, 3)), run(ends=(2, np.nan)))
     assert "not compared" in check_replicas(run(), read_recordings(tmp_path, num_workers=2))
