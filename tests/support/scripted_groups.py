@@ -45,6 +45,8 @@ class Scripted:
 def follow(monkeypatch: pytest.MonkeyPatch, groupings: Callable[[], Groups], *, every: int = 4) -> None:
     """Let a coordinator of this process, made from now on, form these groups once it has measured all workers."""
     monkeypatch.setattr(policies, "Regroup", lambda config, size: Scripted(groupings, every))
+    # On a busy host the workers stall, and the cost model would then overrule the script.
+    monkeypatch.setattr(policies.ChooseGroups, "decide", lambda self, by_speed, *facts, **options: by_speed)
 
 
 def cycle(groupings: Sequence[Groups]) -> Callable[[], Groups]:
