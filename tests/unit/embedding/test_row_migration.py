@@ -17,10 +17,13 @@ from hpcps.runtime.job import Job
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
-@pytest.mark.parametrize(("mode", "memory_bytes"), [("sync", 0), ("sync", 16 << 20), ("async", 0)])
+@pytest.mark.full(ci=2)
+@pytest.mark.parametrize(
+    ("mode", "memory_bytes", "place"),
+    [("sync", 0, "workers"), ("sync", 0, "servers"), ("sync", 16 << 20, "servers"), ("async", 0, "auto")],
+)
 def test_rows_migrate_from_a_server_that_becomes_slow(
-    monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int
+    monkeypatch: pytest.MonkeyPatch, mode: str, memory_bytes: int, place: str
 ) -> None:
     """From its 20th step on it takes 30 ms a KB. In one group the model learns the same as without."""
     monkeypatch.setattr("hpcps.embedding.client._MIGRATION_FRAC", 1e-5)  # five rounds
@@ -39,6 +42,7 @@ def test_rows_migrate_from_a_server_that_becomes_slow(
     def run(*script: str) -> Outcome:
         config = RunConfig(
             sync_mode=mode,
+            optimizer_on=place,  # otherwise only the emulated run takes the servers' kernel, which rounds differently
             emulate=EmulateConfig(script=script),
             routing=RoutingConfig(interval_steps=10),
             tables=TablesConfig(memory_bytes=memory_bytes),
