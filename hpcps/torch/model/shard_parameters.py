@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import numpy as np
 import torch
 from torch.optim import Optimizer
 
@@ -141,11 +142,10 @@ class ShardParameters:
 
     def read(self, shard: Shard) -> Array:
         """Return a copy of a shard's values on the host."""
-        dtype = wire_dtype(self._params[shard.pieces[0].tensor].dtype)
-        values = torch.empty(shard.numel, dtype=dtype, device="cpu")
-        for piece in shard.pieces:
-            values[piece.offset : piece.offset + piece.numel].copy_(self._range(piece))
-        return values.numpy()
+        values = np.empty(shard.numel, shard.dtype)  # `ModelCopies` would take a lasting tensor for the script's
+        for piece, part in _pieces(shard, values):
+            part.copy_(self._range(piece))
+        return values
 
     def parts(self, shard: Shard) -> list[tuple[int, Array]]:
         """Return the offset and the host values of each piece of a shard, without a copy where that is possible."""

@@ -7,7 +7,9 @@ import copy
 import pytest
 import torch
 
+from hpcps.core.layout import Piece, Shard
 from hpcps.torch.model.model_copies import ModelCopies
+from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.write_watch import WriteWatch
 from hpcps.torch.update.derived_state import state_holders
 
@@ -24,6 +26,15 @@ def test_averages_are_copies_and_a_history_or_unrelated_state_is_not_merged():
     found = {id(each.tensors[0]): bool(each.form) for each in copies.find(state_holders(), [])}
     assert found == {id(teacher.weight): True, id(average["weight"]): True, id(history[0]): False}
     assert not copies.resembles(unrelated[0])
+
+
+@pytest.mark.slow
+def test_the_values_that_hpcps_keeps_of_a_shard_are_no_copy_of_the_script():
+    params = [torch.nn.Parameter(torch.randn(29, 11))]
+    piece = Piece(tensor=0, start=0, stop=319, offset=0)
+    base = ShardParameters(params).read(Shard(key=0, server=0, dtype="float32", begin=0, numel=319, pieces=(piece,)))
+    assert base.tolist() == params[0].flatten().tolist()
+    assert ModelCopies(params).find(state_holders(), []) == []
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.complex128])
