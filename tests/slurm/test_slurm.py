@@ -169,7 +169,7 @@ def test_endpoints_may_be_addresses_of_the_nodes(slurm: Slurm) -> None:
     server, worker = (socket.gethostbyname(f"slurm-{number}") for number in (3, 2))
     launch = ["salloc", "--partition=cpu", "--nodes=2", "hpcps", "launch", f"--worker_endpoints={worker}:7001"]
     code, output = slurm.call(*launch, f"--server_endpoints={server}:7011", *DIGITS)
-    assert code == 0 and "on slurm-3; hosts given by server_endpoints" in output, output
+    assert code == 0 and "on slurm-3 (hosts given by server_endpoints)" in output, output
     code, output = slurm.call(*launch, "--server_endpoints=slurm-4", *DIGITS)
     assert code == 2 and "one of the Slurm job's nodes slurm-[2-3]" in output, output
 
