@@ -275,10 +275,10 @@ class Channel(Inbox):
         handle = RequestHandle(self.timeline.begin("push", to=rank, num_bytes=num_bytes))
         one_sided = rank in self.put_targets
         is_shared = self._is_local(rank) and not one_sided
+        self.counters.pushed_bytes += num_bytes  # now, because the step may end before the push leaves
 
         def transmit(since_s: float) -> None:
             self.counters.pushes += 1
-            self.counters.pushed_bytes += num_bytes
             if is_shared:  # a shared-memory push takes time only on an emulated link
                 meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
             self.transport.send(rank, tag, head, payload, on_sent, one_sided=one_sided)

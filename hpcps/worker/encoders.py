@@ -153,7 +153,7 @@ class Compression:
     def volume(self) -> dict[str, int]:
         """Return the bytes since the last call: sent, received, and the uncompressed size of the pushes.
 
-        A push that is still queued counts in the step in which it is sent.
+        A push counts when it is queued, and a response when it arrives, which may be during the next step.
         """
         counters = self._channel.counters
         traffic = self._channel.exchange.traffic

@@ -38,7 +38,7 @@ class StepEvent(Event, frozen=True, kw_only=True):
         step_s: time since the end of the previous step.
         staleness: versions between the parameters used and those on the servers.
         push_bytes: gradient bytes sent: pushes, and the responses of the two-hop exchange.
-        pull_bytes: the corresponding bytes received.
+        pull_bytes: the corresponding bytes received; a pull that overlaps with the next step counts there.
         raw_bytes: uncompressed size of the pushes.
         num_rows: distinct embedding rows looked up per batch.
         num_kept_rows: the looked-up rows that were in the worker's row cache.
