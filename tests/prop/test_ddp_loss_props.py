@@ -108,7 +108,9 @@ def expected_gradients(terms, batches):
         ]
         average = sum(term(model(own[0]), own[1], peer) for own, peer in zip(batches, peers, strict=True)) / 2
         of_torchrun += average
-        pooled += term(model(x), y, peers[0]) if term.reduction in COUNTED_REDUCTIONS else average
+        # Only the count is pooled. Inside a term, len(y) remains torchrun's local batch size.
+        out = model(x) * (len(y) / BATCH if term.value == "over the size" else 1)
+        pooled += term(out, y, peers[0]) if term.reduction in COUNTED_REDUCTIONS else average
     return [torch.autograd.grad(loss, model[0].weight, retain_graph=True)[0] for loss in (of_torchrun, pooled)]
 
 
