@@ -150,7 +150,7 @@ class Compression:
         self._auto.end_step(pushed, exchange_s=exchange_s, step_s=step_s, is_overlapped=is_overlapped)
         self._step += 1
 
-    def volume(self) -> dict[str, int]:
+    def volume(self, *, only_sums: bool = False) -> dict[str, int]:
         """Return the bytes since the last call: sent, received, and the uncompressed size of the pushes.
 
         A push counts when it is queued, and a response when it arrives, which may be during the next step.
@@ -159,6 +159,7 @@ class Compression:
         traffic = self._channel.exchange.traffic
         with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
         total = np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
+        total[0] = self._reported[0] if only_sums else total[0]
         pushed, summed = total - self._reported
         self._reported = total
         fresh = pushed + summed if self.counts_sums else pushed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -87,11 +88,13 @@ def test_nothing_is_lost_and_the_reported_volume_is_correct(
 
     monkeypatch.setattr(Messenger, "send", counting)
     folder = Path(ranks.comm.bcast(str(tmp_path)))
+    # Between hosts the group's sum would be compressed too, with residuals that this test does not read.
+    reduce = "mpi" if len(set(ranks.gather(socket.gethostname()))) > 1 else "auto"
     outcome = train(
         folder,
         epochs=3,
         compression={"rules": (rule,)},
-        comm={"mode": mode, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
+        comm={"mode": mode, "reduce": reduce, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
     )
     outcomes = [found for found in ranks.gather(outcome) if found is not None]
     volumes = ranks.gather(sum(sent))
