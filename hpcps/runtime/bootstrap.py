@@ -52,10 +52,9 @@ from hpcps.runtime.assembly import RankContext, build_single_process, build_work
 from hpcps.runtime.endpoints import locate_endpoints
 from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
-from hpcps.runtime.host_settings import follow_hosts
 from hpcps.runtime.job import Job
-from hpcps.runtime.paths import SCRIPT, with_absolute_paths
 from hpcps.runtime.process import Aborter, ProcessState
+from hpcps.runtime.start_settings import SCRIPT, follow_hosts, with_absolute_paths
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir

@@ -13,8 +13,8 @@ OUTSIDE_A_JOB = ("core/config/", "cli/", "demo/")
 """These define the settings, or start jobs with them."""
 
 USERS = {
-    "emulate": "core/emulation.py runtime/paths.py",  # the latter only makes the trace's path absolute
-    "hpcps.core.emulation": "runtime/assembly.py runtime/bootstrap.py runtime/host_settings.py runtime/models.py"
+    "emulate": "core/emulation.py runtime/start_settings.py",  # the latter only makes the trace's path absolute
+    "hpcps.core.emulation": "runtime/assembly.py runtime/bootstrap.py runtime/start_settings.py runtime/models.py"
     " telemetry/diagnosis.py",  # only words a remedy
     "probe": "",
     "compare_batches": "",

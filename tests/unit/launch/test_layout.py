@@ -10,7 +10,7 @@ from hpcps.core.settings import nested_layer, resolve
 from hpcps.launch.allocation import Node, job_nodes
 from hpcps.launch.layout import Layout, gpu_layout, replace_lost
 from hpcps.policy.placement import PlaceRoles
-from hpcps.runtime.host_settings import follow_hosts
+from hpcps.runtime.start_settings import follow_hosts
 
 SHOWN = """JobId=3 HetJobId=3 HetJobOffset=0 JobName=x
      Nodes=c1 CPU_IDs=0-3 Mem=0 GRES=

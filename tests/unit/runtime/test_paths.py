@@ -15,8 +15,8 @@ import hpcps.torch as ht
 from hpcps.checkpoint.location import read_record
 from hpcps.core.config import CheckpointConfig
 from hpcps.core.settings import Layer, resolve
-from hpcps.runtime.paths import SCRIPT, with_absolute_paths
 from hpcps.runtime.process import PROCESS
+from hpcps.runtime.start_settings import SCRIPT, with_absolute_paths
 
 PATHS = ("checkpoint.dir", "checkpoint.default_dir", "log.dir", "log.tensorboard", "tables.dir", "emulate.trace")
 

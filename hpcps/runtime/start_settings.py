@@ -1,4 +1,4 @@
-"""Makes the settings that have a value per worker or server follow their hosts, after a restart on other hosts."""
+"""Adapts a job's settings to where it starts: the current directory, and after a restart the remaining hosts."""
 
 from __future__ import annotations
 
@@ -9,11 +9,45 @@ from typing import TypeVar
 
 from hpcps.core.config import RunConfig
 from hpcps.core.emulation import Emulation
+from hpcps.core.paths import absolute_path
+from hpcps.core.settings import Resolved
 from hpcps.launch.layout import Layout
 
-__all__ = ["follow_hosts"]
+__all__ = ["SCRIPT", "follow_hosts", "with_absolute_paths"]
 
 _T = TypeVar("_T")
+
+SCRIPT = "script"
+"""Source of the settings that the script passes to ``hpcps.init``."""
+
+
+def with_absolute_paths(resolved: Resolved, start_dir: str) -> RunConfig:
+    """The settings with absolute paths, and with ``checkpoint.default_dir`` applied.
+
+    Args:
+        resolved: the settings; the script's own paths are relative to the current directory.
+        start_dir: the directory that other paths are relative to; empty: the current one.
+    """
+    config = resolved.config
+
+    def path(name: str, text: str) -> str:
+        return absolute_path(text, "" if resolved.sources[name] == SCRIPT else start_dir)
+
+    board = config.log.tensorboard
+    default_dir = "" if config.ddp else path("checkpoint.default_dir", config.checkpoint.default_dir)
+    checkpoint_dir = path("checkpoint.dir", config.checkpoint.dir) or default_dir
+    start_from = path("checkpoint.start_from", config.checkpoint.start_from)
+    return replace(
+        config,
+        checkpoint=replace(config.checkpoint, dir=checkpoint_dir, default_dir=default_dir, start_from=start_from),
+        log=replace(
+            config.log,
+            dir=path("log.dir", config.log.dir),
+            tensorboard=board if "://" in board else path("log.tensorboard", board),
+        ),
+        tables=replace(config.tables, dir=path("tables.dir", config.tables.dir)),
+        emulate=replace(config.emulate, trace=path("emulate.trace", config.emulate.trace)),
+    )
 
 
 def follow_hosts(config: RunConfig, *, first: Layout, now: Layout) -> RunConfig:
