@@ -20,11 +20,10 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.comm.bulk_queue import BulkQueue
 from hpcps.comm.early_payloads import EarlyPayloads, early_head
 from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
 from hpcps.comm.peer_copies import PeerCopies
-from hpcps.comm.push_window import AwaitedResponse, PushWindow
+from hpcps.comm.send_queues import AwaitedResponse, BulkQueue, PushWindow
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
