@@ -150,20 +150,26 @@ class Compression:
         self._auto.end_step(pushed, exchange_s=exchange_s, step_s=step_s, is_overlapped=is_overlapped)
         self._step += 1
 
-    def volume(self, *, only_sums: bool = False) -> dict[str, int]:
+    def volume(self) -> dict[str, int]:
         """Return the bytes since the last call: sent, received, and the uncompressed size of the pushes.
 
         A push counts when it is queued, and a response when it arrives, which may be during the next step.
         """
-        counters = self._channel.counters
-        traffic = self._channel.exchange.traffic
-        with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
-        total = np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
-        total[0] = self._reported[0] if only_sums else total[0]
+        total = self._total_bytes()
         pushed, summed = total - self._reported
         self._reported = total
         fresh = pushed + summed if self.counts_sums else pushed
         return dict(zip(("push_bytes", "pull_bytes", "raw_bytes"), fresh.tolist(), strict=True))
+
+    def discard_sums(self) -> None:
+        """Leave the group's sums so far out of the next `volume`. Pushes and responses still count."""
+        self._reported[1] = self._total_bytes()[1]
+
+    def _total_bytes(self) -> Array:
+        counters = self._channel.counters
+        traffic = self._channel.exchange.traffic
+        with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
+        return np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
 
     def pin(self, spec: CodecSpec | None) -> None:
         """Force one codec on all ``auto`` shards and pause the measurements; None resumes the automatic choice.

@@ -448,7 +448,7 @@ def _time_exchanges(
         before_s = client.channel.transport.flush_s
         rates[path] = num_bytes / _best_s(client, partial(run, len(plan.chunks)), everyone=everyone)
         blocked_frac = max(blocked_frac, (client.channel.transport.flush_s - before_s) / (time.monotonic() - began_s))
-    client.compression.volume(only_sums=True)  # the trial does not count towards the first step
+    client.compression.discard_sums()  # the trial does not count towards the first step
     return rates, float(client.gather([blocked_frac], _TRIAL, everyone=everyone).max())
 
 

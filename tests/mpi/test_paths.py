@@ -208,6 +208,21 @@ def test_both_rates_are_measured_and_all_workers_choose_alike(ranks: Ranks) -> N
 
 @pytest.mark.slow
 @pytest.mark.mpi(min_size=3)
+def test_the_speed_test_discards_only_its_own_bytes(ranks: Ranks) -> None:
+    def body(channel: Channel) -> tuple[bool, dict[str, int]] | None:
+        if ranks.rank == 0:
+            return None
+        client = WorkerClient(channel, RunConfig(), roles=ranks.roles(1), events=EventLog(None, rank=ranks.rank))
+        channel.counters.pushed_bytes += 1000  # as after the upload of the initial parameters
+        choose_exchange(client, 1 << 20)
+        return channel.exchange.traffic.sent_bytes > 0, client.compression.volume()
+
+    found = ranks.gather(ranks.play("auto", 1, body, hosts=ranks.size))[1:]
+    assert found == [(True, {"push_bytes": 1000, "pull_bytes": 0, "raw_bytes": 0})] * (ranks.size - 1)
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=3)
 def test_without_windows_auto_falls_back_and_rma_is_refused(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise MPI.Exception(MPI.ERR_WIN)
