@@ -29,6 +29,8 @@ __all__ = ["TableContents"]
 
 logger = logging.getLogger(__name__)
 
+_LOGGED_READ_BYTES = 256 * MiB
+
 
 class _InitialRows(StepHooks):
     """Frees the initial rows of tables at the first gradient, after which no further optimizer resets the servers."""
@@ -100,10 +102,11 @@ class TableContents(StepHooks, ABC):
         spec = self._tables[table].spec
         if self._is_excluded:
             return None
-        if why := self._why_no_matrix(spec):
+        num_bytes = 4 * spec.num_rows * spec.dim
+        if why := self._why_no_matrix(spec, num_bytes):
             self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
             return None
-        if (num_bytes := 4 * spec.num_rows * spec.dim) > 256 * MiB:
+        if num_bytes > _LOGGED_READ_BYTES:
             logger.info("reading all %s of table %r from the servers into TMPDIR", format_bytes(num_bytes), spec.name)
         pieces = (
             self._rows.look_up({table: np.arange(begin, min(begin + CHUNK_ROWS, spec.num_rows))}, exact=True)[table]
@@ -175,10 +178,9 @@ class TableContents(StepHooks, ABC):
         client.control.send_to_servers(message)
         client.control.wait("the servers to load a table", until=lambda: len(acks) == len(client.roles.servers))
 
-    def _why_no_matrix(self, spec: TableSpec) -> str:
+    def _why_no_matrix(self, spec: TableSpec, num_bytes: int) -> str:
         if self.is_over:
             return "the job is over, and its servers have shut down; call state_dict() inside 'with hpcps.init()'"
-        num_bytes = 4 * spec.num_rows * spec.dim
         max_bytes = self._loop.config.tables.state_dict_bytes
         remedy = "save the job with --checkpoint-dir, and get the rows from hpcps ckpt export"
         if spec.num_rows == ANY_ID:

@@ -141,6 +141,19 @@ def test_a_penalty_on_the_weight_is_refused() -> None:
         (model.table(BATCHES).mean() + model.table.weight.square().sum()).backward()
 
 
+def test_only_a_large_state_logs_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    def worker(job: Job) -> None:
+        model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1))
+        optimizer_of(model, job)
+        model.state_dict()
+
+    lines = []
+    monkeypatch.setattr(contents, "_LOGGED_READ_BYTES", 4 * NUM_ROWS * DIM)
+    monkeypatch.setattr(contents.logger, "info", lambda text, *values: lines.append(text % values))
+    run_ranks(worker, num_workers=1)
+    assert lines == ["reading all 820 B of table '1' from the servers into TMPDIR"]
+
+
 def test_an_incomplete_state_warns_once(warnings: list[str]) -> None:
     def worker(job: Job) -> nn.Module:
         model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1, None))
