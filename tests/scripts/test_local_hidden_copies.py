@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import partial, wraps
 
 import pytest
 import torch
@@ -11,11 +11,13 @@ from position_optimizers import DualAveraging
 from ranks import run_ranks, seeded
 from torch import nn
 from torch.nn.functional import mse_loss
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import ConfigError
+from hpcps.torch.intercept.optimizer_hooks import steps_as_torch
 from hpcps.torch.model.optimizer_trial import is_initial_point
 
 pytestmark = pytest.mark.slow
@@ -39,6 +41,22 @@ class InAttribute(torch.optim.SGD):
 class InGroup(InAttribute):
     def place(self):
         return self.param_groups[0]
+
+
+def in_assigned_step(params):
+    (param,) = params
+    master = param.detach().clone()
+    optimizer = torch.optim.SGD([param], lr=0.1)
+    torch_step = optimizer.step
+
+    @wraps(torch_step)
+    def step():
+        param.data.copy_(master)
+        torch_step()
+        master.copy_(param.data)
+
+    optimizer.step = step
+    return optimizer
 
 
 class Gradual(torch.optim.SGD):
@@ -149,6 +167,47 @@ both = pytest.mark.parametrize("run", [native, ddp])
 def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
     with pytest.raises(ConfigError, match="undone 8 merges.*--sync-mode sync"):
         run(kind, period)
+
+
+def test_a_copy_in_an_assigned_step_ends_the_job():
+    with pytest.raises(ConfigError, match="undone 8 merges"):
+        native(in_assigned_step, 8)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW, torch.optim.Adafactor])
+def test_an_optimizer_of_torch_with_a_scheduler_needs_no_check(kind):
+    optimizer = kind(make_model().parameters())
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    assert steps_as_torch(optimizer)
+
+
+def test_a_wrapper_that_skips_the_base_constructor_is_checked():
+    assert not steps_as_torch(InAttribute.__new__(InAttribute))
+
+
+@pytest.mark.full(ci=3)
+@both
+@pytest.mark.parametrize("register", [None, register_optimizer_step_pre_hook, register_optimizer_step_post_hook])
+def test_a_copy_in_a_step_hook_ends_the_job(request, run, register):
+    masters = {}
+
+    def update(optimizer, *_):
+        (param,) = optimizer.param_groups[0]["params"]
+        if optimizer in masters:
+            param.data.copy_(masters[optimizer].sub_(param.grad, alpha=0.1))
+
+    def kind(params):
+        (param,) = params
+        optimizer = torch.optim.SGD([param], lr=0)
+        masters[optimizer] = param.detach().clone()
+        if register is None:
+            optimizer.register_step_pre_hook(update)
+        return optimizer
+
+    if register is not None:
+        request.addfinalizer(register(update).remove)
+    with pytest.raises(ConfigError, match="undone 8 merges"):
+        run(kind, 8)
 
 
 @pytest.mark.full(ci=1)

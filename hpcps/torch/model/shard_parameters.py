@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from hpcps.core.layout import Piece, Shard
 from hpcps.errors import ConfigError
+from hpcps.torch.intercept.optimizer_hooks import steps_as_torch
 from hpcps.torch.model.flat import wire_dtype
 from hpcps.torch.model.optimizer_trial import is_initial_point
 from hpcps.torch.model.write_watch import WriteWatch
@@ -80,10 +81,6 @@ class ParameterCopies:
                 if is_copy[name]:
                     copies[value.data_ptr()] = value
         return list(copies.values())
-
-
-def _steps_as_torch(optimizer: Optimizer) -> bool:
-    return type(optimizer).step.__module__.startswith("torch.optim.") and not optimizer._optimizer_step_post_hooks
 
 
 def _shaped_state(optimizer: Optimizer, param: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
@@ -171,7 +168,7 @@ class ShardParameters:
     @contextmanager
     def merging(self, shard: Shard) -> Iterator[None]:
         """Remember a merge for `check_merges`, unless only torch's code steps, which keeps no copy."""
-        is_torch = [*map(_steps_as_torch, self._optimizers())]
+        is_torch = [*map(steps_as_torch, self._optimizers())]
         piece = max(shard.pieces, key=lambda each: each.numel * self._params[each.tensor].requires_grad)
         before = None if is_torch and all(is_torch) else self._watched(piece)
         yield
