@@ -11,7 +11,7 @@ from channel_cases import HOSTS, MODES
 from mpi_ranks import Ranks, all_done
 
 from hpcps.comm.channel import Channel
-from hpcps.transport import chunking as pieces
+from hpcps.transport.chunking import pieces
 
 
 @pytest.mark.full(ci=3)
@@ -105,7 +105,7 @@ def test_sums_wait_for_parts_that_a_device_still_fills(ranks: Ranks, mode: str) 
 def test_group_and_global_reductions_run_concurrently(
     ranks: Ranks, dtype: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 4_000)
+    monkeypatch.setattr(pieces, "__defaults__", (4_000,))
     workers = ranks.roles(1).workers
     sizes = [1, 0, 1_000, 3, 30_001]
 
@@ -124,7 +124,7 @@ def test_group_and_global_reductions_run_concurrently(
 
 @pytest.mark.mpi(min_size=2)
 def test_broadcast_from_each_worker_in_pieces(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pieces, "PIECE_BYTES", 1_000)
+    monkeypatch.setattr(pieces, "__defaults__", (1_000,))
     workers = ranks.roles(1).workers
 
     def body(channel: Channel) -> None:
