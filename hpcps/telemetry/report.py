@@ -100,7 +100,7 @@ def _numbers(judged: DiagnosedRun) -> dict[str, dict[str, str]]:
         whole["rows/s"] = f"{rows_per_s:,.0f}"
         whole["row cache hit rate"] = f"{per_s('num_kept_rows') / rows_per_s:.0%}"
         whole["waiting for rows"] = f"{per_s('rows_wait_s') / len(steps):.0%}"
-    return {"since speeds, groups or codecs last changed": latest, "over the whole run": whole}
+    return {"since speeds, groups, routes or codecs last changed": latest, "over the whole run": whole}
 
 
 def make_text(runs: Sequence[DiagnosedRun]) -> str:

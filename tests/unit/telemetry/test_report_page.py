@@ -26,7 +26,7 @@ def test_one_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = capsys.readouterr().out
     assert out.startswith("<b>run: balanced: 98% of this cluster's ideal throughput\n")
     latest, whole = out.splitlines()[1:3]
-    assert latest.startswith("since speeds, groups or codecs last changed: samples/s 686, efficiency 98%")
+    assert latest.startswith("since speeds, groups, routes or codecs last changed: samples/s 686, efficiency 98%")
     assert whole.startswith("over the whole run: time with start-up")
     assert "     1           150   500.0 ms    10.0 ms   510.0 ms\n" in out
     assert out.endswith(f"figures: {folder / 'report.html'}\n")
