@@ -84,10 +84,7 @@ class DeviceCodecs:
             return Encoding(-1, state)
         kernel = f"encode_{NAMES[max(codec, _FP32)]}"  # for float32, none equals fp32
         self._kernels.launch(kernel, num_tiles(x.size), x, residual_arg, out, np.int64(x.size), state)
-        return Encoding(
-            16 + min(5 * keep, keep + x.size // 127) + 2 * keep if codec == _TOPK else payload_bytes(codec, x.size, 4),
-            state,
-        )
+        return Encoding(payload_bytes(codec, x.size, 4), state)
 
     def decode(self, codec: int, payload: DeviceArray, out: DeviceArray) -> None:
         """Decode a uint8 payload into the float32 array ``out``; raises like `decode_accumulate`."""
