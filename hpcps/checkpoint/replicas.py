@@ -256,5 +256,4 @@ def write_problem(future: Future[Any]) -> str:
 
 def _write(folder: Path, name: str, body: Bytes) -> None:
     folder.mkdir(parents=True, exist_ok=True)
-    with open(folder / name, "wb") as file:
-        file.write(body.data)
+    (folder / name).write_bytes(body.data)
