@@ -138,7 +138,16 @@ def train(model, optimizer, loader, backward=torch.Tensor.backward):
     return model
 
 
-def native(kind, period):
+def train_with_master(model, optimizer, loader, backward=torch.Tensor.backward):
+    (param,) = model.parameters()
+    master = param.detach().clone()
+    for x, y in loader:
+        train(model, optimizer, [(x, y)], backward)
+        param.data.copy_(master.sub_(param.grad, alpha=0.1))
+    return model
+
+
+def native(kind, period, train=train):
     def worker(job):
         model = make_model()
         optimizer = ht.DistributedOptimizer(kind(model.parameters()), model, job)
@@ -150,7 +159,7 @@ def native(kind, period):
     return run_ranks(worker, num_workers=2, config=config).results
 
 
-def ddp(kind, period):
+def ddp(kind, period, train=train):
     def script(rank):
         model = rank.wrap(make_model())
         return flat(train(model, kind(model.parameters()), rank.loader(DATA), rank.backward))
@@ -169,9 +178,17 @@ def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
         run(kind, period)
 
 
-def test_a_copy_in_an_assigned_step_ends_the_job():
+@both
+def test_a_copy_in_an_assigned_step_ends_the_job(run):
     with pytest.raises(ConfigError, match="undone 8 merges"):
-        native(in_assigned_step, 8)
+        run(in_assigned_step, 8)
+
+
+@both
+@pytest.mark.parametrize("period", [2, 8])
+def test_a_copy_in_the_training_loop_ends_the_job(run, period):
+    with pytest.raises(ConfigError, match="undone 8 merges"):
+        run(partial(torch.optim.SGD, lr=0.1), period, train_with_master)
 
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW, torch.optim.Adafactor])

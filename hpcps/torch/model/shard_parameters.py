@@ -134,6 +134,7 @@ class ShardParameters:
         self._num_undone: dict[Piece, int] = {}
         self._num_repeated: dict[Piece, int] = {}
         self._has_warned = False
+        self._is_written_by_script = False
         self._corrections: dict[Piece, deque[torch.Tensor]] = defaultdict(deque)
         """What the merges of the last ``_MOMENTUM_STEPS`` steps have added to those values."""
 
@@ -167,10 +168,10 @@ class ShardParameters:
 
     @contextmanager
     def merging(self, shard: Shard) -> Iterator[None]:
-        """Remember a merge for `check_merges`, unless only torch's code steps, which keeps no copy."""
+        """Remember a merge for `check_merges`, unless only torch's code changes the parameters: it keeps no copy."""
         is_torch = [*map(steps_as_torch, self._optimizers())]
         piece = max(shard.pieces, key=lambda each: each.numel * self._params[each.tensor].requires_grad)
-        before = None if is_torch and all(is_torch) else self._watched(piece)
+        before = None if is_torch and all(is_torch) and not self._is_written_by_script else self._watched(piece)
         yield
         if before is not None:
             self._merges[piece] = before, self._watched(piece)
@@ -187,9 +188,9 @@ class ShardParameters:
             self._num_undone[piece] = self._num_undone.get(piece, 0) + 1 if is_undone else 0
             if self._num_undone[piece] >= _MAX_UNDONE:
                 raise ConfigError(
-                    f"cannot train with local steps: the optimizer has undone {_MAX_UNDONE} merges in a row, so it"
-                    " computes the parameters from a copy that merges do not update, such as master weights; use"
-                    " --sync-mode sync, or keep that copy in optimizer.state[param]"
+                    f"cannot train with local steps: the optimizer or the script has undone {_MAX_UNDONE} merges in a"
+                    " row, so it computes the parameters from a copy that merges do not update, such as master weights;"
+                    " use --sync-mode sync, or keep that copy in optimizer.state[param]"
                 )
 
     def frozen(self) -> list[int]:
@@ -198,7 +199,9 @@ class ShardParameters:
 
     def changed(self, indices: Iterable[int] | None = None) -> dict[int, float]:
         """Return the parameters that have changed since `note_values`; see `WriteWatch.changed`."""
-        return {} if self._watch is None else self._watch.changed(indices)
+        changed = {} if self._watch is None else self._watch.changed(indices)
+        self._is_written_by_script |= any(self._params[index].requires_grad for index in changed)
+        return changed
 
     def note_values(self, indices: Iterable[int] | None = None) -> None:
         """Remember signatures of all parameters or of some, and a sample. They stay on the device, so nothing waits."""
