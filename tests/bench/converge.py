@@ -36,7 +36,8 @@ DDP = ("ddp", "ddp-fp16", "ddp-powersgd")
 CONTESTANTS = (*DDP, "lossless", "int8")
 LOSS_BAR = 1.01
 ROUNDING_BAR_PPM = 100.0
-"""Measured: DDP and hpcps below 1, the fp16 hook on the flights 85,000."""
+"""On the flights, rounding alone can exceed this: plain torch gives 0.3 to 200, depending on how it splits the batches.
+The fp16 hook gives 85,000."""
 
 
 def run_task(name: str, out: Path, args: argparse.Namespace) -> None:
