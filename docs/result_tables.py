@@ -76,7 +76,7 @@ def _spread(ranked: Sequence[float], num_exact: int, digits: int) -> str:
         return f"{'over ' * (last >= num_exact)}{(ranked[first] + ranked[last]) / 2:,.{digits}f}"
 
     if ranked and not num_exact:
-        return f"all {text(0, 0)}"
+        return text(0, 0)
     end = len(ranked) - 1
     return f"{text(end // 2, (end + 1) // 2)} ({text(0, 0)} to {text(end, end)})" if ranked else ""
 
