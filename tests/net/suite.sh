@@ -44,7 +44,8 @@ for stack; do
     TIMEOUT_S=120 check "$stack: one-sided ring of 16 MiB" \
         tests/net/run.sh "$stack" 3 --min-bytes 16777216 -- python tests/net/put_probe.py
     if [ "$tier" = full ] || [ "$stack" = "${*: -1}" ]; then
-        TIMEOUT_S=420 check "$stack: tests/mpi" \
+        # All cases take seven minutes on two idle cores. A test that hangs ends sooner, at its own limit.
+        TIMEOUT_S=900 check "$stack: tests/mpi" \
             "$python" tests/support/mpi_suite.py run --net --stack "$stack" "${mpi_cases[@]}"
     fi
     if [ "$tier" = full ] || [ "$stack" = "$1" ]; then
