@@ -101,3 +101,30 @@ def test_moving_averages_get_the_groups_mean_and_state_of_a_rank_stays(run_mpi, 
         assert before[0][at] != before[1][at] and after[0][at] == after[1][at]
         torch.testing.assert_close(torch.tensor(after[0][at]), torch.tensor([each[at] for each in before]).mean(0))
     assert [each[2] for each in after] == [each[2] for each in before]
+
+
+MASTER_WEIGHTS = """
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
+data = torch.randn(16 * 200, 48)
+layer = torch.nn.Linear(24, 24, bias=False)
+model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+master = layer.weight.detach().clone()
+for x in DataLoader(data, 8, sampler=DistributedSampler(data)):
+    optimizer.zero_grad()
+    (model(x[:, :24]) - x[:, 24:]).square().mean().backward()
+    optimizer.step()
+    layer.weight.data.copy_(master.sub_(layer.weight.grad, alpha=0.1))
+"""
+
+
+@pytest.mark.full
+def test_master_weights_that_undo_the_merges_end_the_job(run_mpi):
+    flags = ["--ddp", "--sync-mode=hybrid", "--sync-group-size=1", "--local-steps=8"]
+    job = run_mpi.launch(3, *flags, run_mpi.script(MASTER_WEIGHTS), timeout_s=100)
+    assert job.rc != 0 and "have taken back a merge" in job.output and "undone 8 merges" in job.output, job.output
+    assert job.wait_until_gone(10) == []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial, wraps
+from itertools import islice
 
 import pytest
 import torch
@@ -191,6 +192,16 @@ def test_a_copy_in_the_training_loop_ends_the_job(run, period):
         run(partial(torch.optim.SGD, lr=0.1), period, train_with_master)
 
 
+@both
+@pytest.mark.parametrize(("kind", "loop"), [(InAttribute, train), (torch.optim.SGD, train_with_master)])
+def test_a_run_of_few_merges_warns_of_a_copy(caplog, run, kind, loop):
+    def short(model, optimizer, loader, *backward):
+        return loop(model, optimizer, islice(loader, 20), *backward)
+
+    run(kind, 8, short)
+    assert caplog.text.count("have taken back a merge") == 2
+
+
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.AdamW, torch.optim.Adafactor])
 def test_an_optimizer_of_torch_with_a_scheduler_needs_no_check(kind):
     optimizer = kind(make_model().parameters())
@@ -241,7 +252,7 @@ def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(ru
 @pytest.mark.parametrize("kind", [GradualInAttribute, gradual_in_closure, gradual_in_hook])
 def test_each_worker_warns_of_a_copy_that_undoes_merges_gradually(caplog, run, period, kind):
     run(kind, period)
-    assert caplog.text.count("merges keep correcting the same") == 2
+    assert caplog.text.count("have taken back a merge") == 2
 
 
 @pytest.mark.full(ci=1)
@@ -249,7 +260,7 @@ def test_each_worker_warns_of_a_copy_that_undoes_merges_gradually(caplog, run, p
 @pytest.mark.parametrize("kind", [Gradual, partial(Anchored, lr=0.01, momentum=0.9)])
 def test_an_ordinary_momentum_gets_no_warning(caplog, period, kind):
     native(kind, period)
-    assert "merges keep correcting the same" not in caplog.text
+    assert "have taken back a merge" not in caplog.text
 
 
 @pytest.mark.full(ci=1)

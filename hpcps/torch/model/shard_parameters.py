@@ -169,22 +169,29 @@ class ShardParameters:
     @contextmanager
     def merging(self, shard: Shard) -> Iterator[None]:
         """Remember a merge for `check_merges`, unless only torch's code changes the parameters: it keeps no copy."""
-        is_torch = [*map(steps_as_torch, self._optimizers())]
+        is_torch = not self._is_written_by_script and set(map(steps_as_torch, self._optimizers())) == {True}
         piece = max(shard.pieces, key=lambda each: each.numel * self._params[each.tensor].requires_grad)
-        before = None if is_torch and all(is_torch) and not self._is_written_by_script else self._watched(piece)
+        before = None if is_torch else self._watched(piece)
         yield
         if before is not None:
             self._merges[piece] = before, self._watched(piece)
 
     def check_merges(self, period: int) -> None:
-        """Raise `ConfigError` if the step after each merge returns to the values before it."""
+        """Raise `ConfigError` if the step after each merge returns to the values before it. Warn at the first one."""
         max_frac = min(0.5, 0.15 * period)  # a group's own momentum takes back up to 1 / period of a merge in one step
         for piece, (before, merged) in list(self._merges.items()):
             if torch.equal(stepped := self._watched(piece), merged):
                 continue
             del self._merges[piece]
-            self._check_repetition(piece, merged - before, period)
             is_undone = stepped.dist(before) < max_frac * merged.dist(before)
+            num_repeated = self._count_repetition(piece, merged - before, period)
+            if (is_undone or num_repeated >= _MAX_REPEATED) and not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    "local steps have taken back a merge. That is harmless with a high momentum. But if the optimizer"
+                    " or the script pulls the parameters toward a copy of them, the result will be wrong: keep that"
+                    " copy in optimizer.state[param], or use --sync-mode sync"
+                )
             self._num_undone[piece] = self._num_undone.get(piece, 0) + 1 if is_undone else 0
             if self._num_undone[piece] >= _MAX_UNDONE:
                 raise ConfigError(
@@ -217,22 +224,16 @@ class ShardParameters:
         num_changed = sum(int((old.cpu() != new.cpu()).sum()) for old, new in pairs)
         return num_changed / max(1, sum(old.numel() for old, _ in pairs))
 
-    def _check_repetition(self, piece: Piece, correction: torch.Tensor, period: int) -> None:
-        """Warn once of merges that keep correcting the same. It is no error: momentum and unequal data cause it too."""
+    def _count_repetition(self, piece: Piece, correction: torch.Tensor, period: int) -> int:
+        """Return the number of similar merges in a row. They are no error: momentum and unequal data cause them too."""
         corrections = self._corrections[piece]
         corrections.append(correction)
         if (len(corrections) - 1) * period < _MOMENTUM_STEPS:
-            return
+            return 0
         earlier = corrections.popleft()
         is_alike = bool(earlier @ correction > _MIN_REPEAT_COSINE * earlier.norm() * correction.norm())
         self._num_repeated[piece] = self._num_repeated.get(piece, 0) + 1 if is_alike else 0
-        if self._num_repeated[piece] >= _MAX_REPEATED and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "merges keep correcting the same difference. That is harmless with a high momentum. But if the"
-                " optimizer pulls the parameters toward a copy of them, it undoes the merges: keep that copy in"
-                " optimizer.state[param], or use --sync-mode sync"
-            )
+        return self._num_repeated[piece]
 
     def _range(self, piece: Piece) -> torch.Tensor:
         return _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
