@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from full_run import LONG_SUITES
 from launching import ROOT
 
 pytestmark = pytest.mark.slow
@@ -127,6 +128,15 @@ def test_a_long_suite_starts_over_only_for_files_that_it_reads(tmp_path: Path, p
     (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / path).touch()
     assert run(tmp_path, verb="chaos")[0] == again
+
+
+@pytest.mark.parametrize("verb", LONG_SUITES)
+def test_a_long_suite_starts_over_for_the_pages_that_it_opens(verb: str) -> None:
+    paths = LONG_SUITES[verb]
+    assert all((ROOT / path).exists() for path in paths)
+    sources = "".join(path.read_text() for path in (ROOT / paths[0]).rglob("*.py"))
+    opened = set(re.findall(r'([\w-]+\.md)"', sources))
+    assert opened == {Path(path).name for path in paths if path.endswith(".md")}
 
 
 @pytest.mark.full

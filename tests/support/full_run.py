@@ -22,8 +22,17 @@ from pathlib import Path
 
 RECORDS = Path("build/test-full").resolve()
 STATE = RECORDS / "state.json"
-LONG_SUITES = {"test-generated": "tests/generated/", "chaos": "tests/mpi_launch/"}
-"""The verbs that take hours, with their folders. Their records outlast changes to `NOT_READ` elsewhere."""
+LONG_SUITES = {
+    "test-device": ("tests/device/",),
+    "test-launch": ("tests/mpi_launch/", "tests/mpi/", "tests/device/"),
+    "test-integrations": ("tests/integrations/", "docs/tutorial.md"),
+    "test-net": ("tests/net/", "tests/mpi/"),
+    "test-slurm": ("tests/slurm/",),
+    "test-generated": ("tests/generated/",),
+    "test-programs": ("tests/programs/", "tests/unit/ddp/", "docs/how-to/supported-programs.md"),
+    "chaos": ("tests/mpi_launch/",),
+}
+"""The longest verbs, with the tests and pages that they read. Their records outlast other changes to `NOT_READ`."""
 NOT_READ = ("docs/*", "*.md", "tests/bench/results/*", "tests/*/test_*.py")
 
 
