@@ -15,8 +15,15 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit 2
 python=${VENV:-.venv}/bin/python
 [ $# -gt 0 ] || set -- openmpi mpich
 passed=0 failed=0
-tier=full mpi_cases=(--sizes 2 4)
-[ "${TIER:-full}" = full ] || tier=ci mpi_cases=(--sizes 4 -- --tier=quick)
+if [ "${TIER:-full}" = full ]; then
+    tier=full
+    mpi_cases=(--sizes 2 4)
+    mpi_limit_s=900 # all cases take seven minutes on two idle cores; a test that hangs ends sooner, at its own limit
+else
+    tier=ci
+    mpi_cases=(--sizes 4 -- --tier=quick)
+    mpi_limit_s=420
+fi
 
 check() { # check NAME COMMAND...
     local name=$1 started=$SECONDS rc=0
@@ -44,8 +51,7 @@ for stack; do
     TIMEOUT_S=120 check "$stack: one-sided ring of 16 MiB" \
         tests/net/run.sh "$stack" 3 --min-bytes 16777216 -- python tests/net/put_probe.py
     if [ "$tier" = full ] || [ "$stack" = "${*: -1}" ]; then
-        # All cases take seven minutes on two idle cores. A test that hangs ends sooner, at its own limit.
-        TIMEOUT_S=900 check "$stack: tests/mpi" \
+        TIMEOUT_S=$mpi_limit_s check "$stack: tests/mpi" \
             "$python" tests/support/mpi_suite.py run --net --stack "$stack" "${mpi_cases[@]}"
     fi
     if [ "$tier" = full ] || [ "$stack" = "$1" ]; then
