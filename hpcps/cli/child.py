@@ -144,7 +144,9 @@ def run_child(
         code = _wait(child)
         if watch is not None and watcher is not None:
             watcher.join()
-            code = watch.code if watch.is_overdue else code
+            # Open MPI's mpirun may crash when several ranks exit with a nonzero code, as they do for a requeue.
+            has_crashed = watch.code != 0 and -code in (signal.SIGSEGV, signal.SIGABRT)
+            code = watch.code if watch.is_overdue or has_crashed else code
     except OSError as error:
         print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)
         return 1, True

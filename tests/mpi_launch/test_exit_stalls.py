@@ -41,6 +41,18 @@ if job.is_first:  # runs before mpi4py's handler, so that the other ranks wait i
     ctypes.pythonapi.Py_AtExit(ctypes.CDLL(None).pause)
     sys.exit(3)
 """
+CRASHED_LAUNCHER = """
+import os, signal, sys, hpcps
+
+class AtShutdown:
+    def __del__(self, kill=os.kill, launcher=os.getppid(), number=int(signal.SIGSEGV)):
+        kill(launcher, number)
+
+with hpcps.init() as job:
+    pass
+sys.at_shutdown = AtShutdown()
+sys.exit(85)
+"""
 SLOW_PARTS = f"""
 import atexit, threading, time, hpcps
 
@@ -83,6 +95,14 @@ def test_a_stall_in_mpi_finalize_keeps_the_exit_code(run_mpi: RunMpi) -> None:
     job = launch(run_mpi, FINALIZE)
     assert job.rc == 3 and "MPI_Finalize; ending it with exit code 3" in job.output, job.output
     assert job.wait_until_gone(10) == []
+
+
+@pytest.mark.slow
+def test_a_launcher_that_crashes_at_the_end_keeps_the_exit_code(run_mpi: RunMpi) -> None:
+    job = launch(run_mpi, CRASHED_LAUNCHER, num_ranks=2)
+    if "Open MPI" not in job.output:
+        pytest.skip("only under Open MPI is the launcher a rank's parent")
+    assert job.rc == 85, job.output
 
 
 @pytest.mark.full
