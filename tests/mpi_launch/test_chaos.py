@@ -78,11 +78,18 @@ def result(job: Job) -> list[object]:
     return values
 
 
+@pytest.fixture(scope="module")
+def undisturbed() -> dict[int, list[object]]:
+    """The result of each case without kills, which all of its jobs must reach."""
+    return {}
+
+
 @pytest.mark.full
 @pytest.mark.timeout(400)  # each death costs a start of all ranks
 @pytest.mark.parametrize("number", range(-(-KILLS // KILLS_A_JOB)))
-def test_killed_ranks_change_nothing(run_mpi: RunMpi, number: int) -> None:
-    mode, num_ranks, num_servers = CASES[number % len(CASES)]
+def test_killed_ranks_change_nothing(run_mpi: RunMpi, undisturbed: dict[int, list[object]], number: int) -> None:
+    case = number % len(CASES)
+    mode, num_ranks, num_servers = CASES[case]
     dice = random.Random(number)
     script = run_mpi.script(SCRIPT)
     common = [
@@ -94,7 +101,9 @@ def test_killed_ranks_change_nothing(run_mpi: RunMpi, number: int) -> None:
         "15",
         "--checkpoint-dir",
     ]
-    whole = result(run_mpi.launch(num_ranks, *common, "whole", script, "whole"))
+    if case not in undisturbed:
+        undisturbed[case] = result(run_mpi.launch(num_ranks, *common, "whole", script, "whole"))
+    whole = undisturbed[case]
     command = [sys.executable, "-m", "hpcps", "launch", "-n", str(num_ranks), "--restarts", str(KILLS_A_JOB)]
     child, mark = run_mpi.start([*command, *common, "killed", script, "killed"])
     for _ in range(KILLS_A_JOB):
