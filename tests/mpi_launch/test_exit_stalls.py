@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 import pytest
 from launching import Job, RunMpi
+
+from hpcps.launch.environment import mpi_family
 
 LIMIT_S = 3
 STOPPED_SERVER = """
@@ -99,9 +102,9 @@ def test_a_stall_in_mpi_finalize_keeps_the_exit_code(run_mpi: RunMpi) -> None:
 
 @pytest.mark.slow
 def test_a_launcher_that_crashes_at_the_end_keeps_the_exit_code(run_mpi: RunMpi) -> None:
-    job = launch(run_mpi, CRASHED_LAUNCHER, num_ranks=2)
-    if "Open MPI" not in job.output:
+    if mpi_family(os.environ) == "mpich":
         pytest.skip("only under Open MPI is the launcher a rank's parent")
+    job = launch(run_mpi, CRASHED_LAUNCHER, num_ranks=2)
     assert job.rc == 85, job.output
 
 
