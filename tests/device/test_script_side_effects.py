@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 import torch
 
@@ -18,6 +20,7 @@ def allocate(num_bytes, device):
 def test_the_meter_and_the_script_each_read_their_own_peak():
     device = torch.device("standin", 0)
     meter = memory_meter(str(device))
+    gc.collect()  # or tensors of earlier tests may be freed after the baseline is read
     torch.accelerator.reset_peak_memory_stats(device)
     base_bytes = torch.accelerator.memory_allocated(device)
     allocate(64 * MiB, device)
