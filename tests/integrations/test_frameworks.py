@@ -58,7 +58,7 @@ def test_parameters_equal_those_of_torchrun(run_mpi, torchrun, name, way, speeds
     flags = [f"--worker-num={num_workers}", f"--emulate-speeds={speeds}", "--emulate-sample-s=0.01"]
     flags += [f"--capacity-prior={speeds}", f"--set=comm.reduce={'servers' if num_workers == 2 else 'auto'}"]
     flags += ["--set=capacity.rebalance=off", *(["--ddp"] if way == "unchanged" else [])]
-    if (name, way) == ("trainer", "adapter"):  # its last loader has another global batch, and needs the prior too
+    if name == "trainer":  # it reports the sizes of its fourth run; by then measured speeds would replace the prior
         flags += ["--set=capacity.warmup_steps=1000"]
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / f"train_{name}.py"), way)
     assert "balancing the loader of" in job.output and "loss weights: NllLoss" in job.output
