@@ -340,11 +340,12 @@ class ServerProtocol:
         counts.admit(decision.factor, late=late)
         state.staleness.append(staleness)
         factor = decision.factor + state.credit(header.share_frac, lost_frac=1.0 - decision.factor)
+        weight = window.weight_of(header)
         window.groups[header.group] = (header.sender, header.clock)
-        window.weight += header.weight
-        window.decayed += header.weight * factor
+        window.weight += weight
+        window.decayed += weight * factor
         window.share_frac += header.share_frac
-        return [Accumulate(header.key, token, header.weight * factor, staleness, offset_s, late)]
+        return [Accumulate(header.key, token, weight * factor, staleness, offset_s, late)]
 
     def _close_due(self, state: ShardState, *, now_s: float) -> list[Action]:
         """Close the window and admit held pushes, repeatedly while a window is due."""

@@ -423,6 +423,43 @@ def test_a_window_of_changes_waits_for_most_of_a_period_and_a_change_that_misses
     assert short(protocol.on_push(change(1, 2, base=1), "b", now_s=18.0)) == [("add", "b", 2.0)]
 
 
+def factors(actions):
+    """What each change of one window is multiplied by."""
+    (close,) = [each for each in actions if isinstance(each, Close)]
+    added = [each for each in actions if isinstance(each, Accumulate)]
+    return {each.token: each.weight / close.total_weight * close.step_frac for each in added}
+
+
+def test_changes_of_one_turn_count_by_their_weights():
+    protocol = server()
+    actions = protocol.on_push(change(0, 1, weight=30), "many tokens", now_s=0.0)
+    actions += protocol.on_push(change(1, 1, weight=10), "few tokens", now_s=0.0)
+    assert factors(actions) == {"many tokens": 0.75, "few tokens": 0.25}
+
+
+@pytest.mark.parametrize("migrates", [False, True])
+@pytest.mark.parametrize("order", [("short", "late", "later"), ("late", "short", "later")])
+def test_changes_of_different_turns_count_by_their_fractions_of_the_batch(order, migrates):
+    """The steps of the first turn have 40 samples, and those of the second have 4."""
+    headers = {
+        "short": change(0, 2, groups=3, weight=2, batch_frac=0.5),
+        "late": change(1, 1, groups=3, weight=12, batch_frac=0.3),
+        "later": change(2, 1, groups=3, weight=8, batch_frac=0.2),
+    }
+    window = dataclasses.replace(WINDOW, quorum_frac=0.3)
+    protocol = server(window)
+    protocol.on_push(change(0, 1, groups=3, weight=20), "first", now_s=0.0)
+    assert closes(protocol.on_timer(now_s=9.0)) == [(0.5, 1, True)]
+    actions = protocol.on_push(headers[order[0]], order[0], now_s=9.0)
+    if migrates:
+        given, _ = protocol.hand_over(0, now_s=9.0)
+        protocol = server(window, keys=0)
+        protocol.take_over(Shard(key=0, server=0, dtype="float32", begin=0, numel=4, pieces=()), given, now_s=9.0)
+    for name in order[1:]:
+        actions += protocol.on_push(headers[name], name, now_s=9.0)
+    assert factors(actions) == pytest.approx({"short": 0.5, "late": 0.3, "later": 0.2})
+
+
 @pytest.mark.parametrize(("level", "quorum_frac"), [(2, 0.5), (3, 0.5), (1, 1.0)])
 def test_a_change_gets_a_response_although_the_other_group_waits_to_regroup(level: int, quorum_frac: float) -> None:
     protocol = server(WindowConfig(quorum_frac=quorum_frac))
