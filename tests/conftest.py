@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Generator
+import sys
+from collections.abc import Generator, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -76,3 +77,14 @@ def _own_opened_files() -> None:
     from hpcps.core.opened_files import OPENED
 
     OPENED.clear()
+
+
+@pytest.fixture(autouse=True)
+def _own_compiler() -> Iterator[None]:
+    """After a call of ``torch.compile``, the jobs of later tests in this process would not pipeline their pulls."""
+    yield
+    if "torch._dynamo.eval_frame" in sys.modules:
+        from hpcps.torch.intercept.compiler import count_graphs
+
+        if count_graphs() is not None:
+            sys.modules["torch"].compiler.reset()

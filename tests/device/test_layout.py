@@ -102,9 +102,7 @@ def test_a_checkpoint_has_no_gaps(tmp_path: Path, saves_on: str, resumes_on: str
 
 @only_cuda
 @pytest.mark.usefixtures("both_places")
-def test_a_compiled_model_trains(request: pytest.FixtureRequest) -> None:
-    request.addfinalizer(torch.compiler.reset)  # else later jobs of this process would not pipeline their pulls
-
+def test_a_compiled_model_trains() -> None:
     def worker(job: Job) -> list[torch.Tensor]:
         model = copy.deepcopy(MODEL).to(KIND)
         return trained(job, model, POINTS.to(KIND), torch.compile(model))

@@ -7,7 +7,6 @@ import random
 from pathlib import Path
 
 import pytest
-import torch
 from ranks import run_ranks
 from resume_loops import check_case, draw_case
 
@@ -17,10 +16,7 @@ from hpcps.core.config import RunConfig
 @pytest.mark.slow
 @pytest.mark.full(ci=1)
 @pytest.mark.parametrize("seed", range(1000))
-def test_a_resumed_run_is_the_uninterrupted_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest, seed: int
-) -> None:
-    request.addfinalizer(torch.compiler.reset)  # else later jobs of this process would not pipeline their pulls
+def test_a_resumed_run_is_the_uninterrupted_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(os, "fsync", lambda file: None)
     rng = random.Random(seed)
     num_workers, num_servers = rng.choice([1, 1, 2, 3]), rng.choice([1, 2])

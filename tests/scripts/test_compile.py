@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -22,13 +22,6 @@ from hpcps.torch.intercept.compiler import count_graphs
 BATCH, NUM_STEPS, COMPILE_S = 48, 80, 300.0
 EMULATE = {"speeds": [4, 1, 1], "sample_s": 1.0, "script": ["32:0=1", "32:1=4", "56:1=1", "56:2=4"]}
 DATA = make_dataset(BATCH * NUM_STEPS)
-
-
-@pytest.fixture(autouse=True)
-def fresh_compiler() -> Iterator[None]:
-    torch.compiler.reset()
-    yield
-    torch.compiler.reset()
 
 
 class Compiled(torch.nn.Module):

@@ -394,9 +394,7 @@ def test_a_load_hook_may_rename_the_matrix() -> None:
 
 
 @pytest.mark.full
-def test_a_model_with_a_table_may_be_compiled(request: pytest.FixtureRequest) -> None:
-    request.addfinalizer(torch.compiler.reset)  # else later jobs of this process would not pipeline their pulls
-
+def test_a_model_with_a_table_may_be_compiled() -> None:
     def script(job: Job | None) -> torch.Tensor:
         model = model_of((ht.ServerEmbedding if job else nn.Embedding).from_pretrained(FIRST.clone(), freeze=False))
         optimizer = optimizer_of(model, job)
