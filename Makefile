@@ -184,11 +184,13 @@ test-package: build # the wheel and the sdist, installed outside the checkout, r
 	@mkdir -p $(REPORTS)
 	$(PYTEST) tests/package --junitxml=$(REPORTS)/package.xml
 
-test-programs: build $(call libraries,$(if $(filter full,$(TIER)),$(LISTS),libraries)) ## 21 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
+test-programs: build $(call libraries,$(if $(filter full,$(TIER)),$(LISTS) torchrec,libraries)) ## 21 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
 	@mkdir -p $(REPORTS)
 ifeq ($(TIER)$(ARGS),full)
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(ONE_THREAD) $(PYTEST) \
 	    tests/unit/ddp/test_ddp_loader_kinds.py
+	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchrec/site-packages $(ONE_THREAD) $(PYTEST) \
+	    tests/unit/embedding/test_convert_torchrec.py tests/mpi_launch/test_converted_dlrm.py
 endif
 	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(ONE_THREAD) $(PYTEST) -v tests/programs \
 	    --junitxml=$(REPORTS)/programs.xml $(ARGS)

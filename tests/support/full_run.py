@@ -29,7 +29,13 @@ LONG_SUITES = {
     "test-net": ("tests/net/", "tests/mpi/"),
     "test-slurm": ("tests/slurm/",),
     "test-generated": ("tests/generated/",),
-    "test-programs": ("tests/programs/", "tests/unit/ddp/", "docs/how-to/supported-programs.md"),
+    "test-programs": (
+        "tests/programs/",
+        "tests/unit/ddp/",
+        "tests/unit/embedding/",
+        "tests/mpi_launch/test_converted_dlrm.py",
+        "docs/how-to/supported-programs.md",
+    ),
     "chaos": ("tests/mpi_launch/",),
 }
 """The longest verbs, with the tests and pages that they read. Their records outlast other changes to `NOT_READ`."""
