@@ -188,9 +188,9 @@ class ShardParameters:
             if (is_undone or num_repeated >= _MAX_REPEATED) and not self._has_warned:
                 self._has_warned = True
                 logger.warning(
-                    "local steps have taken back a merge. That is harmless with a high momentum. But if the optimizer"
-                    " or the script pulls the parameters toward a copy of them, the result will be wrong: keep that"
-                    " copy in optimizer.state[param], or use --sync-mode sync"
+                    "local steps have taken back a merge. A high momentum or a small shard can cause that without harm."
+                    " But if the optimizer or the script pulls the parameters toward a copy of them, the result will be"
+                    " wrong: keep that copy in optimizer.state[param], or use --sync-mode sync"
                 )
             self._num_undone[piece] = self._num_undone.get(piece, 0) + 1 if is_undone else 0
             if self._num_undone[piece] >= _MAX_UNDONE:
