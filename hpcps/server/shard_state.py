@@ -36,10 +36,9 @@ class Window:
     deadline_s: float | None = None
 
     def weight_of(self, header: PushHeader) -> float:
-        """Return a push's weight. Turns differ in their samples, so across turns a change counts by its fraction."""
-        is_summed = header.is_change and not header.assigns
-        mixes_turns = is_summed and any(clock != header.clock for _, clock in self.groups.values())
-        if mixes_turns and min(self.weight, self.share_frac, header.weight, header.share_frac) > 0:
+        """Return a push's weight. Batch sizes vary, so pushes of different steps count by their fractions."""
+        is_mixed = any(clock != header.clock for _, clock in self.groups.values())
+        if is_mixed and not header.assigns and min(self.weight, self.share_frac, header.weight, header.share_frac) > 0:
             return header.share_frac * self.weight / self.share_frac
         return header.weight
 

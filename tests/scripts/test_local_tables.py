@@ -142,6 +142,12 @@ def test_a_last_batch_that_leaves_workers_or_groups_without_samples(tail, change
     check(partial(train, ids=IDS[: 5 * BATCH + tail], habit="prefetch"), config)
 
 
+@pytest.mark.parametrize("tail", [1, 7])
+def test_a_summed_loss_counts_once_in_a_window_with_a_short_batch(tail):
+    config = settings(local_steps="off", sync_mode="async", sync_group_size=None)
+    check(partial(train, ids=IDS[: 5 * BATCH + tail], habit="sum"), config)
+
+
 @pytest.mark.full(ci=1)
 @pytest.mark.parametrize("optimizers", [(ADAGRAD,), (torch.optim.SparseAdam, torch.optim.AdamW)])
 def test_one_group_under_auto_equals_one_process(optimizers):

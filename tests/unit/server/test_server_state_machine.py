@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from functools import partial
 
 import pytest
 
@@ -184,12 +185,13 @@ def late_push(staleness: StalenessConfig, *, adaptive: bool) -> list[tuple[objec
 
 
 # staleness, adaptive; weights of b1 and a2, then total weight and learning rate scale of the window
+# Each push is half of its own global batch, so before decay they weigh the same.
 LATE = [
-    (NO_DECAY, False, 4.0, 2.0, 6.0, 1.0),
-    (HALF, False, 2.0, 2.125, 6.0, 1.0),
-    (NO_DECAY, True, 4.0, 2.0, 6.0, 1.0),
-    (HALF, True, 2.0, 2.125, 2.0 + 2.125, (2.0 + 2.125) / 6.0),
-    (StalenessConfig(decay="inverse", cap=1, over_cap="drop"), False, 2.0, 2.125, 6.0, 1.0),
+    (NO_DECAY, False, 4.0, 4.0, 8.0, 1.0),
+    (HALF, False, 2.0, 4.25, 8.0, 1.0),
+    (NO_DECAY, True, 4.0, 4.0, 8.0, 1.0),
+    (HALF, True, 2.0, 4.25, 2.0 + 4.25, (2.0 + 4.25) / 8.0),
+    (StalenessConfig(decay="inverse", cap=1, over_cap="drop"), False, 2.0, 4.25, 8.0, 1.0),
 ]
 
 
@@ -424,7 +426,7 @@ def test_a_window_of_changes_waits_for_most_of_a_period_and_a_change_that_misses
 
 
 def factors(actions):
-    """What each change of one window is multiplied by."""
+    """What each push of one window is multiplied by."""
     (close,) = [each for each in actions if isinstance(each, Close)]
     added = [each for each in actions if isinstance(each, Accumulate)]
     return {each.token: each.weight / close.total_weight * close.step_frac for each in added}
@@ -437,19 +439,20 @@ def test_changes_of_one_turn_count_by_their_weights():
     assert factors(actions) == {"many tokens": 0.75, "few tokens": 0.25}
 
 
+@pytest.mark.parametrize("make", [change, partial(push, "")], ids=["changes", "gradients"])
 @pytest.mark.parametrize("migrates", [False, True])
 @pytest.mark.parametrize("order", [("short", "late", "later"), ("late", "short", "later")])
-def test_changes_of_different_turns_count_by_their_fractions_of_the_batch(order, migrates):
-    """The steps of the first turn have 40 samples, and those of the second have 4."""
+def test_pushes_of_different_steps_count_by_their_fractions_of_the_batch(order, migrates, make):
+    """The first global batch has 40 samples, and the second has 4."""
     headers = {
-        "short": change(0, 2, groups=3, weight=2, batch_frac=0.5),
-        "late": change(1, 1, groups=3, weight=12, batch_frac=0.3),
-        "later": change(2, 1, groups=3, weight=8, batch_frac=0.2),
+        "short": make(0, 2, groups=3, weight=2, batch_frac=0.5),
+        "late": make(1, 1, groups=3, weight=12, batch_frac=0.3),
+        "later": make(2, 1, groups=3, weight=8, batch_frac=0.2),
     }
     window = dataclasses.replace(WINDOW, quorum_frac=0.3)
     protocol = server(window)
-    protocol.on_push(change(0, 1, groups=3, weight=20), "first", now_s=0.0)
-    assert closes(protocol.on_timer(now_s=9.0)) == [(0.5, 1, True)]
+    protocol.on_push(make(0, 1, groups=3, weight=20), "first", now_s=0.0)
+    assert closes(protocol.on_timer(now_s=9.0)) == [(0.5, 1, make is change)]
     actions = protocol.on_push(headers[order[0]], order[0], now_s=9.0)
     if migrates:
         given, _ = protocol.hand_over(0, now_s=9.0)
