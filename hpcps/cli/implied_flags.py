@@ -21,7 +21,7 @@ from hpcps.launch.layout import PER_GPU_VARIABLE, gpu_layout
 from hpcps.launch.mpirun import hosts_from_endpoints
 from hpcps.launch.slurm import components, job_hosts
 
-__all__ = ["read_launch_request"]
+__all__ = ["is_ddp_implied", "read_launch_request"]
 
 
 def read_launch_request(
@@ -38,7 +38,7 @@ def read_launch_request(
     request = dataclasses.replace(request, nodes=nodes)
     named = hosts_from_endpoints([*request.resolved.config.worker_endpoints, *request.resolved.config.server_endpoints])
     notes = list(torchrun.notes)
-    implies_ddp = _implies_ddp(request, torchrun)
+    implies_ddp = is_ddp_implied(request, torchrun)
     if implies_ddp:
         flags.append("--ddp=on")
         notes.append(f"--ddp: implied by {'the flags of torchrun' if torchrun.is_used else 'a console script'}")
@@ -92,7 +92,8 @@ def _with_servers(request: Request, num_servers: int, environ: Mapping[str, str]
     return dataclasses.replace(request, flags=(f"--default=server_num={num_servers}", *request.flags))
 
 
-def _implies_ddp(request: Request, torchrun: TorchrunFlags) -> bool:
+def is_ddp_implied(request: Request, torchrun: TorchrunFlags) -> bool:
+    """Whether ``hpcps launch`` adds ``--ddp`` by itself."""
     from hpcps.launch.programs import is_console_script
 
     if request.resolved.sources["ddp"] != DEFAULT_SOURCE or not request.program:

@@ -21,6 +21,7 @@ from hpcps.cli.child import OUT_OF_MEMORY, run_child, set_mask
 from hpcps.cli.help import HELP_FLAGS, TieredParser
 from hpcps.cli.options import Request, add_flags, add_launcher_flags
 from hpcps.cli.run import check_program, print_settings, with_defaults
+from hpcps.cli.script_kind import warn_of_torchrun_script
 from hpcps.cli.torchrun_flags import add_torchrun_flags, take_torchrun_flags
 from hpcps.core.config import REQUEUE
 from hpcps.core.paths import absolute_path
@@ -56,7 +57,12 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="N",
         help="restart a failed job up to N times, without lost hosts; a DDP script must load its own checkpoint",
     )
-    parser.add_argument("--requeue", action="store_true", help="requeue the Slurm job after it checkpoints and stops")
+    parser.add_argument(
+        "--requeue",
+        action="store_true",
+        help="requeue the Slurm job after it checkpoints and stops; sets the defaults --heterogeneous on, --log-dir"
+        " hpcps-run-JOBID and, for a native script, --checkpoint-dir hpcps-checkpoints-JOBID",
+    )
     parser.add_argument("--dry-run", action="store_true", help="print the command without running it")
     add_flags(parser)
     add_torchrun_flags(parser)
@@ -94,6 +100,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         print(f"hpcps launch: {error}", file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     if request.dry_run:
+        if not request.resolved.config.ddp and request.num_ranks != 1:  # in a real run, rank 0 warns
+            warn_of_torchrun_script(request.program, "hpcps launch")
         hidden = ["env", *(f"--unset={name}" for name in command.hidden)] if command.hidden else []
         variables = [f"{name}={shlex.quote(value)}" for name, value in command.env.items()]
         print(*hidden, *variables, shlex.join(command.argv))

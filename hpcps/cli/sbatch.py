@@ -16,6 +16,8 @@ from pathlib import Path
 from hpcps.cli.help import EVERYDAY_FLAGS, TieredParser
 from hpcps.cli.options import LAUNCHER_HELP, add_flags, read_request, split_arguments
 from hpcps.cli.run import check_program, program_words
+from hpcps.cli.script_kind import warn_of_torchrun_script
+from hpcps.cli.torchrun_flags import take_torchrun_flags
 from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError, HpcpsError, LaunchError
 
@@ -121,6 +123,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
 
 def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, list[str]]:
     """The batch script, and the flags that say what to do with it."""
+    from hpcps.cli.implied_flags import is_ddp_implied
     from hpcps.launch.sbatch import JobSpec, asks_for_gpus, cpu_flags, doubts_about, has_task_count, script_of
     from hpcps.launch.slurm import has_cpus_per_gpu
 
@@ -157,6 +160,8 @@ def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, 
     )
     for doubt in doubts_about(job, checkpoint_dir=config.checkpoint.dir):
         print(f"hpcps sbatch: warning: {doubt}", file=sys.stderr)
+    if not (config.ddp or is_ddp_implied(request, take_torchrun_flags(make_parser(), flags)[0])):
+        warn_of_torchrun_script(request.program, "hpcps sbatch")
     return script_of(job), how
 
 

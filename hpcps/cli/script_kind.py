@@ -76,10 +76,10 @@ def _imported_names(source: bytes) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def warn_of_torchrun_script(program: Sequence[str]) -> None:
+def warn_of_torchrun_script(program: Sequence[str], command: str = "hpcps run") -> None:
     """Warn before a script starts whose ranks would all train, servers included."""
     if kind_of(program) is Kind.TORCHRUN:
-        print(f"hpcps run: the script does not seem to call hpcps.init(); {_REMEDY}", file=sys.stderr, flush=True)
+        print(f"{command}: the script does not seem to call hpcps.init(); {_REMEDY}", file=sys.stderr, flush=True)
 
 
 @contextlib.contextmanager

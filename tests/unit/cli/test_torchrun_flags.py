@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcps.cli import launch
+from hpcps.cli import launch, sbatch
 from hpcps.cli.implied_flags import read_launch_request
 from hpcps.ddp.startup.environment import torchrun_environment
 from hpcps.errors import LaunchError
@@ -172,3 +172,18 @@ def test_workers_get_the_restarts_of_the_launch_and_of_slurm() -> None:
     assert given.items() <= torchrun_environment(given, hosts="a", worker=0, port=1).items()
     requeued = torchrun_environment({**given, "SLURM_RESTART_COUNT": "1"}, hosts="a", worker=0, port=1)
     assert requeued["TORCHELASTIC_RESTART_COUNT"] == "3"
+
+
+@pytest.mark.parametrize("command", ["launch", "sbatch"])
+@pytest.mark.parametrize(
+    ("line", "warns"),
+    [("t.py", True), ("--ddp t.py", False), ("--nproc-per-node 2 t.py", False), ("native.py", False)],
+)
+def test_a_dry_run_warns_if_ddp_is_missing(
+    command: str, line: str, warns: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    use_launcher(monkeypatch, "openmpi5", "mpirun")
+    Path("t.py").write_text("dist.init_process_group()")
+    main = launch.main if command == "launch" else sbatch.main
+    assert main(["--dry-run", "--worker-num=2", *line.split()], {}) == 0
+    assert (f"hpcps {command}: the script does not seem to call hpcps.init()" in capsys.readouterr().err) == warns
