@@ -169,7 +169,8 @@ class ShardParameters:
     @contextmanager
     def merging(self, shard: Shard) -> Iterator[None]:
         """Remember a merge for `check_merges`, unless only torch's code changes the parameters: it keeps no copy."""
-        is_torch = not self._is_written_by_script and set(map(steps_as_torch, self._optimizers())) == {True}
+        optimizers = list(self._optimizers())
+        is_torch = not self._is_written_by_script and bool(optimizers) and all(map(steps_as_torch, optimizers))
         piece = max(shard.pieces, key=lambda each: each.numel * self._params[each.tensor].requires_grad)
         before = None if is_torch else self._watched(piece)
         yield
