@@ -71,6 +71,8 @@ class Batch:
     """Added to the starts in ``parts``, which are those of the first batch with this split."""
     begun: set[int] = field(default_factory=set)
     """Indices of the groups in which a member has been assigned this batch."""
+    size: int = 0
+    """Samples of all groups."""
 
     def slice_of(self, rank: int) -> Slice:
         """A worker's samples."""
@@ -79,7 +81,7 @@ class Batch:
         shift = self.shift
         start = part.starts[rank] + shift
         group_start = part.starts[group.workers[0]] + shift
-        return Slice(start, part.counts[rank], part.num_samples, group_start, self.start, part.share_frac)
+        return Slice(start, part.counts[rank], part.num_samples, group_start, self.start, part.share_frac, self.size)
 
     def part_of(self, rank: int) -> Part:
         """The part of a worker's group."""
@@ -278,7 +280,8 @@ class Loader:
                 self.templates[self.last_sizes] = batch
             if len(self.templates) > _MAX_TEMPLATES:
                 del self.templates[next(iter(self.templates))]
-        pass_.cursor += sum(sizes)
+        batch.size = sum(sizes)
+        pass_.cursor += batch.size
         pass_.batches.append(batch)
         pass_.grouping = grouping
         return batch

@@ -45,6 +45,7 @@ class Slice(NamedTuple):
     group_start: _Count
     batch_start: _Count
     batch_frac: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    batch_count: _Count = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +153,7 @@ class BatchAssignment(ControlMessage):
         group_count: samples of the whole group in this batch.
         group_start: position of the group's first sample.
         batch_start: position of the first sample of the global batch.
+        batch_count: samples of the global batch.
         batch_frac: the group's fraction of the global batch.
         generation: generation of the grouping that this batch belongs to.
         groups: the groups of that generation as lists of world ranks; empty if the worker already has them.
@@ -183,6 +185,7 @@ class BatchAssignment(ControlMessage):
     groups: list[list[int]]
     group_start: int = 0
     batch_start: int = 0
+    batch_count: int = 0
     fixed_s: list[float] = field(default_factory=list)
     unit_s: list[float] = field(default_factory=list)
     caps: list[int] = field(default_factory=list)

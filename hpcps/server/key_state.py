@@ -37,6 +37,7 @@ class KeyState:
         deficit_frac: fraction of a batch lost to staleness decay and not yet credited to other pushes.
         ended: (generation, group, clock) of each end of data known to the source server.
         is_change: the latest push was a change from local steps.
+        idle_frac: the part of ``share_frac`` from pushes without weight.
     """
 
     version: int
@@ -56,9 +57,10 @@ class KeyState:
     deficit_frac: float = 0.0
     ended: list[list[int]] = field(default_factory=list)
     is_change: bool = False
+    idle_frac: float = 0.0
 
     def __post_init__(self) -> None:
-        amounts = (self.weight, self.decayed, self.share_frac, self.window_age_s, self.missed_age_s)
+        amounts = (self.weight, self.decayed, self.share_frac, self.idle_frac, self.window_age_s, self.missed_age_s)
         _require(self.version >= -1, "version", self.version)
         _require(self.generation >= 0, "generation", self.generation)
         _require(self.num_groups >= 0, "num_groups", self.num_groups)

@@ -34,13 +34,15 @@ class Window:
     decayed: float = 0.0
     share_frac: float = 0.0
     deadline_s: float | None = None
+    idle_frac: float = 0.0
+    """The part of ``share_frac`` from pushes without weight, as after a skipped batch."""
 
-    def weight_of(self, header: PushHeader) -> float:
-        """Return a push's weight. Batch sizes vary, so pushes of different steps count by their fractions."""
-        is_mixed = any(clock != header.clock for _, clock in self.groups.values())
-        if is_mixed and not header.assigns and min(self.weight, self.share_frac, header.weight, header.share_frac) > 0:
-            return header.share_frac * self.weight / self.share_frac
-        return header.weight
+    @property
+    def step_frac(self) -> float:
+        """The fraction of a step that the window counts as. Only pushes of the same step stand in for an idle group."""
+        is_mixed = self.weight > 0 and len({clock for _, clock in self.groups.values()}) > 1
+        frac = self.share_frac - self.idle_frac if is_mixed else self.share_frac
+        return 1.0 if abs(frac - 1) < 1e-9 else frac
 
 
 @dataclass(slots=True)
@@ -105,6 +107,7 @@ def restore_shard_state(shard: Shard, given: KeyState, *, now_s: float) -> Shard
             weight=given.weight,
             decayed=given.decayed,
             share_frac=given.share_frac,
+            idle_frac=given.idle_frac,
         ),
         missed=(now_s - given.missed_age_s, frozenset(given.missed)),
         offsets_s=deque(given.offsets_s, maxlen=_OFFSET_HISTORY),

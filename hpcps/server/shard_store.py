@@ -164,7 +164,7 @@ class ShardStore:
         state = self._states[action.key]
         frame = action.token
         header = frame.header
-        self.stats.count_applied(header, staleness=action.staleness, weight=action.weight)
+        self.stats.count_applied(header, staleness=action.staleness, weight=action.weight / header.weight_scale)
         self.meter.admitted(staleness=action.staleness, offset_s=action.offset_s, late=action.late)
         state.lookahead.note_push(action.staleness, num_groups=header.num_groups)
         if header.clock > state.options_clock:
@@ -203,7 +203,7 @@ class ShardStore:
                 state.rule.load(
                     state.outer.updated(state.rule.values, np.asarray(mean), marks=state.presence, window=action)
                 )
-            else:
+            elif action.step_frac > 0:
                 self._step(state, mean, step_frac=action.step_frac)
         else:
             self.stats.num_skipped += 1

@@ -209,6 +209,7 @@ class ServerProtocol:
             weight=window.weight,
             decayed=window.decayed,
             share_frac=window.share_frac,
+            idle_frac=window.idle_frac,
             window_age_s=max(0.0, now_s - window.opened_s) if window.groups else 0.0,
             missed=sorted(missed),
             missed_age_s=max(0.0, now_s - missed_since_s) if missed else 0.0,
@@ -340,11 +341,12 @@ class ServerProtocol:
         counts.admit(decision.factor, late=late)
         state.staleness.append(staleness)
         factor = decision.factor + state.credit(header.share_frac, lost_frac=1.0 - decision.factor)
-        weight = window.weight_of(header)
         window.groups[header.group] = (header.sender, header.clock)
+        weight = header.weight * header.weight_scale
         window.weight += weight
         window.decayed += weight * factor
         window.share_frac += header.share_frac
+        window.idle_frac += 0.0 if weight else header.share_frac
         return [Accumulate(header.key, token, weight * factor, staleness, offset_s, late)]
 
     def _close_due(self, state: ShardState, *, now_s: float) -> list[Action]:
@@ -381,7 +383,7 @@ class ServerProtocol:
 
     def _close(self, state: ShardState) -> list[Action]:
         window = state.window
-        fraction = 1.0 if abs(window.share_frac - 1) < 1e-9 else window.share_frac
+        fraction = window.step_frac
         total = window.weight
         scale = fraction
         if state.shard.part in self._adaptive and window.weight > 0 and not state.is_change:

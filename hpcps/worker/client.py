@@ -256,7 +256,7 @@ class WorkerClient(WorkerCollectives):
         """
         self.commit_step(number)
         clock = self.protocol.advance(part)
-        self.compression.batch_frac = contribution.share_frac
+        self.compression.batch_frac = contribution.share_frac or self.compression.batch_frac  # 0 would lose residuals
         handles = []
         self.encoded_pushes = [each for each in self.encoded_pushes if not each.done]
         shards = [shard for shard in self.route.shards if shard.part == part]
@@ -279,6 +279,7 @@ class WorkerClient(WorkerCollectives):
                 meta=self.frames.shapes[shard.key].pack_meta(contribution.options, presence),
                 weight=contribution.weight,
                 share_frac=contribution.share_frac,
+                weight_scale=contribution.weight_scale,
                 sample_cost=contribution.sample_cost,
                 is_sent=shard.key in sent,
                 after=after,

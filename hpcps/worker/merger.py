@@ -86,13 +86,13 @@ class Parameters(Protocol):
 
 @dataclass(slots=True)
 class _Work:
-    """The steps of a group behind one change, with the sums of their weights and of their fractions of the batch.
+    """The steps of a group behind one change, with the means of their weights and of their fractions of the batch.
 
-    A step without samples changes nothing, and is not among ``num_weighted``.
+    Each step counts by its size. One without weight changes nothing, so it counts only while there is no other.
     """
 
     num_steps: int = 0
-    num_weighted: int = 0
+    size: int = 0
     weight: float = 0.0
     batch_frac: float = 0.0
 
@@ -212,7 +212,7 @@ class Merger:
             counts.append(schedule.num_merged + next(missing, len(schedule.pending)))
         return counts
 
-    def count_step(self, optimizer_index: int, *, weight: float, batch_frac: float) -> None:
+    def count_step(self, optimizer_index: int, *, weight: float, batch_frac: float, size: int = 1) -> None:
         """Like `after_step`, but leave all pushes to the `merge` that follows."""
         schedule = self._schedules[optimizer_index]
         if schedule.num_steps == max(each.num_steps for each in self._schedules):
@@ -223,24 +223,34 @@ class Merger:
         for key in schedule.keys:
             work = self._work[key]
             work.num_steps += 1
-            work.num_weighted += weight > 0
-            work.weight += weight
-            work.batch_frac += batch_frac
+            if weight > 0 or not work.size:
+                part = size / (work.size + size)
+                work.size += size if weight > 0 else 0
+                work.weight += (weight - work.weight) * part
+                work.batch_frac += (batch_frac - work.batch_frac) * part
 
     def after_step(
-        self, optimizer_index: int, *, weight: float, batch_frac: float, num_arrived: int, num_missed: int = 0
+        self,
+        optimizer_index: int,
+        *,
+        weight: float,
+        batch_frac: float,
+        num_arrived: int,
+        num_missed: int = 0,
+        size: int = 1,
     ) -> float:
         """Merge and push what is due after a step of the group, and return the seconds that this took.
 
         Args:
             optimizer_index: the optimizer that has stepped.
-            weight: the samples, or the script's own weights, of the group's gradient.
+            weight: the samples, or the script's own weights, of the group's gradient, per sample of the global batch.
             batch_frac: the group's fraction of the global batch.
             num_arrived: the smallest of the members' `count_arrived`.
             num_missed: earlier steps without this call. A loss scaler skips some, and groups need the same turns.
+            size: the length of the step relative to other steps.
         """
         began_s = time.monotonic()
-        self.count_step(optimizer_index, weight=weight, batch_frac=batch_frac)
+        self.count_step(optimizer_index, weight=weight, batch_frac=batch_frac, size=size)
         schedule = self._schedules[optimizer_index]
         schedule.num_steps += num_missed
         client = self._client
@@ -405,11 +415,8 @@ class Merger:
             encoded = client.compression.encode_exactly(shard, change) if work.weight else plain(change)
         else:
             encoded = client.compression.encode(shard, change, counts=work.weight > 0)
-        num_steps = max(1, work.num_weighted)  # weights are per step: a window may join changes of unequal periods
-        batch_frac = min(1.0, work.batch_frac / num_steps)
-        client.frames.send(
-            shard, Kind.GRADIENT, encoded=encoded, weight=weight / num_steps, share_frac=batch_frac, marks=marks
-        )
+        batch_frac = min(1.0, work.batch_frac)
+        client.frames.send(shard, Kind.GRADIENT, encoded=encoded, weight=weight, share_frac=batch_frac, marks=marks)
 
     def _with_values(self, shard: Shard, change: Array, marks: Sequence[Mark]) -> Encoded:
         """The assigned pieces lose their residuals."""

@@ -326,6 +326,9 @@ class StepState:
         """
         assert self.phase in (Phase.EMPTY, Phase.LOCAL)
         gradient = self.gradient
+        if gradient.kept_weight and not batch.group_samples and self.custom_weight is None:
+            # The group adds zeros to its kept gradient, which needs some weight to stay in the step.
+            batch = replace(batch, samples=EMPTY_DENSITY, group_samples=EMPTY_DENSITY * batch.num_members)
         custom = self.custom_weight if batch.samples else None
         micro = batch.micro
         earlier = gradient.micro

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from window_weights import total_weight
 
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.layout import Shard
@@ -86,7 +85,8 @@ class Account:
         self.added: dict[tuple[int, int, int, int], float] = {}
         self.refused: list[tuple[PushHeader, str]] = []
         self.version = [-1] * keys
-        self.open = [[] for _ in range(keys)]
+        self.open = [0.0] * keys
+        self.num_open = [0] * keys
         self.answered: list[tuple[int, int, int]] = []
         """Shard, group and clock of each gradient that was answered."""
 
@@ -99,14 +99,15 @@ class Account:
                 name = (frame.generation, frame.key, frame.group, frame.clock)
                 assert name not in self.added, "a push was added twice"
                 self.added[name] = frame.weight
-                self.open[action.key].append(frame)
+                self.open[action.key] += frame.weight
+                self.num_open[action.key] += 1
             elif isinstance(action, Close):
                 assert action.version == self.version[action.key] + 1
                 self.version[action.key] += 1
-                assert action.num_pushes == len(self.open[action.key]) >= 1
-                assert action.total_weight == total_weight(self.open[action.key])
+                assert action.num_pushes == self.num_open[action.key] >= 1
+                assert action.total_weight == self.open[action.key]
                 assert action.step_frac > 0
-                self.open[action.key].clear()
+                self.open[action.key], self.num_open[action.key] = 0.0, 0
             elif isinstance(action, Response):
                 assert action.version == self.version[action.key]
                 if action.kind is Kind.GRADIENT:
@@ -187,7 +188,7 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
         assert not dropped
     assert not set(dropped) & set(account.added)
     assert {**account.added, **dropped} == sent
-    assert not any(account.open), "a window stayed open"
+    assert account.num_open == [0] * keys, "a window stayed open"
     assert protocol.next_deadline_s is None
     for key in range(keys):
         assert protocol.version(key) == account.version[key]

@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import Layer, resolve
-from hpcps.worker.merger import Merger
+from hpcps.torch.update.local_steps import LocalUpdate
 
 BATCH = 8
 CLEAR = {
@@ -58,14 +58,14 @@ def train(job, script, clear=None):
 @pytest.fixture(params=[1, "off"], ids=["local steps", "pushed gradients"])
 def applied_batches(request, monkeypatch):
     """Runs a script, and returns the weight that the servers have applied, in global batches."""
-    after_step = Merger.after_step
+    apply = LocalUpdate.apply
     merged = []
 
-    def spy(merger, index, *, weight, **others):
-        merged.append(weight)
-        return after_step(merger, index, weight=weight, **others)
+    def spy(update, gradients, index, **others):
+        merged.append(gradients.state.last.step_weight)
+        return apply(update, gradients, index, **others)
 
-    monkeypatch.setattr(Merger, "after_step", spy)
+    monkeypatch.setattr(LocalUpdate, "apply", spy)
 
     def run(script, clear=None):
         outcome = run_ranks(lambda job: train(job, script, clear), num_workers=4, config=config(request.param))

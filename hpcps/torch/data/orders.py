@@ -176,6 +176,7 @@ class DrawnOrder:
             count=count,
             group_start=assignment.batch_start + group_start,
             group_count=group_count,
+            batch_count=len(batch),
             batch_frac=group_count / len(batch),
         )
         return scaled, batch[group_start : group_start + group_count]

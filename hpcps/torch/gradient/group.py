@@ -32,6 +32,7 @@ from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
+from hpcps.worker.step_share import StepShare
 from hpcps.worker.step_state import Phase, StepState
 
 __all__ = ["GroupGradients", "Trainer"]
@@ -68,7 +69,7 @@ class GroupGradients:
         present: per parameter, whether any member had a gradient in the last reduction.
         waited_s: how long this worker waited for that reduction.
         is_assigned: the last gradient came from `begin_assigned`.
-        reduced_frac: the group's fraction of the global batch in the last reduction to which a member contributed.
+        share: how much the last reduced gradient counts among those of all groups.
     """
 
     def __init__(
@@ -90,9 +91,7 @@ class GroupGradients:
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False
-        self.reduced_frac = 1.0
-        self._reduced_by: tuple[int, ...] = ()
-        """The members of that group."""
+        self.share = StepShare(worker)
         self._worker = worker
         self._trainer = trainer
         self._precision = precision
@@ -158,7 +157,8 @@ class GroupGradients:
             self._worker.client.drop_step(self.state.num_reduced, adds=kept)
         self.reducer.decisions.end(commits=False)
         self.reducer.reset(discarded=is_dropped and not kept)
-        self.state.reset(kept_weight=self._kept_weight() if carries else 0.0, is_lost=is_lost)
+        kept_weight = self.share.kept_weight(self.state.last.step_weight) if carries else 0.0
+        self.state.reset(kept_weight=kept_weight, is_lost=is_lost)
         self._readiness.reset(self.reducer.buckets)
         for hook in self.hooks:
             hook.start_step(kept=kept, carries=carries)
@@ -285,7 +285,7 @@ class GroupGradients:
         with self._lock:
             self._check_zeroed()
             self._enter_backward()
-            if scale := self.state.gradient.scale:
+            if (scale := self.state.gradient.scale) and self._worker.batch_frac:
                 add(scale / (self._precision.scale if self._by_job else 1.0))
 
     def backward_factors(self) -> tuple[float, float]:
@@ -300,7 +300,7 @@ class GroupGradients:
             hook = partial(self._on_gradient, index)
             self._handles.append(param.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
             if self._may_split:
-                check = unserializable_hook(partial(self._check_zeroed))  # type: ignore[no-untyped-call]
+                check = unserializable_hook(partial(self._before_adding))  # type: ignore[no-untyped-call]
                 self._check_handles.append(param.register_hook(check))  # type: ignore[no-untyped-call]
 
     def _begin(self) -> None:
@@ -341,6 +341,8 @@ class GroupGradients:
         if state.custom_weight is None and not state.sums_loss:
             self._worker.metrics.loader_use.check_samples_known()
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
+        if not state.syncs and len(self._worker.client.grouping.groups) > 1:
+            state.end_plain()  # the next batch may have another factor, which is 0 without samples
 
     def _add_to_unapplied(self, kept: Collection[int]) -> None:
         """Begin a gradient after a reduced or restored one that no step has applied."""
@@ -357,8 +359,17 @@ class GroupGradients:
         return set() if self._exposed.is_zeroed else set(self._exposed.find_uncleared(self.reducer.params))
 
     @uncompiled
-    def _check_zeroed(self, _: torch.Tensor | None = None) -> None:
-        """Look whether the script has zeroed an unapplied gradient. Autograd calls this before it adds to one."""
+    def _before_adding(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
+        """Run before autograd adds to ``p.grad``. The fillers of a group without samples must not change a kept one."""
+        self._check_zeroed()
+        if gradient is None or self._worker.batch_frac or self._worker.batch.is_stale:
+            return None
+        may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight
+        return gradient.clone().zero_() if may_keep else None  # the clone stays in the graph of ``create_graph``
+
+    @uncompiled
+    def _check_zeroed(self) -> None:
+        """Look whether the script has zeroed an unapplied gradient."""
         if self.state.phase is Phase.REDUCED or self.state.is_restored:
             with self._lock:
                 self._exposed.check_zeroed(self.reducer.params)
@@ -366,13 +377,6 @@ class GroupGradients:
     def _carries(self, is_kept: bool) -> bool:
         """Whether an unapplied gradient counts toward the next, given whether its part in ``p.grad`` is kept."""
         return is_kept or any(hook.has_unapplied() for hook in self.hooks)
-
-    def _kept_weight(self) -> float:
-        """Return this group's part of the weight of the unapplied gradient, which another group may have reduced."""
-        weight = self.state.last.step_weight
-        if self._reduced_by == self._worker.client.group.workers or not self.reduced_frac:
-            return weight
-        return weight * self._worker.batch_frac / self.reduced_frac
 
     def _enter_backward(self) -> None:
         """Begin a backward pass, unless one is already running."""
@@ -470,9 +474,7 @@ class GroupGradients:
             self.collector.expose_means(self.present)
         if summed.facts["has_sparse"].any():
             self.collector.restore_sparse()
-        if any(summed.computed):
-            self.reduced_frac = self._worker.batch_frac
-            self._reduced_by = members
+        self.share.note_reduction(summed)
         if self._may_split:
             self._exposed.watch()
         for hook in self.hooks:

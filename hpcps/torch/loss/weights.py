@@ -143,7 +143,8 @@ class LossWeights:
         batch = self._worker.batch
         num_members = len(self._worker.client.group.workers)
         if batch.assignment is None or batch.is_stale:
-            return LocalBatch(samples=1.0, group_samples=float(num_members), num_members=num_members)
+            frac = num_members / self._worker.num_workers
+            return LocalBatch(samples=1.0, group_samples=float(num_members), share_frac=frac, num_members=num_members)
         return LocalBatch(
             samples=float(batch.assignment.count if batch.micro is None else batch.micro.size),
             group_samples=float(batch.assignment.group_count),

@@ -131,7 +131,8 @@ class ServerUpdate:
         self._send_to_idle()
         contribution = Contribution(
             weight=summed.step_weight,
-            share_frac=self._worker.batch_frac,
+            share_frac=gradients.share.frac,
+            weight_scale=gradients.share.weight_scale,
             options=self._group_options(optimizer_index),
             present=present,
             sample_cost=self._worker.metrics.sample_cost,

@@ -84,10 +84,11 @@ class WorkerUpdate:
     ) -> float:
         self._client.commit_step(gradients.state.num_reduced)
         optimizer = self._models[optimizer_index].optimizer
+        push = partial(self._push, optimizer_index, num_steps, gradients.share.frac)
         # The features take their gradients before the optimizer can see them, and the servers work while it steps.
         if not getattr(optimizer, "_optimizer_step_pre_hooks", None):
-            return self._push(optimizer_index, num_steps) + self._update(gradients, optimizer_index, run)
-        push_once = cache(partial(self._push, optimizer_index, num_steps))
+            return push() + self._update(gradients, optimizer_index, run)
+        push_once = cache(push)
 
         def after_own_hooks(*_: object) -> None:  # those of the script may set the learning rate
             push_once()
@@ -97,11 +98,11 @@ class WorkerUpdate:
         push_once()  # also if this member has made no step
         return waited_s
 
-    def _push(self, optimizer_index: int, num_steps: int) -> float:
+    def _push(self, optimizer_index: int, num_steps: int, share_frac: float) -> float:
         """Let the features push their part of the step, and return the seconds that this took."""
         began_s = time.monotonic()
         for hook in self._hooks:
-            hook.push(optimizer_index, share_frac=self._worker.batch_frac, num_steps=num_steps)
+            hook.push(optimizer_index, share_frac=share_frac, num_steps=num_steps)
         return time.monotonic() - began_s
 
     def _update(self, gradients: GroupGradients, optimizer_index: int, run: Callable[[], object] | None) -> float:

@@ -185,13 +185,12 @@ def late_push(staleness: StalenessConfig, *, adaptive: bool) -> list[tuple[objec
 
 
 # staleness, adaptive; weights of b1 and a2, then total weight and learning rate scale of the window
-# Each push is half of its own global batch, so before decay they weigh the same.
 LATE = [
-    (NO_DECAY, False, 4.0, 4.0, 8.0, 1.0),
-    (HALF, False, 2.0, 4.25, 8.0, 1.0),
-    (NO_DECAY, True, 4.0, 4.0, 8.0, 1.0),
-    (HALF, True, 2.0, 4.25, 2.0 + 4.25, (2.0 + 4.25) / 8.0),
-    (StalenessConfig(decay="inverse", cap=1, over_cap="drop"), False, 2.0, 4.25, 8.0, 1.0),
+    (NO_DECAY, False, 4.0, 2.0, 6.0, 1.0),
+    (HALF, False, 2.0, 2.125, 6.0, 1.0),
+    (NO_DECAY, True, 4.0, 2.0, 6.0, 1.0),
+    (HALF, True, 2.0, 2.125, 2.0 + 2.125, (2.0 + 2.125) / 6.0),
+    (StalenessConfig(decay="inverse", cap=1, over_cap="drop"), False, 2.0, 2.125, 6.0, 1.0),
 ]
 
 
@@ -442,13 +441,18 @@ def test_changes_of_one_turn_count_by_their_weights():
 @pytest.mark.parametrize("make", [change, partial(push, "")], ids=["changes", "gradients"])
 @pytest.mark.parametrize("migrates", [False, True])
 @pytest.mark.parametrize("order", [("short", "late", "later"), ("late", "short", "later")])
-def test_pushes_of_different_steps_count_by_their_fractions_of_the_batch(order, migrates, make):
+@pytest.mark.parametrize("is_skipped", [False, True])
+def test_pushes_of_different_steps_count_by_their_fractions_of_the_batch(order, migrates, make, is_skipped):
     """The first global batch has 40 samples, and the second has 4."""
     headers = {
         "short": make(0, 2, groups=3, weight=2, batch_frac=0.5),
         "late": make(1, 1, groups=3, weight=12, batch_frac=0.3),
         "later": make(2, 1, groups=3, weight=8, batch_frac=0.2),
     }
+    if is_skipped:
+        headers["short"] = dataclasses.replace(headers["short"], weight=0)
+    scales = {1: 1 / 40, 2: 1 / 4}
+    headers = {name: dataclasses.replace(each, weight_scale=scales[each.clock]) for name, each in headers.items()}
     window = dataclasses.replace(WINDOW, quorum_frac=0.3)
     protocol = server(window)
     protocol.on_push(make(0, 1, groups=3, weight=20), "first", now_s=0.0)
@@ -460,7 +464,7 @@ def test_pushes_of_different_steps_count_by_their_fractions_of_the_batch(order, 
         protocol.take_over(Shard(key=0, server=0, dtype="float32", begin=0, numel=4, pieces=()), given, now_s=9.0)
     for name in order[1:]:
         actions += protocol.on_push(headers[name], name, now_s=9.0)
-    assert factors(actions) == pytest.approx({"short": 0.5, "late": 0.3, "later": 0.2})
+    assert factors(actions) == pytest.approx({"short": 0 if is_skipped else 0.5, "late": 0.3, "later": 0.2})
 
 
 @pytest.mark.parametrize(("level", "quorum_frac"), [(2, 0.5), (3, 0.5), (1, 1.0)])
