@@ -136,8 +136,8 @@ test-full: venv ## every test and case, sanitizers, as root the labs, and chaos 
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
 	@exec $(PY) tests/support/full_run.py \
 	    --settings '$(VENV) $(firstword -$(MAKEFLAGS)) $(MPI_DIR) $(PROGRAMS_DIR) $(STACK) $(SIZES) $(FUZZ_SECONDS) $(subst ',,$(ARGS))' \
-	    site $(CHECKS:test-pure=coverage test-pure) $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) \
-	    test-generated test-programs test-package asan tsan fuzz gpu-compile $(if $(filter no,$(CHAOS)),,chaos)
+	    site test-package asan tsan fuzz gpu-compile $(CHECKS:test-pure=coverage test-pure) \
+	    $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) test-programs $(if $(filter no,$(CHAOS)),,chaos) test-generated
 
 # in test-full, the coverage gate is a suite of its own
 test-pure: build $(if $(PASSED_DIR),,$(if $(filter yes,$(COVERAGE_GATE)),coverage)) # tests without MPI
