@@ -9,10 +9,12 @@ import contextlib
 import ctypes
 import gc
 import os
+import re
 import resource
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpcps.core.paths import read_kernel_file
 from hpcps.core.units import KiB, MiB
 
 __all__ = ["free_memory", "frozen_heap", "keep_freed_memory", "paused_collector", "peak_memory", "released_memory"]
@@ -29,7 +31,8 @@ def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
         root: the directory that holds ``proc`` and ``sys``.
         parts: number of processes on this host, including this one, that divide the memory equally.
     """
-    bounds = [*_available(root), *_left_in_cgroups(root)]
+    available_kib = _values(root / "proc" / "meminfo", "MemAvailable:")  # what the kernel can provide without swapping
+    bounds = [*(each * KiB for each in available_kib), *_left_in_cgroups(root)]
     return max(1, min(bounds) // parts) if bounds else 0
 
 
@@ -40,17 +43,8 @@ def peak_memory() -> int:
 
 def released_memory() -> int:
     """Bytes by which this process is below its peak."""
-    pages = _read(Path("/proc/self/statm")).split()
+    pages = read_kernel_file(Path("/proc/self/statm")).split()
     return max(0, peak_memory() - int(pages[1]) * resource.getpagesize()) if len(pages) > 1 else 0
-
-
-def _available(root: Path) -> Iterator[int]:
-    """Bytes that the kernel can provide without swapping."""
-    for line in _read(root / "proc" / "meminfo").splitlines():
-        name, _, rest = line.partition(":")
-        words = rest.split()
-        if name == "MemAvailable" and words and words[0].isdigit():
-            yield int(words[0]) * KiB
 
 
 def _left_in_cgroups(root: Path) -> Iterator[int]:
@@ -59,7 +53,7 @@ def _left_in_cgroups(root: Path) -> Iterator[int]:
     A cgroup counts reclaimable file pages as used; here they count as free.
     """
     mounted = root / "sys" / "fs" / "cgroup"
-    for line in _read(root / "proc" / "self" / "cgroup").splitlines():
+    for line in read_kernel_file(root / "proc" / "self" / "cgroup").splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
         if controllers == "":
             directory = mounted
@@ -73,27 +67,16 @@ def _left_in_cgroups(root: Path) -> Iterator[int]:
             continue
         inner = directory / path.strip("/")
         for group in (inner, *inner.parents):
-            limit, used = (_read(group / name).strip() for name in files)
+            limit, used = (read_kernel_file(group / name) for name in files)
             if limit.isdigit() and used.isdigit():
-                yield int(limit) - int(used) + _stat_value(group, reclaimable)
+                yield int(limit) - int(used) + sum(_values(group / "memory.stat", reclaimable))
             if group == directory:
                 break
 
 
-def _stat_value(group: Path, name: str) -> int:
-    for line in _read(group / "memory.stat").splitlines():
-        words = line.split()
-        if len(words) == 2 and words[0] == name and words[1].isdigit():
-            return int(words[1])
-    return 0
-
-
-def _read(path: Path) -> str:
-    """The text of a small file; empty if it is missing or unreadable."""
-    try:
-        return path.read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return ""
+def _values(path: Path, name: str) -> list[int]:
+    """The number on each line that begins with this name."""
+    return [int(text) for text in re.findall(rf"^{name}[ \t]+(\d+)(?!\S)", read_kernel_file(path), re.MULTILINE)]
 
 
 @contextlib.contextmanager

@@ -1,11 +1,11 @@
-"""Makes a user's paths absolute, so that they keep their meaning on other ranks and after ``os.chdir``."""
+"""Makes a user's paths absolute, so that they hold on other ranks and after ``os.chdir``, and reads kernel files."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
-__all__ = ["absolute_path", "user_path"]
+__all__ = ["absolute_path", "read_kernel_file", "user_path"]
 
 
 def user_path(text: str | os.PathLike[str]) -> Path:
@@ -22,3 +22,11 @@ def absolute_path(path: str | os.PathLike[str], base: str = "") -> str:
     """
     text = os.fspath(path)
     return str(Path(base, user_path(text)).absolute()) if text else ""
+
+
+def read_kernel_file(path: Path) -> str:
+    """The stripped text of a file in /proc or /sys; empty if it is missing or unreadable."""
+    try:
+        return path.read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:
+        return ""

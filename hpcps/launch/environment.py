@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from hpcps.core.paths import read_kernel_file
 from hpcps.core.units import KiB
 from hpcps.errors import LaunchError
 
@@ -166,11 +167,7 @@ def local_size(environ: Mapping[str, str], default: int) -> int:
     hint = launcher_hint(environ)
     if hint is not None and hint.launcher == "srun":
         names = (*names, "SLURM_STEP_TASKS_PER_NODE")  # a plain number if the step has a single node
-    for name in names:
-        size = _count(environ, name)
-        if size is not None and size >= 1:
-            return size
-    return default
+    return next(filter(None, (_count(environ, name) for name in names)), default)
 
 
 def check_world(hint: LauncherHint | None, *, mpi_size: int, library: str) -> None:
@@ -353,8 +350,5 @@ def cores_of(cpus: Iterable[int], sys_root: Path = Path("/sys")) -> set[int]:
     cores = set()
     for cpu in cpus:
         siblings = sys_root / "devices" / "system" / "cpu" / f"cpu{cpu}" / "topology" / "thread_siblings_list"
-        try:
-            cores.add(int(re.split("[,-]", siblings.read_text())[0]))
-        except OSError:
-            cores.add(cpu)
+        cores.add(int(re.split("[,-]", read_kernel_file(siblings))[0] or cpu))
     return cores

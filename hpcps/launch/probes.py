@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from hpcps.core.paths import read_kernel_file
 from hpcps.launch.environment import cores_of
 from hpcps.launch.health import Folder
 
@@ -49,9 +50,9 @@ def interfaces(sys_root: Path = Path("/sys")) -> tuple[dict[str, int], list[str]
     speeds = {}
     ports = []
     for directory in sorted((sys_root / "class" / "net").glob("*")):
-        if directory.name == "lo" or _read(directory / "operstate") not in ("up", "unknown"):
+        if directory.name == "lo" or read_kernel_file(directory / "operstate") not in ("up", "unknown"):
             continue
-        speed = _read(directory / "speed")
+        speed = read_kernel_file(directory / "speed")
         speeds[directory.name] = int(speed) if speed.isdigit() else 0
         if (directory / "device").exists() and not (directory / "master").exists():
             ports.append(directory.name)
@@ -74,7 +75,7 @@ def num_gpus(environ: Mapping[str, str], dev_root: Path = Path("/dev")) -> int:
 
 def driver_version(proc_root: Path = Path("/proc")) -> str:
     """The version of the NVIDIA driver; empty if there is none."""
-    found = re.search(r"\d+\.[\d.]+", _read(proc_root / "driver" / "nvidia" / "version"))
+    found = re.search(r"\d+\.[\d.]+", read_kernel_file(proc_root / "driver" / "nvidia" / "version"))
     return found[0] if found else ""
 
 
@@ -115,10 +116,3 @@ def _try_file(directory: Path) -> tuple[str, str]:
     except OSError as error:
         return error.strerror or f"{error}", ""
     return "", ""
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text().strip()
-    except OSError:
-        return ""
