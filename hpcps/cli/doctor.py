@@ -14,7 +14,7 @@ import os
 import socket
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -289,8 +289,7 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     return events
 
 
-@contextlib.contextmanager
-def _timeout(*, is_first: bool) -> Iterator[None]:
+def _timeout(*, is_first: bool) -> contextlib.AbstractContextManager[None]:
     """Exit if the ranks wait for each other too long; rank 0 prints why.
 
     No Python thread runs while a rank is in ``MPI_Init``, so only the launcher can report a hang there.
@@ -306,5 +305,4 @@ def _timeout(*, is_first: bool) -> Iterator[None]:
             os.write(2, text.encode())
         os._exit(1)
 
-    with on_timeout(_TIMEOUT_S + (0 if is_first else _GRACE_S), give_up):
-        yield
+    return on_timeout(_TIMEOUT_S + (0 if is_first else _GRACE_S), give_up)

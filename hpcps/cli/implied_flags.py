@@ -19,6 +19,7 @@ from hpcps.errors import ConfigError
 from hpcps.launch.allocation import Node, job_nodes
 from hpcps.launch.layout import PER_GPU_VARIABLE, gpu_layout
 from hpcps.launch.mpirun import hosts_from_endpoints
+from hpcps.launch.programs import is_console_script
 from hpcps.launch.slurm import components, job_hosts
 
 __all__ = ["is_ddp_implied", "read_launch_request"]
@@ -94,8 +95,6 @@ def _with_servers(request: Request, num_servers: int, environ: Mapping[str, str]
 
 def is_ddp_implied(request: Request, torchrun: TorchrunFlags) -> bool:
     """Whether ``hpcps launch`` adds ``--ddp`` by itself."""
-    from hpcps.launch.programs import is_console_script
-
     if request.resolved.sources["ddp"] != DEFAULT_SOURCE or not request.program:
         return False
     is_for_torchrun = torchrun.is_used or is_console_script(request.program[0])

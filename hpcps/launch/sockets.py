@@ -9,10 +9,10 @@ import struct
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
-__all__ = ["host_addresses", "on_timeout", "silent_peers", "warn_of_silent_peers"]
+__all__ = ["call_after", "host_addresses", "on_timeout", "silent_peers", "warn_of_silent_peers"]
 
 _SIOCGIFADDR = 0x8915
 
@@ -35,20 +35,25 @@ def silent_peers(process: Path = Path("/proc/self")) -> list[str]:
     return sorted(set(found))
 
 
+def call_after(seconds: float, function: Callable[[], None]) -> threading.Timer:
+    """Call a function after a delay, from a daemon thread."""
+    timer = threading.Timer(seconds, function)
+    timer.daemon = True
+    timer.start()
+    return timer
+
+
 @contextmanager
 def on_timeout(after_s: float, then: Callable[[], None]) -> Iterator[None]:
     """Call a function once if the block takes longer than ``after_s`` seconds."""
-    timer = threading.Timer(after_s, then)
-    timer.daemon = True
-    timer.start()
+    timer = call_after(after_s, then)
     try:
         yield
     finally:
         timer.cancel()
 
 
-@contextmanager
-def warn_of_silent_peers(rank: int, *, after_s: float) -> Iterator[None]:
+def warn_of_silent_peers(rank: int, *, after_s: float) -> AbstractContextManager[None]:
     """If the block takes longer than ``after_s`` seconds, print the peers that have not responded to this rank."""
 
     def warn() -> None:
@@ -62,8 +67,7 @@ def warn_of_silent_peers(rank: int, *, after_s: float) -> Iterator[None]:
                 )
                 sys.stderr.flush()
 
-    with on_timeout(after_s, warn):
-        yield
+    return on_timeout(after_s, warn)
 
 
 def host_addresses() -> list[str]:

@@ -30,6 +30,7 @@ import msgspec
 from hpcps.comm.channel import Channel
 from hpcps.errors import ChannelError
 from hpcps.launch.signal_relay import GRACE_S
+from hpcps.launch.sockets import call_after
 from hpcps.policy.hang_detection import Position
 from hpcps.runtime.interpreter import flush_files
 
@@ -214,14 +215,6 @@ class RankShutdown:
                 text = f"cannot wait for {self._channel.waits_for}: the script of rank {ended.rank} has ended"
                 self._channel.interrupt(ChannelError(text, rank=self._channel.rank))
                 return
-
-
-def call_after(seconds: float, function: Callable[[], None]) -> threading.Timer:
-    """Call a function after a delay, from a daemon thread."""
-    timer = threading.Timer(seconds, function)
-    timer.daemon = True
-    timer.start()
-    return timer
 
 
 class SignalGuard:
