@@ -27,7 +27,7 @@ LINE_STEPS = 1000
 """Number of initial steps of a rank that are written as JSON lines (300 kB)."""
 
 
-class EventLog:
+class EventLog(contextlib.AbstractContextManager["EventLog"]):
     """Writes ``events-rNNN.jsonl``.
 
     Args:
@@ -77,9 +77,6 @@ class EventLog:
                 with contextlib.suppress(OSError):  # closing retries a failed write
                     file.close()
         self._file = self._tables = None
-
-    def __enter__(self) -> EventLog:
-        return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

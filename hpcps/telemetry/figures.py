@@ -84,7 +84,8 @@ def draw(drawing: Drawing, runs: Sequence[DiagnosedRun]) -> str:
             return ""
         low = min(axes.dataLim.y0 for axes in panels)
         high = max(axes.dataLim.y1 for axes in panels)
-        for axes, judged, has_data in zip(panels, runs, drawn, strict=True):
+        legends = [axes.get_legend_handles_labels()[1] for axes in panels]
+        for axes, judged, has_data, labels in zip(panels, runs, drawn, legends, strict=True):
             axes.spines[["top", "right"]].set_visible(False)
             has_bars = bool(axes.containers)
             axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=has_bars, min_n_ticks=1))
@@ -95,15 +96,11 @@ def draw(drawing: Drawing, runs: Sequence[DiagnosedRun]) -> str:
             if not has_data:
                 axes.text(0.5, 0.5, "no data", transform=axes.transAxes, ha="center")
                 axes.set_axis_off()
-            elif len(_labels(axes)) > 1 and (axes is panels[-1] or _labels(axes) != _labels(panels[-1])):
+            elif len(labels) > 1 and (axes is panels[-1] or labels != legends[-1]):
                 axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5), frameon=False, fontsize=8)
         text = io.StringIO()
         figure.savefig(text, format="svg", metadata={"Date": None, "Creator": None})
     return text.getvalue().partition("<svg")[1] + text.getvalue().partition("<svg")[2]
-
-
-def _labels(axes: Axes) -> list[str]:
-    return axes.get_legend_handles_labels()[1]
 
 
 def _lines(axes: Axes, judged: DiagnosedRun, lines: Mapping[str, Line], *, label: str) -> bool:
