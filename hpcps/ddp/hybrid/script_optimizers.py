@@ -77,20 +77,19 @@ class ScriptOptimizers:
         AFTER_STEP.remove(self._on_step)
 
     def _on_begin(self, optimizer: Optimizer) -> None:
-        if threading.get_ident() != self._thread:
-            return
-        if optimizer not in self._is_own:
-            self._add(optimizer)
-        if self._is_own[optimizer]:
+        if self._is_watched(optimizer):
             self._before_step()
 
     def _on_step(self, optimizer: Optimizer) -> None:
+        if self._is_watched(optimizer):
+            self._after_step()
+
+    def _is_watched(self, optimizer: Optimizer) -> bool:
         if threading.get_ident() != self._thread:
-            return
+            return False
         if optimizer not in self._is_own:  # its first step has run the first forward pass, in a closure
             self._add(optimizer)
-        if self._is_own[optimizer]:
-            self._after_step()
+        return self._is_own[optimizer]
 
     def _add(self, optimizer: Optimizer) -> None:
         params = [param for group in optimizer.param_groups for param in group["params"]]
