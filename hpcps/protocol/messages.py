@@ -38,7 +38,7 @@ __all__ = [
 
 MAGIC = 0x48505331
 """First field of every frame; reads "1SPH" in memory."""
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 4
 HEADER_BYTES = 128
 FULL = -1
 """The ``base_version`` of a response that carries full values."""
@@ -46,7 +46,7 @@ FULL = -1
 CURRENT = -1
 """The ``base_version`` of a change whose base all groups have agreed on: it is not stale, whatever its version."""
 
-_LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq ?? d")
+_LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq ??")
 
 
 class Kind(enum.IntEnum):
@@ -111,7 +111,6 @@ class PushHeader:
         checksum: checksum of the payload; 0 if checksums are off.
         is_change: the payload is a change from local steps, and ``clock`` counts the pushes of this shard alone.
         assigns: some pieces of that change have `Mark.VALUES`; it is not compressed.
-        weight_scale: a window multiplies ``weight`` by it, because it may join steps of different batch sizes.
     """
 
     kind: Kind
@@ -134,7 +133,6 @@ class PushHeader:
     checksum: int = 0
     is_change: bool = False
     assigns: bool = False
-    weight_scale: float = 1.0
 
     def pack(self) -> bytes:
         """Serialize the header to ``HEADER_BYTES`` bytes."""
@@ -173,7 +171,6 @@ class PushHeader:
             min(counts) >= 0
             and self.group < self.num_groups
             and 0 <= self.weight < float("inf")
-            and 0 < self.weight_scale < float("inf")
             and 0 <= self.share_frac <= 1
             and 0 <= self.sample_cost < float("inf")
             and self.payload_bytes >= 0

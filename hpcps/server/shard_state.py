@@ -36,12 +36,19 @@ class Window:
     deadline_s: float | None = None
     idle_frac: float = 0.0
     """The part of ``share_frac`` from pushes without weight, as after a skipped batch."""
+    clocks: set[int] = field(default_factory=set)
+
+    def weight_of(self, header: PushHeader) -> float:
+        """Return a push's weight. Steps differ in samples and tokens, so their pushes count by their fractions."""
+        frac = self.share_frac - self.idle_frac
+        if len(self.clocks) > 1 and not header.assigns and min(self.weight, frac, header.weight, header.share_frac) > 0:
+            return header.share_frac * self.weight / frac
+        return header.weight
 
     @property
     def step_frac(self) -> float:
         """The fraction of a step that the window counts as. Only pushes of the same step stand in for an idle group."""
-        is_mixed = self.weight > 0 and len({clock for _, clock in self.groups.values()}) > 1
-        frac = self.share_frac - self.idle_frac if is_mixed else self.share_frac
+        frac = self.share_frac - self.idle_frac if self.weight > 0 and len(self.clocks) > 1 else self.share_frac
         return 1.0 if abs(frac - 1) < 1e-9 else frac
 
 
@@ -108,6 +115,7 @@ def restore_shard_state(shard: Shard, given: KeyState, *, now_s: float) -> Shard
             decayed=given.decayed,
             share_frac=given.share_frac,
             idle_frac=given.idle_frac,
+            clocks={clock for _, _, clock in given.window},
         ),
         missed=(now_s - given.missed_age_s, frozenset(given.missed)),
         offsets_s=deque(given.offsets_s, maxlen=_OFFSET_HISTORY),

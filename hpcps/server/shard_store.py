@@ -164,7 +164,7 @@ class ShardStore:
         state = self._states[action.key]
         frame = action.token
         header = frame.header
-        self.stats.count_applied(header, staleness=action.staleness, weight=action.weight / header.weight_scale)
+        self.stats.count_applied(header, staleness=action.staleness, weight=action.weight)
         self.meter.admitted(staleness=action.staleness, offset_s=action.offset_s, late=action.late)
         state.lookahead.note_push(action.staleness, num_groups=header.num_groups)
         if header.clock > state.options_clock:

@@ -342,7 +342,8 @@ class ServerProtocol:
         state.staleness.append(staleness)
         factor = decision.factor + state.credit(header.share_frac, lost_frac=1.0 - decision.factor)
         window.groups[header.group] = (header.sender, header.clock)
-        weight = header.weight * header.weight_scale
+        window.clocks.add(header.clock)
+        weight = window.weight_of(header)
         window.weight += weight
         window.decayed += weight * factor
         window.share_frac += header.share_frac

@@ -279,7 +279,6 @@ class WorkerClient(WorkerCollectives):
                 meta=self.frames.shapes[shard.key].pack_meta(contribution.options, presence),
                 weight=contribution.weight,
                 share_frac=contribution.share_frac,
-                weight_scale=contribution.weight_scale,
                 sample_cost=contribution.sample_cost,
                 is_sent=shard.key in sent,
                 after=after,

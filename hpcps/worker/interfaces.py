@@ -26,7 +26,6 @@ class Contribution:
         options: hyperparameters of all parameter groups, flattened.
         present: per tensor, whether any member of the group had a gradient.
         sample_cost: mean cost of a sample of the step, in units of a mean sample of the dataset; 1 if unknown.
-        weight_scale: turns ``weight`` into the weight in a window.
     """
 
     weight: float
@@ -34,7 +33,6 @@ class Contribution:
     options: tuple[float, ...]
     present: Sequence[bool]
     sample_cost: float = 1.0
-    weight_scale: float = 1.0
 
 
 class Stepper(Protocol):

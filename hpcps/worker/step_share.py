@@ -1,7 +1,6 @@
 """How much a group's gradient counts among those of all groups.
 
-Servers move a shard by the weighted mean of a window's pushes, times the sum of their fractions of the global batch. A
-window may join steps of different batch sizes, so each weight is made relative to its own step.
+Servers move a shard by the weighted mean of a window's pushes, times the sum of their fractions of the global batch.
 """
 
 from __future__ import annotations
@@ -19,19 +18,19 @@ class StepShare:
     Attributes:
         frac: the group's fraction of all global batches that the gradient has accumulated.
         reduced_frac: its fraction of those in the last reduction to which a member contributed.
-        weight_scale: turns the gradient's weight into its weight in a window.
-        size: the length of its step relative to other steps: 1 for a mean loss, the global samples for a sum.
+        weight: the gradient's weight among those of the same step.
+        num_samples: the samples of all groups in that step.
     """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.frac = 1.0
         self.reduced_frac = 1.0
-        self.weight_scale = 1.0
-        self.size = 1
+        self.weight = 0.0
+        self.num_samples = 1
         self._worker = worker
         self._batches = BatchShare()
         self._members: tuple[int, ...] = ()
-        self._is_sum = False
+        self._is_mean = False
 
     def note_reduction(self, summed: GroupSum) -> None:
         """Update the attributes."""
@@ -40,15 +39,15 @@ class StepShare:
             self._batches = self._batches.followed_by(added) if summed.adds_to_reduced else added
             self._members = self._worker.client.group.workers
             self.reduced_frac = added.frac
-        if not summed.step_weight:  # the other groups' mean can stand in for this group's, but their sum cannot
-            self.frac = 0.0 if summed.is_sum or self._is_sum else added.frac
+        self.weight = summed.step_weight
+        if not self.weight:  # the other groups' mean can stand in for this group's, but their sum cannot
+            self.frac = added.frac if self._is_mean else 0.0
             return
-        num_samples = max(1, self._batches.num_samples)
-        self._is_sum = summed.is_sum
+        self._is_mean = not summed.is_sum
         self.frac = self._batches.frac
-        self.size = num_samples if summed.is_sum else 1
-        # A sum has been divided by the fraction, so it must count by exactly that.
-        self.weight_scale = self.frac / summed.step_weight if summed.is_sum and self.frac else 1 / num_samples
+        self.num_samples = max(1, self._batches.num_samples)
+        if summed.is_sum and 0 < self.frac < 1:  # it is divided by the fraction, even if some members have skipped
+            self.weight = self.frac * self.num_samples
 
     def kept_weight(self, weight: float) -> float:
         """Return this group's part of the weight of an unapplied gradient, which another group may have reduced."""

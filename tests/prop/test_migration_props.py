@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from window_weights import total_weight
 
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.layout import Shard
@@ -37,7 +38,7 @@ class Account:
     version: list[int]
     added: dict[Name, float] = field(default_factory=dict)
     refused: list[tuple[PushHeader, str]] = field(default_factory=list)
-    open: dict[int, list[float]] = field(default_factory=dict)
+    open: dict[int, list[PushHeader]] = field(default_factory=dict)
     answered: set[tuple[int, int, int]] = field(default_factory=set)
     """Shard, group and clock of every push that was answered."""
 
@@ -50,12 +51,12 @@ class Account:
                 name = name_of(action.token)
                 assert name not in self.added, "a push was added twice"
                 self.added[name] = action.token.weight
-                self.open.setdefault(action.key, []).append(action.token.weight)
+                self.open.setdefault(action.key, []).append(action.token)
             elif isinstance(action, Close):
                 assert action.version == self.version[action.key] + 1, "a version was left out or given twice"
                 self.version[action.key] += 1
-                weights = self.open.pop(action.key)
-                assert (action.num_pushes, action.total_weight) == (len(weights), sum(weights))
+                headers = self.open.pop(action.key)
+                assert (action.num_pushes, action.total_weight) == (len(headers), total_weight(headers))
             elif isinstance(action, Response):
                 assert action.version == self.version[action.key]
                 if action.kind is Kind.GRADIENT:

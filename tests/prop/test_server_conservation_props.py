@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from window_weights import total_weight
 
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.layout import Shard
@@ -85,8 +86,7 @@ class Account:
         self.added: dict[tuple[int, int, int, int], float] = {}
         self.refused: list[tuple[PushHeader, str]] = []
         self.version = [-1] * keys
-        self.open = [0.0] * keys
-        self.num_open = [0] * keys
+        self.open = [[] for _ in range(keys)]
         self.answered: list[tuple[int, int, int]] = []
         """Shard, group and clock of each gradient that was answered."""
 
@@ -99,15 +99,14 @@ class Account:
                 name = (frame.generation, frame.key, frame.group, frame.clock)
                 assert name not in self.added, "a push was added twice"
                 self.added[name] = frame.weight
-                self.open[action.key] += frame.weight
-                self.num_open[action.key] += 1
+                self.open[action.key].append(frame)
             elif isinstance(action, Close):
                 assert action.version == self.version[action.key] + 1
                 self.version[action.key] += 1
-                assert action.num_pushes == self.num_open[action.key] >= 1
-                assert action.total_weight == self.open[action.key]
+                assert action.num_pushes == len(self.open[action.key]) >= 1
+                assert action.total_weight == total_weight(self.open[action.key])
                 assert action.step_frac > 0
-                self.open[action.key], self.num_open[action.key] = 0.0, 0
+                self.open[action.key].clear()
             elif isinstance(action, Response):
                 assert action.version == self.version[action.key]
                 if action.kind is Kind.GRADIENT:
@@ -188,7 +187,7 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
         assert not dropped
     assert not set(dropped) & set(account.added)
     assert {**account.added, **dropped} == sent
-    assert account.num_open == [0] * keys, "a window stayed open"
+    assert not any(account.open), "a window stayed open"
     assert protocol.next_deadline_s is None
     for key in range(keys):
         assert protocol.version(key) == account.version[key]

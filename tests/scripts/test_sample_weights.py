@@ -13,7 +13,7 @@ import pytest
 import torch
 from ranks import run_ranks
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
@@ -33,6 +33,14 @@ MODES = {
 }
 
 
+class Stream(IterableDataset):
+    def __init__(self, samples):
+        self.samples = samples
+
+    def __iter__(self):
+        return iter(self.samples)
+
+
 def train(job, *, num_samples, reduction, habit):
     """Return the weights of the samples, in the dense parameter and in the table."""
     model = nn.Module()
@@ -44,19 +52,22 @@ def train(job, *, num_samples, reduction, habit):
     batches = DataLoader(samples, BATCH)
     if job:
         optimizer = ht.DistributedOptimizer(optimizer, model, job)
-        batches = ht.DistributedLoader(samples, BATCH, job, shuffle=False)
+        batches = ht.DistributedLoader(Stream(samples) if habit == "stream" else samples, BATCH, job, shuffle=False)
     if habit == "own batches":
         own = [each[job.worker_index :: 4] if job else each for each in samples.split(BATCH)]
         batches = itertools.chain(batches, own)
     for index, ids in enumerate(batches):
-        if index % 3 == 1 and habit in ("all skip", "some skip"):
+        if index % 3 == 0 and habit in ("all skip", "some skip"):
             if habit == "all skip" or (job and job.worker_index > 1):
                 continue
             ids = ids[:8]
         accumulates = habit in ("no_sync", "accumulate") and index % 2 == 0
         with optimizer.no_sync() if job and accumulates and habit == "no_sync" else contextlib.nullcontext():
             scores = model.dense[ids] + model.table(ids)
-            nn.functional.nll_loss(scores, torch.zeros_like(ids), reduction=reduction).backward()
+            if job and habit == "tokens":
+                optimizer.set_batch_weight(len(ids) * 20 ** (index % 2))
+            loss = nn.functional.nll_loss(scores, torch.zeros_like(ids), reduction="sum")
+            (loss if reduction == "sum" else (-scores).mean()).backward()
         if not accumulates:
             optimizer.step()
             optimizer.zero_grad()
@@ -82,9 +93,15 @@ def test_a_skipped_batch_gives_its_weight_to_no_other(mode, habit, reduction):
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 @pytest.mark.parametrize("tail", [1, 7])
-def test_a_short_batch_counts_as_one_step(mode, reduction, tail):
-    got, expected = run(mode, num_samples=7 * BATCH + tail, reduction=reduction, habit="")
+@pytest.mark.parametrize("habit", ["", "stream"])
+def test_a_short_batch_counts_as_one_step(mode, reduction, tail, habit):
+    got, expected = run(mode, num_samples=7 * BATCH + tail, reduction=reduction, habit=habit)
     torch.testing.assert_close(got.sum(0), expected.sum(0))
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_step_with_many_tokens_takes_no_weight_from_other_steps(mode):
+    torch.testing.assert_close(*run(mode, num_samples=20 * BATCH, reduction="mean", habit="tokens"))
 
 
 @pytest.mark.parametrize("mode", MODES)

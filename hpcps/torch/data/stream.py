@@ -78,7 +78,8 @@ class Stream:
             through: read at least this many samples in total, to find out whether they exist.
         """
         own = []
-        end = max(through, assignment.group_start + assignment.group_count)
+        batch_end = assignment.batch_start + assignment.batch_count  # a short batch changes every group's fraction
+        end = max(through, assignment.group_start + assignment.group_count, batch_end)
         with self._rng:
             while self._position < end and not self._ended:
                 try:
@@ -92,8 +93,10 @@ class Stream:
                 self._position += 1
         if self._ended:
             group_count = min(assignment.group_count, max(0, self._position - assignment.group_start))
-            share_frac = assignment.batch_frac if group_count else 0.0
-            assignment = dataclasses.replace(assignment, count=len(own), group_count=group_count, batch_frac=share_frac)
+            size = max(1, self._position - assignment.batch_start)
+            assignment = dataclasses.replace(
+                assignment, count=len(own), group_count=group_count, batch_count=size, batch_frac=group_count / size
+            )
         return assignment, own
 
     def ends_before(self, position: int) -> bool:

@@ -283,7 +283,7 @@ class GroupGradients:
     def add_external(self, add: Callable[[float], None]) -> None:
         """Report a feature's gradient from an autograd hook. ``add`` gets its scale factor, unless that is 0."""
         with self._lock:
-            self._check_zeroed()
+            self._before_adding(None)
             self._enter_backward()
             if (scale := self.state.gradient.scale) and self._worker.batch_frac:
                 add(scale / (self._precision.scale if self._by_job else 1.0))
@@ -341,8 +341,6 @@ class GroupGradients:
         if state.custom_weight is None and not state.sums_loss:
             self._worker.metrics.loader_use.check_samples_known()
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
-        if not state.syncs and len(self._worker.client.grouping.groups) > 1:
-            state.end_plain()  # the next batch may have another factor, which is 0 without samples
 
     def _add_to_unapplied(self, kept: Collection[int]) -> None:
         """Begin a gradient after a reduced or restored one that no step has applied."""
@@ -362,6 +360,9 @@ class GroupGradients:
     def _before_adding(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Run before autograd adds to ``p.grad``. The fillers of a group without samples must not change a kept one."""
         self._check_zeroed()
+        if self.state.phase is Phase.LOCAL and self.state.gradient.is_plain and self.losses.scale != 1:
+            with self._lock:
+                self.collector.take_plain()  # the new factor must not apply to the earlier batches
         if gradient is None or self._worker.batch_frac or self._worker.batch.is_stale:
             return None
         may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight

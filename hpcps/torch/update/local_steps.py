@@ -105,9 +105,9 @@ class LocalUpdate(WorkerUpdate):
         self._batch_frac += (self._worker.batch_frac - self._batch_frac) / _FRAC_STEPS
         return waited_s + self.merger.after_step(
             optimizer_index,
-            weight=summed.step_weight * gradients.share.weight_scale,
+            weight=gradients.share.weight / gradients.share.num_samples,
             batch_frac=gradients.share.frac,
-            size=gradients.share.size,
+            size=gradients.share.num_samples if summed.is_sum else 1,
             num_arrived=int(summed.facts["num_arrived"][:, optimizer_index].min()),
             num_missed=int(summed.facts["num_skipped"].max()),
         )

@@ -130,9 +130,8 @@ class ServerUpdate:
         reducer.decisions.end(commits=True)
         self._send_to_idle()
         contribution = Contribution(
-            weight=summed.step_weight,
+            weight=gradients.share.weight,
             share_frac=gradients.share.frac,
-            weight_scale=gradients.share.weight_scale,
             options=self._group_options(optimizer_index),
             present=present,
             sample_cost=self._worker.metrics.sample_cost,

@@ -185,12 +185,13 @@ def late_push(staleness: StalenessConfig, *, adaptive: bool) -> list[tuple[objec
 
 
 # staleness, adaptive; weights of b1 and a2, then total weight and learning rate scale of the window
+# Each push is half of its own global batch, so before decay they weigh the same.
 LATE = [
-    (NO_DECAY, False, 4.0, 2.0, 6.0, 1.0),
-    (HALF, False, 2.0, 2.125, 6.0, 1.0),
-    (NO_DECAY, True, 4.0, 2.0, 6.0, 1.0),
-    (HALF, True, 2.0, 2.125, 2.0 + 2.125, (2.0 + 2.125) / 6.0),
-    (StalenessConfig(decay="inverse", cap=1, over_cap="drop"), False, 2.0, 2.125, 6.0, 1.0),
+    (NO_DECAY, False, 4.0, 4.0, 8.0, 1.0),
+    (HALF, False, 2.0, 4.25, 8.0, 1.0),
+    (NO_DECAY, True, 4.0, 4.0, 8.0, 1.0),
+    (HALF, True, 2.0, 4.25, 2.0 + 4.25, (2.0 + 4.25) / 8.0),
+    (StalenessConfig(decay="inverse", cap=1, over_cap="drop"), False, 2.0, 4.25, 8.0, 1.0),
 ]
 
 
@@ -445,14 +446,10 @@ def test_changes_of_one_turn_count_by_their_weights():
 def test_pushes_of_different_steps_count_by_their_fractions_of_the_batch(order, migrates, make, is_skipped):
     """The first global batch has 40 samples, and the second has 4."""
     headers = {
-        "short": make(0, 2, groups=3, weight=2, batch_frac=0.5),
+        "short": make(0, 2, groups=3, weight=0 if is_skipped else 2, batch_frac=0.5),
         "late": make(1, 1, groups=3, weight=12, batch_frac=0.3),
         "later": make(2, 1, groups=3, weight=8, batch_frac=0.2),
     }
-    if is_skipped:
-        headers["short"] = dataclasses.replace(headers["short"], weight=0)
-    scales = {1: 1 / 40, 2: 1 / 4}
-    headers = {name: dataclasses.replace(each, weight_scale=scales[each.clock]) for name, each in headers.items()}
     window = dataclasses.replace(WINDOW, quorum_frac=0.3)
     protocol = server(window)
     protocol.on_push(make(0, 1, groups=3, weight=20), "first", now_s=0.0)
