@@ -31,6 +31,12 @@ MODES = {
     "hybrid": {"sync_mode": "hybrid", "sync_group_size": 2, "local_steps": "off"},
     "async": {"sync_mode": "async", "local_steps": "off"},
 }
+CLEAR = {
+    "to None": lambda model: model.zero_grad(),
+    "in place": lambda model: model.zero_grad(set_to_none=False),
+    "one layer": lambda model: model.dense.zero_grad(),
+    "another model": lambda model: nn.Identity().zero_grad(),
+}
 
 
 class Stream(IterableDataset):
@@ -41,12 +47,12 @@ class Stream(IterableDataset):
         return iter(self.samples)
 
 
-def train(job, *, num_samples, reduction, habit):
+def train(job, *, num_samples, reduction, habit, clear=None):
     """Return the weights of the samples, in the dense parameter and in the table."""
     model = nn.Module()
     kind = ht.ServerEmbedding if job else nn.Embedding
     model.table = kind.from_pretrained(torch.zeros(num_samples, 1), freeze=False, sparse=True)
-    model.dense = nn.Parameter(torch.zeros(num_samples, 1))
+    model.dense = nn.Embedding.from_pretrained(torch.zeros(num_samples, 1), freeze=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     samples = torch.arange(num_samples)
     batches = DataLoader(samples, BATCH)
@@ -63,7 +69,7 @@ def train(job, *, num_samples, reduction, habit):
             ids = ids[:8]
         accumulates = habit in ("no_sync", "accumulate") and index % 2 == 0
         with optimizer.no_sync() if job and accumulates and habit == "no_sync" else contextlib.nullcontext():
-            scores = model.dense[ids] + model.table(ids)
+            scores = model.dense(ids) + model.table(ids)
             if job and habit == "tokens":
                 optimizer.set_batch_weight(len(ids) * 20 ** (index % 2))
             loss = nn.functional.nll_loss(scores, torch.zeros_like(ids), reduction="sum")
@@ -71,6 +77,8 @@ def train(job, *, num_samples, reduction, habit):
         if not accumulates:
             optimizer.step()
             optimizer.zero_grad()
+        elif clear:
+            clear(model)
     if job:
         job.finish()
     return torch.cat(list(model.state_dict().values()), dim=1)
@@ -79,7 +87,7 @@ def train(job, *, num_samples, reduction, habit):
 def run(mode, **options):
     """Return the result of a job, and that of one process."""
     worker = partial(train, **options)
-    config = resolve([nested_layer("test", SETTINGS | MODES[mode])]).config
+    config = resolve([nested_layer("test", SETTINGS | MODES.get(mode, {"sync_mode": mode}))]).config
     return run_ranks(worker, num_workers=4, config=config).results[0], worker(None)
 
 
@@ -118,3 +126,12 @@ def test_a_group_without_samples_in_the_last_batch_keeps_its_accumulated_gradien
     # A push has one weight, and the last sample changes a group's fraction of its step by at most (5/13) / (4/12).
     torch.testing.assert_close(got[:-1], expected[:-1], rtol=0.16, atol=0)
     assert (got[-1] > 0.38).all(), "the last sample counts by at least its group's fraction of the step"
+
+
+@pytest.mark.full(ci=6)
+@pytest.mark.parametrize("mode", [*MODES, "sync"])
+@pytest.mark.parametrize("reduction", ["mean", "sum"])
+@pytest.mark.parametrize("clear", CLEAR)
+def test_zero_grad_of_a_module_discards_its_gradient_from_no_sync(mode, reduction, clear):
+    options = {"reduction": reduction, "habit": "no_sync", "clear": CLEAR[clear]}
+    torch.testing.assert_close(*run(mode, num_samples=6 * BATCH, **options))

@@ -22,7 +22,7 @@ from hpcps.torch.gradient.exposed import SavedGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.patches import watch_clipping
+from hpcps.torch.intercept.patches import watch_clipping, watch_zero_grad
 from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
@@ -107,6 +107,19 @@ class Steps:
         if gradients.state.phase is Phase.APPLIED:
             gradients.release_cleared()
         self.find_parameters()
+
+    def zero_module_grad(self, module: torch.nn.Module) -> None:
+        """Clear a module's gradients from ``no_sync``, which are in the reducer's buffer and not in ``p.grad``."""
+        state = self.gradients.state
+        if state.phase is not Phase.LOCAL or self.worker.batch.micro is not None:
+            return
+        cleared = set(map(id, module.parameters()))
+        for index, param in enumerate(self.gradients.reducer.params):
+            if id(param) in cleared and param.grad is None:
+                state.set_present(index, False)
+        for model in self.models:
+            if cleared.issuperset(map(id, model.all_params)):
+                self.zero_grad(model)
 
     def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
         """Clip the norm of a model's reduced gradient, and return the norm before clipping."""
@@ -314,6 +327,7 @@ class Steps:
         self.is_closed = True
         self.site.close()
         watch_clipping(None)
+        watch_zero_grad(None)
         self.gradients.detach()
         for hook in self.hooks:
             hook.close()
