@@ -189,7 +189,8 @@ print("same")
 POOL_PROGRAM = """
 import sys
 sys.path.insert(0, sys.argv[1])
-import os, threading, numpy as np
+import os, numpy as np
+from concurrent.futures import ThreadPoolExecutor
 from codec_cases import encode, values
 from hpcps import kernels
 kernels.set_num_threads(2)
@@ -202,10 +203,11 @@ def work(text, payload):
         if encode(kernels, text, x)[0].tobytes() != payload:
             wrong.append(text)
 def work_in_threads():
-    threads = [threading.Thread(target=work, args=each) for each in zip(texts, want)]
-    for thread in threads: thread.start()
-    for thread in threads: thread.join()
-work_in_threads()
+    callers = ThreadPoolExecutor(len(texts))
+    list(callers.map(work, texts, want))
+    return callers
+# A thread that exits during the fork may hold a lock of the address sanitizer's allocator, which would block the child.
+kept_alive = work_in_threads()
 child = os.fork()
 work_in_threads()
 if child == 0:
