@@ -34,14 +34,16 @@ def count_gpus(
     return int(found[1]) if found else 0
 
 
-def count_remote_gpus(commands: Mapping[str, Sequence[str]]) -> list[int]:
+def count_remote_gpus(
+    commands: Mapping[str, Sequence[str]], run: Callable[[Sequence[str]], str] = output_of
+) -> list[int]:
     """The GPUs of some hosts, given the command that runs `ASK_HOST` on each.
 
     Raises:
         LaunchError: a host gives no count.
     """
     with ThreadPoolExecutor(_MAX_PARALLEL) as pool:
-        texts = list(pool.map(output_of, commands.values()))
+        texts = list(pool.map(run, commands.values()))
     counts = []
     for host, text in zip(commands, texts, strict=True):
         found = re.search(r"^GPUs: (\d+)$", text, re.MULTILINE)
