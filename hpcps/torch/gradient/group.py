@@ -368,7 +368,6 @@ class GroupGradients:
         may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight
         return gradient.clone().zero_() if may_keep else None  # the clone stays in the graph of ``create_graph``
 
-    @uncompiled
     def _check_zeroed(self) -> None:
         """Look whether the script has zeroed an unapplied gradient."""
         if self.state.phase is Phase.REDUCED or self.state.is_restored:
