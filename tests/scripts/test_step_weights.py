@@ -62,7 +62,7 @@ def applied_batches(request, monkeypatch):
     merged = []
 
     def spy(update, gradients, index, **others):
-        merged.append(gradients.state.last.step_weight)
+        merged.append(gradients.share.weight)
         return apply(update, gradients, index, **others)
 
     monkeypatch.setattr(LocalUpdate, "apply", spy)
