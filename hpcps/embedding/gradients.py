@@ -88,6 +88,15 @@ class RowGradients(GradientHooks):
                 mark_gradient(table.module.weight)
                 self._marked.add(number)
 
+    expose_local = after_reduce
+
+    def keeps_local(self) -> bool:
+        self._drop_cleared(self._numbers)
+        return bool(self._marked)
+
+    def withdraw_local(self) -> None:
+        self._unmark(self._numbers)
+
     def has_unapplied(self) -> bool:
         self._drop_cleared(self._numbers)
         return bool(self._rows or self._carried)
@@ -143,6 +152,9 @@ class RowGradients(GradientHooks):
     def _drop(self, tables: Collection[int]) -> None:
         self._rows = [each for each in self._rows if each.table not in tables]
         self._carried = [each for each in self._carried if each.table not in tables]
+        self._unmark(tables)
+
+    def _unmark(self, tables: Collection[int]) -> None:
         for number in self._marked.intersection(tables):
             self._tables[number].module.weight.grad = None
         self._marked.difference_update(tables)

@@ -271,6 +271,12 @@ class StepState:
         """True if no gradient is waiting for a step."""
         return self.phase is Phase.APPLIED or not (self.gradient.computed or self.accumulating)
 
+    @property
+    def local_factor(self) -> float:
+        """This worker's weighted gradient, divided by this, is its estimate of the group's."""
+        gradient = self.gradient
+        return gradient.weight if gradient.is_custom else gradient.weight / (gradient.group_weight or 1.0)
+
     def can_apply(self, optimizer_index: int) -> bool:
         """Return True if other optimizers have applied the gradient and this one has not."""
         return (

@@ -434,3 +434,19 @@ def test_local_steps(name: str, group_size: int) -> None:
     config = RunConfig(sync_mode="hybrid", sync_group_size=group_size, local_steps="3", merge=merge, comm=SMALL.comm)
     expected, got = both(config, CHANGES[name], num_workers=2 * group_size)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
+
+
+@pytest.mark.slow
+@pytest.mark.full(ci=2)
+@pytest.mark.parametrize("name", ["nothing", "clips", "scales p.grad.data", "replaces p.grad"])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.usefixtures("both_places")
+def test_changes_of_an_unreduced_gradient_give_the_cpu_result(name: str, dtype: torch.dtype) -> None:
+    def accumulate(optimizer: ht.DistributedOptimizer, model: nn.Module) -> None:
+        for _ in range(2):
+            with optimizer.no_sync():
+                model(POINTS[:6].to(model[0].weight)).mean().backward()
+            CHANGES[name](optimizer, model)
+
+    expected, got = both(SMALL, accumulate, dtype=dtype)
+    torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)

@@ -35,6 +35,7 @@ CLEAR = {
     "to None": lambda model: model.zero_grad(),
     "in place": lambda model: model.zero_grad(set_to_none=False),
     "one layer": lambda model: model.dense.zero_grad(),
+    "one table": lambda model: model.table.zero_grad(),
     "another model": lambda model: nn.Identity().zero_grad(),
 }
 

@@ -16,7 +16,7 @@ import torch
 
 from hpcps.torch.gradient.sharded import ShardedGradient
 
-__all__ = ["Exposed", "InflightGradient", "SavedGradient"]
+__all__ = ["Exposed", "GradientProxy", "InflightGradient", "SavedGradient"]
 
 
 class Exposed:
@@ -92,25 +92,18 @@ class SavedGradient:
             restore()
 
 
-class InflightGradient(torch.Tensor):
-    """A tensor subclass that forwards every operation to the real gradient.
-
-    Args:
-        held: the real gradient.
-        wait: blocks until its memory may be written.
-    """
-
-    held: torch.Tensor
-    wait: Callable[[], None]
+class GradientProxy(torch.Tensor):
+    """A tensor subclass with the layout of ``like`` that forwards every operation to the real gradient."""
 
     @staticmethod
-    def __new__(cls, held: torch.Tensor, wait: Callable[[], None]) -> InflightGradient:
-        made: InflightGradient = torch.Tensor._make_wrapper_subclass(
-            cls, held.shape, strides=held.stride(), dtype=held.dtype, device=held.device
+    def __new__(cls, like: torch.Tensor, *_: object) -> Any:
+        return torch.Tensor._make_wrapper_subclass(
+            cls, like.shape, strides=like.stride(), dtype=like.dtype, device=like.device
         )
-        made.held = held
-        made.wait = wait
-        return made
+
+    def resolve(self) -> torch.Tensor:
+        """Return the real gradient, which a subclass keeps in its attribute ``held``."""
+        raise NotImplementedError
 
     @classmethod
     def __torch_function__(
@@ -128,11 +121,22 @@ class InflightGradient(torch.Tensor):
         return args[0] if args and result is getattr(args[0], "held", None) else result
 
 
+class InflightGradient(GradientProxy):
+    """Stands for the gradient ``held`` during its push. ``wait`` blocks until its memory may be written."""
+
+    def __init__(self, held: torch.Tensor, wait: Callable[[], None]) -> None:
+        self.held = held
+        self.wait = wait
+
+    def resolve(self) -> torch.Tensor:
+        self.wait()
+        return self.held
+
+
 def _held(value: Any) -> Any:
-    """Replace the proxies in some arguments by their gradients, waiting for the pushes."""
-    if isinstance(value, InflightGradient):
-        value.wait()
-        return value.held
+    """Replace the proxies in some arguments by their gradients."""
+    if isinstance(value, GradientProxy):
+        return value.resolve()
     if isinstance(value, dict):
         return {name: _held(each) for name, each in value.items()}
     return type(value)(map(_held, value)) if type(value) in (tuple, list) else value

@@ -14,17 +14,17 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
-from typing import Any, Protocol
+from typing import Protocol
 
 import torch
-from torch.utils.hooks import unserializable_hook
 
 from hpcps.errors import DataError
 from hpcps.torch.device.precision import Precision
 from hpcps.torch.gradient.collector import Collector
 from hpcps.torch.gradient.exposed import Exposed, InflightGradient, SavedGradient
 from hpcps.torch.gradient.hooks import GradientHooks
+from hpcps.torch.gradient.local import LocalGradients
+from hpcps.torch.gradient.parameter_hooks import ParameterHooks, scaled_gradients
 from hpcps.torch.gradient.sparse import SparseGradients
 from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
 from hpcps.torch.loss.weights import LossWeights
@@ -84,10 +84,11 @@ class GroupGradients:
     ) -> None:
         self.reducer = reducer
         self.state = StepState(worker.rank, sums_loss=sums_loss)
-        self.losses = LossWeights(worker, self.state, lambda: self.reducer)
         self.hooks: list[GradientHooks] = []
         self.sparse = SparseGradients(worker.client)
         self.collector = Collector(reducer, self.state, self.sparse, sharded)
+        self.local = LocalGradients(self.collector, self.hooks, self.start_step)
+        self.losses = LossWeights(worker, self.state, lambda: self.reducer, self.local.take_changes)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False
@@ -104,15 +105,14 @@ class GroupGradients:
         """The running backward pass was started by ``job.backward``."""
         self._syncs = True
         """It ends with a reduction."""
-        self._handles: list[Any] = []
-        self._check_handles: list[Any] = []
-        self._frozen_handles: dict[int, Any] = {}
+        self._parameter_hooks = ParameterHooks()
         self._hook_new()
         self.start_step()
 
     @property
     def is_between_steps(self) -> bool:
         """True if no gradient is waiting for a step."""
+        self.local.take_changes()
         if self.state.phase is not Phase.RESTORED:
             return self.state.is_between_steps
         self._check_zeroed()
@@ -132,18 +132,14 @@ class GroupGradients:
 
     def hook_frozen(self, frozen: Sequence[torch.nn.Parameter]) -> None:
         """Hook frozen parameters, to detect a backward pass that reaches only parameters that were unfrozen since."""
-        for param in frozen:
-            if id(param) not in self._frozen_handles and (param.is_floating_point() or param.is_complex()):
-                param.requires_grad_(True)  # torch accepts a hook only now, but keeps it afterward
-                self._frozen_handles[id(param)] = param.register_post_accumulate_grad_hook(self._on_unfrozen)  # type: ignore[no-untyped-call]
-                param.requires_grad_(False)
+        self._parameter_hooks.add_frozen(frozen, self._on_unfrozen)
 
     def detach(self) -> None:
         """Remove all hooks from the parameters, so that another optimizer can train them."""
+        self.local.withdraw()
         self.reducer.close()
         self.losses.close()
-        for hook in (*self._handles, *self._check_handles, *self._frozen_handles.values()):
-            hook.remove()
+        self._parameter_hooks.remove()
         for param in self.reducer.params:
             if isinstance(param.grad, InflightGradient):
                 param.grad = param.grad.held
@@ -152,6 +148,7 @@ class GroupGradients:
 
     def start_step(self, *, kept: bool = False, carries: bool = False, is_lost: bool = False) -> None:
         """Begin a new gradient, and discard an unapplied one unless it is ``kept``; see `GradientHooks.start_step`."""
+        self.local.withdraw()
         is_dropped = self.state.phase is Phase.REDUCED
         if is_dropped:
             self._worker.client.drop_step(self.state.num_reduced, adds=kept)
@@ -201,6 +198,13 @@ class GroupGradients:
         if not (self.state.is_reduced or self.state.is_restored or any(self.state.gradient.present)):
             self.start_step()
 
+    def expose_local(self) -> None:
+        """Let the script see the gradient of a batch that it has computed in ``no_sync``."""
+        if self._may_split:
+            self.collector.take_plain()  # the factor of a later batch must not apply to this one
+        self._parameter_hooks.add_before(self.reducer.params, self._before_adding)
+        self.local.expose()
+
     def release_cleared(self) -> None:
         """Release the references to gradients that the script has cleared."""
         self._exposed.tensors = self._exposed.find_uncleared(self.reducer.params)
@@ -249,6 +253,8 @@ class GroupGradients:
 
     def finish_backward(self) -> None:
         """Make sure that the gradient is reduced, even if this worker computed none."""
+        self.local.take_changes()
+        self.local.withdraw()
         if self.state.is_restored:
             self._check_zeroed()
             self._add_to_unapplied(self._find_kept())
@@ -266,19 +272,12 @@ class GroupGradients:
     def scaled(self) -> Iterator[None]:
         """Unscale the gradients of a backward pass in this context before autograd accumulates them."""
         self._trainer.find_parameters()
-        factor = 1 / self._precision.scale
-        hooks = [
-            param.register_hook(lambda gradient: gradient * factor)  # type: ignore[no-untyped-call]
-            for param in self.reducer.params
-            if factor != 1 and param.requires_grad
-        ]
         self._by_job = True
         try:
-            yield
+            with scaled_gradients(self.reducer.params, 1 / self._precision.scale):
+                yield
         finally:
             self._by_job = False
-            for hook in hooks:
-                hook.remove()
 
     def add_external(self, add: Callable[[float], None]) -> None:
         """Report a feature's gradient from an autograd hook. ``add`` gets its scale factor, unless that is 0."""
@@ -293,15 +292,11 @@ class GroupGradients:
         return self.losses.scale, self._precision.scale if self._by_job else 1.0
 
     def _hook_new(self) -> None:
-        first = len(self._handles)
         params = self.reducer.params
-        self.state.add_parameters(len(params) - first)
-        for index, param in enumerate(params[first:], first):
-            hook = partial(self._on_gradient, index)
-            self._handles.append(param.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
-            if self._may_split:
-                check = unserializable_hook(partial(self._before_adding))  # type: ignore[no-untyped-call]
-                self._check_handles.append(param.register_hook(check))  # type: ignore[no-untyped-call]
+        self.state.add_parameters(len(params) - len(self.state.gradient.present))
+        self._parameter_hooks.add_after(params, self._on_gradient)
+        if self._may_split:
+            self._parameter_hooks.add_before(params, self._before_adding)
 
     def _begin(self) -> None:
         """Prepare for the first gradient of a batch: free the buffers and fix its weight."""
@@ -360,13 +355,18 @@ class GroupGradients:
     def _before_adding(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Run before autograd adds to ``p.grad``. The fillers of a group without samples must not change a kept one."""
         self._check_zeroed()
-        if self.state.phase is Phase.LOCAL and self.state.gradient.is_plain and self.losses.scale != 1:
-            with self._lock:
-                self.collector.take_plain()  # the new factor must not apply to the earlier batches
+        self._withdraw_local()
         if gradient is None or self._worker.batch_frac or self._worker.batch.is_stale:
             return None
         may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight
         return gradient.clone().zero_() if may_keep else None  # the clone stays in the graph of ``create_graph``
+
+    def _withdraw_local(self) -> None:
+        with self._lock:
+            if self.local.is_exposed:
+                self.local.take_changes()
+                self.local.withdraw()
+                at_end_of_backward(self.local.expose)  # for torch.autograd.grad, which begins no gradient
 
     def _check_zeroed(self) -> None:
         """Look whether the script has zeroed an unapplied gradient."""
@@ -387,6 +387,7 @@ class GroupGradients:
                 f"cannot take a gradient at rank {self._worker.rank}: the script computes in job.autocast(), where some"
                 " devices need a scaled loss; write job.backward(loss) for loss.backward()"
             )
+        self._withdraw_local()
         self._begin()
         self.state.enter_backward()
         at_end_of_backward(self._end_backward)
@@ -435,6 +436,8 @@ class GroupGradients:
         self._worker.metrics.end_compute()
         if self._syncs:
             self._reduce()
+        else:
+            self.expose_local()
         self._worker.metrics.resume()
 
     # --- group -----------------------------------------------------------------------------------------

@@ -57,6 +57,16 @@ class GradientHooks:
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
         """Clear the gradients of one of several optimizers, whose parameters have these indices."""
 
+    def expose_local(self) -> None:
+        """Let the script clear the feature's part of an unreduced gradient, until `withdraw_local`."""
+
+    def keeps_local(self) -> bool:
+        """Drop what the script has cleared of that part, and return whether it has left any."""
+        return False
+
+    def withdraw_local(self) -> None:
+        """Undo `expose_local`."""
+
     def is_finite(self) -> bool:
         """Return whether the gradients of a scaled loss are finite."""
         return True

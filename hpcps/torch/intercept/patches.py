@@ -32,7 +32,6 @@ __all__ = [
     "watch_fetches",
     "watch_gathers",
     "watch_streams",
-    "watch_zero_grad",
 ]
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], None]
@@ -52,7 +51,6 @@ class _Watchers(threading.local):
     current: BackwardWatcher | None = None
     on_return: Callable[[], None] | None = None
     clipping: ClipWatcher | None = None
-    on_zero_grad: Callable[[torch.nn.Module], None] | None = None
     on_export: Callable[[torch.Tensor], None] | None = None
     on_array: Callable[[torch.Tensor], None] | None = None
     is_fetching = False
@@ -110,21 +108,6 @@ def watch_clipping(watcher: ClipWatcher | None) -> None:
         return original(lists, *args, **kwargs)
 
     patch(module, "_group_tensors_by_device_and_dtype", lambda _: group)
-
-
-def watch_zero_grad(watcher: Callable[[torch.nn.Module], None] | None) -> None:
-    """Call ``watcher(module)`` after each ``Module.zero_grad`` in this thread; None ends that."""
-    _watchers.on_zero_grad = None if watcher is None else uncompiled(watcher)
-    original = torch.nn.Module.zero_grad
-
-    @functools.wraps(original)
-    def zero_grad(module: torch.nn.Module, set_to_none: bool = True) -> None:
-        original(module, set_to_none)
-        if not torch.compiler.is_compiling() and _watchers.on_zero_grad is not None:
-            _watchers.on_zero_grad(module)
-
-    if watcher is not None and not is_patched(torch.nn.Module, "zero_grad"):
-        patch(torch.nn.Module, "zero_grad", lambda _: zero_grad)
 
 
 @functools.cache

@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.torch.device.devices import record_event
 from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.gradient.local import LocalGradient
 from hpcps.torch.intercept.patches import watch_backward
 from hpcps.torch.loss.audit import LossAudit
 from hpcps.torch.loss.counts import Count, classify, is_clamped
@@ -71,9 +72,17 @@ class LossWeights:
         worker: this worker.
         state: the state of its step.
         reducer: returns the current reducer.
+        refresh: updates ``state`` if the script has cleared its gradients.
     """
 
-    def __init__(self, worker: WorkerContext, state: StepState, reducer: Callable[[], Reducer]) -> None:
+    def __init__(
+        self,
+        worker: WorkerContext,
+        state: StepState,
+        reducer: Callable[[], Reducer],
+        refresh: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._refresh = refresh
         self._worker = worker
         self._state = state
         self._reducer = reducer
@@ -179,6 +188,7 @@ class LossWeights:
     def inspect(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Find the weight of a backward pass that is about to start. It may never reach a trained parameter."""
         self._audit.pause()
+        self._refresh()
         while self._handles:
             self._handles.pop().remove()
         batch = self.local_batch()
@@ -277,7 +287,8 @@ class LossWeights:
         """Weight a sum. Penalties and a gradient in ``p.grad`` are equal on all members, and must count only once."""
         factor = batch.sum_scale * batch.group_samples / batch.samples
         is_sum = earlier is None or earlier.is_sum
-        is_rescaled = not is_sum or any(param.grad is not None for param in self._reducer().params)
+        held = (param.grad for param in self._reducer().params if param.numel())
+        is_rescaled = not is_sum or not all(isinstance(each, LocalGradient | None) for each in held)
         scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
         if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer().params):
             factor = 1.0  # the script trains something of its own, such as a probe

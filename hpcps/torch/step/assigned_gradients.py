@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from itertools import compress, count
 
 import torch
 
@@ -54,10 +55,12 @@ class AssignedGradients:
             gradients.begin_assigned()
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
-        """Return the tensors that torch is about to clip, with the group's gradient in place of each assigned one."""
+        """Return the tensors that torch is about to clip, with the group's gradient in place of each local one."""
         gradients = self._gradients
         state = self._gradients.state
-        if not state.syncs or (state.phase is Phase.REDUCED and self._is_complete()) or state.phase is Phase.BACKWARD:
+        gradients.local.take_changes()
+        is_settled = not state.syncs or (state.phase is Phase.REDUCED and self._is_complete())
+        if (is_settled and not gradients.local.is_exposed) or state.phase is Phase.BACKWARD:
             return tensors
         params = gradients.reducer.params
         owners = {id(param.grad): index for index, param in enumerate(params) if param.grad is not None}
@@ -68,9 +71,15 @@ class AssignedGradients:
         for model in self._models if new else ():
             if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
                 self.take(model)
-        if not (gradients.is_assigned and state.phase is Phase.LOCAL):
+        is_accumulated = bool(new) and gradients.local.is_exposed
+        if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
             return tensors
         gradients.finish_backward()
+        if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
+            raise DataError(
+                "cannot clip a gradient from no_sync with torch's functions: another worker has gradients for further"
+                " parameters; call optimizer.clip_grad_norm_"
+            )
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
 

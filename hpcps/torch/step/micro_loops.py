@@ -50,6 +50,8 @@ class MicroLoops:
         if gradients.state.phase is Phase.LOCAL and micro and micro.loop == self._num_loops and not micro.is_last:
             metrics.end_compute()
             self.join_reduction()
+            if gradients.state.phase is Phase.LOCAL:
+                gradients.expose_local()
             metrics.resume()
 
     def join_reduction(self) -> None:

@@ -22,7 +22,7 @@ from hpcps.torch.gradient.exposed import SavedGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.patches import watch_clipping, watch_zero_grad
+from hpcps.torch.intercept.patches import watch_clipping
 from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
@@ -100,6 +100,7 @@ class Steps:
         """Reset the step's state after the script cleared a model's gradients."""
         gradients = self.gradients
         self.micro_loops.zero_grad(model)
+        gradients.local.take_changes()
         if len(self.models) == 1:
             self._drop_gradients()
         elif not gradients.abort_failed_backward():
@@ -107,19 +108,6 @@ class Steps:
         if gradients.state.phase is Phase.APPLIED:
             gradients.release_cleared()
         self.find_parameters()
-
-    def zero_module_grad(self, module: torch.nn.Module) -> None:
-        """Clear a module's gradients from ``no_sync``, which are in the reducer's buffer and not in ``p.grad``."""
-        state = self.gradients.state
-        if state.phase is not Phase.LOCAL or self.worker.batch.micro is not None:
-            return
-        cleared = set(map(id, module.parameters()))
-        for index, param in enumerate(self.gradients.reducer.params):
-            if id(param) in cleared and param.grad is None:
-                state.set_present(index, False)
-        for model in self.models:
-            if cleared.issuperset(map(id, model.all_params)):
-                self.zero_grad(model)
 
     def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
         """Clip the norm of a model's reduced gradient, and return the norm before clipping."""
@@ -239,6 +227,7 @@ class Steps:
     def end_batch(self, gradients_before: int) -> None:
         """End a batch. If `num_gradients` has not grown since it began, join the group's step with weight 0."""
         self.gradients.abort_failed_backward()
+        self.gradients.local.take_changes()
         if self.num_gradients <= gradients_before or self.gradients.state.owes_reduction:
             for hook in self.hooks:
                 hook.skip_batch()
@@ -248,6 +237,7 @@ class Steps:
     def leave_loop(self) -> None:
         """End the step of a loop that the script has left, unless its gradient is still being accumulated."""
         self.site.leave_loop()
+        self.gradients.local.take_changes()
         state = self.gradients.state
         if state.may_abandon:
             self.gradients.abandon_step()
@@ -272,6 +262,7 @@ class Steps:
             DataError: the membership changes during gradient accumulation.
         """
         gradients = self.gradients
+        gradients.local.take_changes()
         if gradients.state.accumulating and not stays:
             raise DataError(
                 f"cannot change groups at rank {self._rank}: gradient accumulation is in progress; accumulate the same"
@@ -327,7 +318,6 @@ class Steps:
         self.is_closed = True
         self.site.close()
         watch_clipping(None)
-        watch_zero_grad(None)
         self.gradients.detach()
         for hook in self.hooks:
             hook.close()
@@ -337,6 +327,7 @@ class Steps:
     def _take_gradient(self, model: TrainedModel) -> bool:
         """Take any assigned gradients; return True if another optimizer has stepped with the model's gradient."""
         if not self.gradients.abort_failed_backward():
+            self.gradients.local.take_changes()
             self.micro_loops.check_complete(model)
             self.assigned.take(model)
         return self.gradients.state.can_apply(self.models.index(model))

@@ -1,0 +1,160 @@
+"""What a script does to ``p.grad`` after a backward pass in ``no_sync`` has the effect that it has in one process."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from functools import partial
+
+import pytest
+import torch
+from ranks import run_ranks
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import hpcps.torch as ht
+from hpcps.core.settings import nested_layer, resolve
+from hpcps.errors import DataError
+
+pytestmark = pytest.mark.slow
+
+BATCH = 12
+with torch.random.fork_rng():
+    torch.manual_seed(0)
+    MODEL = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3))
+    DATA = TensorDataset(torch.randn(6 * BATCH + 1, 4), torch.randint(3, (6 * BATCH + 1,)))
+    """The last batch leaves two workers without samples, and is accumulated into the next epoch."""
+
+
+def each(change):
+    return lambda model: [change(param) for param in model.parameters()]
+
+
+def differentiate_and_clear(model):
+    torch.autograd.grad(model(DATA[0][0]).sum(), list(model.parameters()))
+    model.zero_grad()
+
+
+CLEARS = {
+    "set to None": each(lambda param: setattr(param, "grad", None)),
+    "zero through data": each(lambda param: param.grad.data.zero_()),
+    "zero in place": lambda model: model.zero_grad(set_to_none=False),
+    "differentiate and clear": differentiate_and_clear,
+}
+CHANGES = CLEARS | {
+    "read": each(lambda param: param.grad.norm().item()),
+    "zero one layer": lambda model: model[0].zero_grad(set_to_none=False),
+    "scale": each(lambda param: param.grad.mul_(0.5)),
+    "replace": each(lambda param: setattr(param, "grad", param.grad / 2)),
+    "decay": each(lambda param: param.grad.data.add_(param.data, alpha=0.1)),
+    "zero and add": each(lambda param: param.grad.zero_().add_(0.1)),
+}
+CLIPS = {
+    "norm": lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.05),
+    "value": lambda model: nn.utils.clip_grad_value_(model.parameters(), 0.01),
+}
+
+
+def train(job, *, change, habit="mean"):
+    model = copy.deepcopy(MODEL)
+    forward = model
+    if job and habit == "compiled":
+        forward = torch.compile(model.forward, backend="aot_eager", fullgraph=True, dynamic=False)
+        change = torch.compile(change, backend="aot_eager")
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+    loader = DataLoader(DATA, BATCH)
+    has_micro = job and habit in ("micro-batches", "compiled")
+    if job:
+        gradients = "sharded" if habit == "sharded" else "replicated"
+        optimizer = ht.DistributedOptimizer(optimizer, model, job, gradients=gradients)
+        loader = ht.DistributedLoader(DATA, BATCH, job, shuffle=False, micro_batch=2 if has_micro else None)
+    epochs = job.epochs(2) if job else range(2)
+    for index, batch in enumerate(batch for _ in epochs for batch in loader):
+        accumulates = index % 2 == 0 or habit == "never reduces"
+        with optimizer.no_sync() if job and accumulates else contextlib.nullcontext():
+            for x, y in batch if has_micro else [batch]:
+                if habit == "ignored targets":
+                    y = y.where(x[:, 0] < 0.8, -100)
+                nn.functional.cross_entropy(forward(x), y, reduction="sum" if habit == "sum" else "mean").backward()
+        if accumulates:
+            change(model)
+        if index % 2:
+            optimizer.step()
+            optimizer.zero_grad()
+    if job:
+        job.finish()
+    return model.state_dict()
+
+
+def run(worker, *, num_workers=3):
+    capacity = {"prior": [7, 3, 2][:num_workers], "rebalance": False}
+    config = resolve([nested_layer("test", {"sync_mode": "sync", "capacity": capacity})]).config
+    return run_ranks(worker, num_workers=num_workers, config=config).results
+
+
+def check(*, num_workers=3, **options):
+    expected = train(None, **options)
+    for result in run(partial(train, **options), num_workers=num_workers):
+        torch.testing.assert_close(result, expected)
+
+
+@pytest.mark.full(ci=12)
+@pytest.mark.parametrize("num_workers", [3, 1])
+@pytest.mark.parametrize("habit", ["mean", "sum", "micro-batches", "sharded", "never reduces"])
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_reaches_the_step(change, habit, num_workers):
+    check(change=CHANGES[change], habit=habit, num_workers=num_workers)
+
+
+@pytest.mark.parametrize("change", CLEARS)
+def test_clearing_discards_the_token_count_too(change):
+    check(change=CLEARS[change], habit="ignored targets")
+
+
+@pytest.mark.parametrize("habit", ["mean", "never reduces"])
+@pytest.mark.parametrize("clip", CLIPS)
+def test_torch_clips_the_gradient_of_the_group(clip, habit):
+    check(change=CLIPS[clip], habit=habit)
+
+
+@pytest.mark.full(ci=1)
+@pytest.mark.parametrize("change", ["set to None", "zero in place", "scale", "read"])
+def test_compiled_functions_see_the_gradient(change):
+    """Dynamo does not support ranks as threads. Micro-batches give a single worker a weighted gradient too."""
+    torch.compiler.reset()
+    check(change=CHANGES[change], habit="compiled", num_workers=1)
+
+
+def test_reading_keeps_the_bits():
+    read, unread = (run(partial(train, change=change)) for change in (CHANGES["read"], id))
+    torch.testing.assert_close(read, unread, rtol=0, atol=0)
+
+
+def test_a_saved_gradient_keeps_its_values():
+    def worker(job):
+        model = copy.deepcopy(MODEL)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        with optimizer.no_sync():
+            model(DATA[job.worker_index][0]).mean().backward()
+        saved = [param.grad.detach() for param in model.parameters()]
+        optimizer.zero_grad()
+        model(DATA[9][0]).mean().backward()
+        optimizer.step()
+        return [gradient.clone() for gradient in saved]
+
+    for index, saved in enumerate(run(worker)):
+        expected = torch.autograd.grad(MODEL(DATA[index][0]).mean(), list(MODEL.parameters()))
+        torch.testing.assert_close(saved, list(expected))
+
+
+def test_clipping_refuses_a_norm_that_would_differ_between_workers():
+    def worker(job):
+        model = copy.deepcopy(MODEL)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        with optimizer.no_sync():
+            (model if job.worker_index else model[0])(DATA[0][0]).mean().backward()
+        CLIPS["norm"](model)
+        optimizer.step()
+
+    with pytest.raises(DataError, match=r"call optimizer\.clip_grad_norm_"):
+        run(worker)
