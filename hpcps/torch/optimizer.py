@@ -125,7 +125,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """A ``GradScaler`` reads this before each step."""
         for hook in self._steps.hooks:
             hook.check_grad_scaler()
-        self._steps.gradients.reducer.note_scaled()
+        gradients = self._steps.gradients
+        gradients.reducer.note_scaled()
+        if gradients.local.is_exposed and not gradients.state.owes_reduction:
+            gradients.finish_backward()  # all members must find the same overflow
         return False
 
     # --- public API ------------------------------------------------------------------------------------

@@ -339,10 +339,11 @@ class StepState:
         micro = batch.micro
         earlier = gradient.micro
         is_same_loop = micro is not None and micro.shares_loop(earlier)
-        if is_same_loop and gradient.is_custom != (self.custom_weight is not None):
+        adds_samples = is_same_loop or (gradient.weight > 0 and batch.samples > 0)
+        if adds_samples and gradient.is_custom != (self.custom_weight is not None):
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: set_batch_weight was called for some of its"
-                " micro-batches only; call it inside the loop over them, before every backward"
+                " backward passes only; call it inside the loop over them, before every backward"
             )
         self.phase = Phase.LOCAL
         self._aborted_syncs = None
@@ -354,7 +355,7 @@ class StepState:
         self.owes_reduction = micro is not None and self.syncs
         gradient.computed = True
         gradient.micro = micro
-        gradient.is_custom = self.custom_weight is not None
+        gradient.is_custom = self.custom_weight is not None or (gradient.is_custom and not batch.samples)
         gradient.first_batch_id = gradient.first_batch_id or batch.batch_id
         gradient.scale = self.scale_of(batch)
         gradient.is_sum |= batch.is_sum
@@ -417,7 +418,7 @@ class StepState:
         gradient = self.gradient
         has_weight = self.gradient.weight > 0
         self.num_reduced += 1
-        is_custom = self.custom_weight is not None or (gradient.micro is not None and gradient.is_custom)
+        is_custom = self.custom_weight is not None or gradient.is_custom
         totals = _Totals(
             weight=gradient.weight,
             num_weighted=has_weight,

@@ -35,7 +35,14 @@ def differentiate_and_clear(model):
     model.zero_grad()
 
 
+def differentiate_and_scale(model):
+    held = [param.grad for param in model.parameters()]
+    torch.autograd.grad(model(DATA[0][0]).sum(), list(model.parameters()))
+    torch._foreach_mul_(held, 0.5)
+
+
 CLEARS = {
+    "fill": each(lambda param: param.grad.fill_(0)),
     "set to None": each(lambda param: setattr(param, "grad", None)),
     "zero through data": each(lambda param: param.grad.data.zero_()),
     "zero in place": lambda model: model.zero_grad(set_to_none=False),
@@ -45,6 +52,7 @@ CHANGES = CLEARS | {
     "read": each(lambda param: param.grad.norm().item()),
     "zero one layer": lambda model: model[0].zero_grad(set_to_none=False),
     "scale": each(lambda param: param.grad.mul_(0.5)),
+    "differentiate and scale": differentiate_and_scale,
     "replace": each(lambda param: setattr(param, "grad", param.grad / 2)),
     "decay": each(lambda param: param.grad.data.add_(param.data, alpha=0.1)),
     "zero and add": each(lambda param: param.grad.zero_().add_(0.1)),
@@ -63,7 +71,7 @@ def train(job, *, change, habit="mean"):
         change = torch.compile(change, backend="aot_eager")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
     loader = DataLoader(DATA, BATCH)
-    has_micro = job and habit in ("micro-batches", "compiled")
+    has_micro = job and habit in ("micro-batches", "leaves micro-batches", "compiled")
     if job:
         gradients = "sharded" if habit == "sharded" else "replicated"
         optimizer = ht.DistributedOptimizer(optimizer, model, job, gradients=gradients)
@@ -76,6 +84,8 @@ def train(job, *, change, habit="mean"):
                 if habit == "ignored targets":
                     y = y.where(x[:, 0] < 0.8, -100)
                 nn.functional.cross_entropy(forward(x), y, reduction="sum" if habit == "sum" else "mean").backward()
+                if habit == "leaves micro-batches" and accumulates:
+                    break
         if accumulates:
             change(model)
         if index % 2:
@@ -86,9 +96,9 @@ def train(job, *, change, habit="mean"):
     return model.state_dict()
 
 
-def run(worker, *, num_workers=3):
+def run(worker, *, num_workers=3, mode="sync"):
     capacity = {"prior": [7, 3, 2][:num_workers], "rebalance": False}
-    config = resolve([nested_layer("test", {"sync_mode": "sync", "capacity": capacity})]).config
+    config = resolve([nested_layer("test", {"sync_mode": mode, "capacity": capacity})]).config
     return run_ranks(worker, num_workers=num_workers, config=config).results
 
 
@@ -125,6 +135,10 @@ def test_compiled_functions_see_the_gradient(change):
     check(change=CHANGES[change], habit="compiled", num_workers=1)
 
 
+def test_a_gradient_is_cleared_after_a_break_from_micro_batches():
+    check(change=nn.Module.zero_grad, habit="leaves micro-batches")
+
+
 def test_reading_keeps_the_bits():
     read, unread = (run(partial(train, change=change)) for change in (CHANGES["read"], id))
     torch.testing.assert_close(read, unread, rtol=0, atol=0)
@@ -158,3 +172,54 @@ def test_clipping_refuses_a_norm_that_would_differ_between_workers():
 
     with pytest.raises(DataError, match=r"call optimizer\.clip_grad_norm_"):
         run(worker)
+
+
+def one_weight(job, **options):
+    model = nn.Embedding.from_pretrained(torch.zeros(1, 1), freeze=False)
+    return model.weight, ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job, **options)
+
+
+def weigh_two_passes(job, weights):
+    param, optimizer = one_weight(job)
+    with optimizer.no_sync():
+        for slope, weight in zip((4, 8), weights, strict=True):
+            if weight:
+                optimizer.set_batch_weight(weight)
+            (slope * param).mean().backward()
+    optimizer.step()
+    return param.item()
+
+
+def test_batch_weights_count_without_a_reducing_pass():
+    assert run(partial(weigh_two_passes, weights=(30, 10))) == pytest.approx([-(4 * 30 + 8 * 10) / 40] * 3)
+
+
+@pytest.mark.parametrize("weights", [(30, None), (None, 10)])
+def test_a_weight_for_only_some_passes_is_refused(weights):
+    with pytest.raises(DataError, match="some of its backward passes only"):
+        run(partial(weigh_two_passes, weights=weights))
+
+
+def test_adding_to_a_reduced_sum_is_refused_in_a_group_of_one():
+    def worker(job):
+        param, _optimizer = one_weight(job, loss="sum")
+        param.sum().backward()
+        param.sum().backward()
+
+    with pytest.raises(DataError, match="cannot add to a gradient"):
+        run(worker, mode="async")
+
+
+def test_all_workers_skip_a_step_that_overflows_on_one():
+    def worker(job):
+        param, optimizer = one_weight(job)
+        scaler = torch.amp.GradScaler("cpu")
+        for slope in (1.0 if job.worker_index else torch.inf, 2.0):
+            optimizer.zero_grad()
+            with optimizer.no_sync():
+                scaler.scale((slope * param).mean()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        return param.item()
+
+    assert run(worker) == pytest.approx([-2] * 3)

@@ -22,7 +22,7 @@ from hpcps.runtime.job import Job
 from hpcps.torch.data.epochs import Rows
 from hpcps.torch.device.devices import memory_meter
 from hpcps.torch.step.steps import Steps
-from hpcps.worker.step_state import MicroBatch
+from hpcps.worker.step_state import MicroBatch, Phase
 
 __all__ = ["MicroBatches", "MicroBatcher", "MicroCollate", "Parts", "check_micro_batch", "rows_of_parts"]
 
@@ -164,6 +164,8 @@ class MicroBatcher:
             finally:
                 if batch.assignment is assignment:
                     batch.set_micro(None)
+                    if steps.gradients.state.phase is Phase.LOCAL and not steps.is_closed:
+                        steps.gradients.expose_local()  # the script may have skipped the last pass
         steps.micro_loops.end()
 
     def _untracked(self, parts: Parts) -> Iterator[Any]:

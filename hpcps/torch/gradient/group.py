@@ -26,7 +26,7 @@ from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.local import LocalGradients
 from hpcps.torch.gradient.parameter_hooks import ParameterHooks, scaled_gradients
 from hpcps.torch.gradient.sparse import SparseGradients
-from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled
+from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled, will_accumulate
 from hpcps.torch.loss.weights import LossWeights
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
@@ -65,6 +65,7 @@ class GroupGradients:
     Attributes:
         state: the state of the step. Other objects read it, and report the script's settings and optimizer steps to it.
         losses: finds the weight of each backward pass.
+        local: shows the script a gradient that is not reduced yet.
         hooks: the hooks of the features that hold further gradients.
         present: per parameter, whether any member had a gradient in the last reduction.
         waited_s: how long this worker waited for that reduction.
@@ -199,7 +200,7 @@ class GroupGradients:
             self.start_step()
 
     def expose_local(self) -> None:
-        """Let the script see the gradient of a batch that it has computed in ``no_sync``."""
+        """Let the script see the gradient of a batch that has ended without a reduction."""
         if self._may_split:
             self.collector.take_plain()  # the factor of a later batch must not apply to this one
         self._parameter_hooks.add_before(self.reducer.params, self._before_adding)
@@ -253,8 +254,7 @@ class GroupGradients:
 
     def finish_backward(self) -> None:
         """Make sure that the gradient is reduced, even if this worker computed none."""
-        self.local.take_changes()
-        self.local.withdraw()
+        self.local.take_back()
         if self.state.is_restored:
             self._check_zeroed()
             self._add_to_unapplied(self._find_kept())
@@ -319,7 +319,7 @@ class GroupGradients:
         kept = self._find_kept()
         was_applied = state.phase is Phase.APPLIED
         is_discarded = state.gradient.is_discarded and not was_applied and bool(kept)
-        closes = state.sums_loss and batch.num_members > 1
+        closes = state.sums_loss and (batch.num_members > 1 or batch.sum_scale != 1)
         closes |= state.custom_weight is not None and not (was_applied or state.is_restored)
         closes |= batch.micro is not None and batch.micro == state.gradient.micro
         if was_applied:
@@ -355,18 +355,13 @@ class GroupGradients:
     def _before_adding(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Run before autograd adds to ``p.grad``. The fillers of a group without samples must not change a kept one."""
         self._check_zeroed()
-        self._withdraw_local()
+        if self.local.is_exposed and will_accumulate():
+            with self._lock:
+                self.local.take_back()
         if gradient is None or self._worker.batch_frac or self._worker.batch.is_stale:
             return None
         may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight
         return gradient.clone().zero_() if may_keep else None  # the clone stays in the graph of ``create_graph``
-
-    def _withdraw_local(self) -> None:
-        with self._lock:
-            if self.local.is_exposed:
-                self.local.take_changes()
-                self.local.withdraw()
-                at_end_of_backward(self.local.expose)  # for torch.autograd.grad, which begins no gradient
 
     def _check_zeroed(self) -> None:
         """Look whether the script has zeroed an unapplied gradient."""
@@ -387,7 +382,7 @@ class GroupGradients:
                 f"cannot take a gradient at rank {self._worker.rank}: the script computes in job.autocast(), where some"
                 " devices need a scaled loss; write job.backward(loss) for loss.backward()"
             )
-        self._withdraw_local()
+        self.local.take_back()
         self._begin()
         self.state.enter_backward()
         at_end_of_backward(self._end_backward)
@@ -401,7 +396,8 @@ class GroupGradients:
             if index in self._exposed.closed:
                 raise DataError(
                     f"cannot add to a gradient at rank {self._worker.rank} that is the sum or the weighted mean of its"
-                    " group's; put all backward calls of a step but the last into optimizer.no_sync()"
+                    " group's; put all backward calls of a step but the last into optimizer.no_sync(), and clip only"
+                    " after the last"
                 )
             if self._readiness.is_late(index):
                 raise DataError(

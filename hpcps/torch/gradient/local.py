@@ -22,14 +22,18 @@ from hpcps.worker.step_state import Phase
 __all__ = ["LocalGradient", "LocalGradients"]
 
 _ALIASES = (torch.Tensor.detach, torch.Tensor.data.__get__)  # type: ignore[attr-defined]
+_ZEROING = (torch.Tensor.zero_, torch._foreach_zero_)
+_ZEROING_BY_ZERO = (torch.Tensor.fill_, torch.Tensor.mul_, torch.Tensor.__setitem__, torch._foreach_mul_)
 
 
 class LocalGradient(GradientProxy):
     """The unreduced gradient of one parameter. ``read`` returns an unweighted copy of it."""
 
     read: Callable[[], torch.Tensor]
+    is_buffered = True
+    """It stands for the reducer's buffer. False in a proxy that the script has kept beyond that."""
     was_zeroed = False
-    """The script has called ``zero_``. Values cannot show that, because a worker without samples has only zeros."""
+    """The script has zeroed it in place. Values cannot show that, because a worker without samples has only zeros."""
 
     @cached_property
     def held(self) -> torch.Tensor:
@@ -46,8 +50,8 @@ class LocalGradient(GradientProxy):
     ) -> Any:
         if function in _ALIASES:
             return args[0]
-        if function in (torch.Tensor.zero_, torch._foreach_zero_):
-            for each in args if function is torch.Tensor.zero_ else args[0]:
+        if function in _ZEROING or (function in _ZEROING_BY_ZERO and type(args[-1]) in (int, float) and not args[-1]):
+            for each in args[0] if isinstance(args[0], list | tuple) else args[:1]:
                 each.was_zeroed = True
         return super().__torch_function__(function, types, args, kwargs)
 
@@ -88,6 +92,11 @@ class LocalGradients:
                 params[index].grad = self._proxies.pop(index).held
             self._restart()
 
+    def take_back(self) -> None:
+        """Take the script's changes, and withdraw the proxies."""
+        self.take_changes()
+        self.withdraw()
+
     def withdraw(self) -> None:
         """Empty ``p.grad``, before the buffer is written."""
         if not self.is_exposed:
@@ -118,6 +127,7 @@ class LocalGradients:
         reference = weakref.ref(self._proxies.pop(index))
         if (saved := reference()) is not None:  # the script holds it, and may read it after the buffer has changed
             saved.resolve()
+            saved.is_buffered = False
 
     def _read(self, index: int) -> torch.Tensor:
         reducer = self._collector.reducer

@@ -12,7 +12,7 @@ import torch
 
 from hpcps import kernels
 
-__all__ = ["graph_nodes", "add_weighted_", "at_end_of_backward", "uncompiled"]
+__all__ = ["graph_nodes", "add_weighted_", "at_end_of_backward", "uncompiled", "will_accumulate"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _MIN_KERNEL_ELEMS = 1 << 18
@@ -43,6 +43,15 @@ def _ended(callback: Callable[[], None]) -> None:
         at_end_of_backward(callback)
 
     hook = node.register_hook(requeue)
+
+
+def will_accumulate() -> bool:
+    """In a parameter's hook, return whether the gradient goes to ``p.grad``, and not to ``torch.autograd.grad``."""
+    node = torch._C._current_autograd_node()
+    try:
+        return node is None or bool(torch._C._will_engine_execute_node(node))
+    except RuntimeError:  # torch refuses the question for the inputs of torch.autograd.grad
+        return False
 
 
 def add_weighted_(total: torch.Tensor, gradient: torch.Tensor, scale: float, *, is_first: bool) -> None:

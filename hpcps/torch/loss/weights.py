@@ -287,8 +287,8 @@ class LossWeights:
         """Weight a sum. Penalties and a gradient in ``p.grad`` are equal on all members, and must count only once."""
         factor = batch.sum_scale * batch.group_samples / batch.samples
         is_sum = earlier is None or earlier.is_sum
-        held = (param.grad for param in self._reducer().params if param.numel())
-        is_rescaled = not is_sum or not all(isinstance(each, LocalGradient | None) for each in held)
+        held = (param.grad for param in self._reducer().params if param.numel() and param.grad is not None)
+        is_rescaled = not is_sum or not all(isinstance(each, LocalGradient) and each.is_buffered for each in held)
         scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
         if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer().params):
             factor = 1.0  # the script trains something of its own, such as a probe

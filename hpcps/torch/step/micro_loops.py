@@ -50,8 +50,6 @@ class MicroLoops:
         if gradients.state.phase is Phase.LOCAL and micro and micro.loop == self._num_loops and not micro.is_last:
             metrics.end_compute()
             self.join_reduction()
-            if gradients.state.phase is Phase.LOCAL:
-                gradients.expose_local()
             metrics.resume()
 
     def join_reduction(self) -> None:
@@ -90,5 +88,5 @@ class MicroLoops:
             raise DataError(
                 f"cannot use the gradient at rank {rank}: micro-batches were added to an earlier gradient of the group;"
                 " call optimizer.zero_grad() before the loop over them, or put all backward calls of a step but those"
-                " of the last loop into optimizer.no_sync()"
+                " of the last loop into optimizer.no_sync() and clip only after that loop"
             )
