@@ -23,7 +23,7 @@ from hpcps.torch.device.precision import Precision
 from hpcps.torch.gradient.collector import Collector
 from hpcps.torch.gradient.exposed import Exposed, InflightGradient, SavedGradient
 from hpcps.torch.gradient.hooks import GradientHooks
-from hpcps.torch.gradient.local import LocalGradients
+from hpcps.torch.gradient.local import LocalGradients, is_buffered
 from hpcps.torch.gradient.parameter_hooks import ParameterHooks, scaled_gradients
 from hpcps.torch.gradient.sparse import SparseGradients
 from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled, will_accumulate
@@ -89,7 +89,7 @@ class GroupGradients:
         self.sparse = SparseGradients(worker.client)
         self.collector = Collector(reducer, self.state, self.sparse, sharded)
         self.local = LocalGradients(self.collector, self.hooks, self.start_step)
-        self.losses = LossWeights(worker, self.state, lambda: self.reducer, self.local.take_changes)
+        self.losses = LossWeights(worker, self.state, lambda: self.reducer, self.local.take_changes, is_buffered)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False

@@ -19,7 +19,7 @@ from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.intercept.autograd import add_weighted_, uncompiled
 from hpcps.worker.step_state import Phase
 
-__all__ = ["LocalGradient", "LocalGradients"]
+__all__ = ["LocalGradient", "LocalGradients", "is_buffered"]
 
 _ALIASES = (torch.Tensor.detach, torch.Tensor.data.__get__)  # type: ignore[attr-defined]
 _ZEROING = (torch.Tensor.zero_, torch._foreach_zero_)
@@ -54,6 +54,11 @@ class LocalGradient(GradientProxy):
             for each in args[0] if isinstance(args[0], list | tuple) else args[:1]:
                 each.was_zeroed = True
         return super().__torch_function__(function, types, args, kwargs)
+
+
+def is_buffered(gradient: torch.Tensor) -> bool:
+    """Whether a tensor is a proxy that still stands for the reducer's buffer."""
+    return isinstance(gradient, LocalGradient) and gradient.is_buffered
 
 
 class LocalGradients:

@@ -23,7 +23,6 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.torch.device.devices import record_event
 from hpcps.torch.device.host_bridge import read_together
-from hpcps.torch.gradient.local import LocalGradient
 from hpcps.torch.intercept.patches import watch_backward
 from hpcps.torch.loss.audit import LossAudit
 from hpcps.torch.loss.counts import Count, classify, is_clamped
@@ -73,6 +72,7 @@ class LossWeights:
         state: the state of its step.
         reducer: returns the current reducer.
         refresh: updates ``state`` if the script has cleared its gradients.
+        is_buffered: whether a ``p.grad`` only stands for the reducer's buffer, so that autograd will not add to it.
     """
 
     def __init__(
@@ -81,7 +81,9 @@ class LossWeights:
         state: StepState,
         reducer: Callable[[], Reducer],
         refresh: Callable[[], None] = lambda: None,
+        is_buffered: Callable[[torch.Tensor], bool] = lambda _: False,
     ) -> None:
+        self._is_buffered = is_buffered
         self._refresh = refresh
         self._worker = worker
         self._state = state
@@ -288,7 +290,7 @@ class LossWeights:
         factor = batch.sum_scale * batch.group_samples / batch.samples
         is_sum = earlier is None or earlier.is_sum
         held = (param.grad for param in self._reducer().params if param.numel() and param.grad is not None)
-        is_rescaled = not is_sum or not all(isinstance(each, LocalGradient) and each.is_buffered for each in held)
+        is_rescaled = not is_sum or not all(map(self._is_buffered, held))
         scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
         if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer().params):
             factor = 1.0  # the script trains something of its own, such as a probe
