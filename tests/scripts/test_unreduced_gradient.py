@@ -19,7 +19,7 @@ from hpcps.errors import DataError
 pytestmark = pytest.mark.slow
 
 BATCH = 12
-with torch.random.fork_rng():
+with torch.random.fork_rng(devices=[]):
     torch.manual_seed(0)
     MODEL = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3))
     DATA = TensorDataset(torch.randn(6 * BATCH + 1, 4), torch.randint(3, (6 * BATCH + 1,)))
