@@ -14,15 +14,13 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from hpcps.errors import ConfigError
+from hpcps.torch.gradient.zeroing import is_in_place, operation_name, yields_zeros
 from hpcps.torch.trace.nested import tensors_in
 
 __all__ = ["GradientMark", "check_not_scaled", "is_zero", "mark_like"]
 
-_ZEROING = ("zero_", "_foreach_zero_")
-_ZEROING_BY_ZERO = ("fill_", "mul_", "__imul__", "mul", "__mul__", "__rmul__", "_foreach_mul_", "copy_", "constant_")
 _REFILLING = ("copy_", "add_", "sub_", "__iadd__", "__isub__", "__setitem__", "data", "_foreach_copy_", "_foreach_add_")
 _SCALING = ("mul", "imul", "rmul", "div", "truediv", "itruediv", "clamp", "clamp_min", "clamp_max", "clip")
-_IN_PLACE_OPERATORS = ("__iadd__", "__isub__", "__imul__", "__itruediv__", "__setitem__")
 
 
 class GradientMark(torch.Tensor):
@@ -83,22 +81,20 @@ def is_zero(gradient: torch.Tensor) -> bool:
 
 
 def _call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    name = getattr(function, "__name__", "")
-    name = function.__self__.__name__ if name in ("__get__", "__set__") else name
+    name = operation_name(function)
     operands = (*args, *kwargs.values())
     first = operands[0] if operands else None
-    is_in_place = name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
-    zeroes = _zeroes(name, operands)
+    zeroes = yields_zeros(name, operands, _is_zero_operand)
     scales = not zeroes and name.removeprefix("_foreach").strip("_") in _SCALING
-    for each in _marks_in(first) if scales and is_in_place else ():
+    for each in _marks_in(first) if scales and is_in_place(name) else ():
         _refuse_scaling(_root(each))
     if name in ("data", "copy_") and len(operands) > 1 and isinstance(first, GradientMark):
         check_not_scaled(operands[1])
     refills = name in _REFILLING and not all(map(is_zero, _marks_in(operands[1:])))
-    if refills or (zeroes and (is_in_place or name == "data")):
+    if refills or (zeroes and (is_in_place(name) or name == "data")):
         for each in _marks_in(first):
             _root(each).was_zeroed = zeroes
-    if is_in_place and isinstance(first, torch.Tensor) and not first.numel():
+    if is_in_place(name) and isinstance(first, torch.Tensor) and not first.numel():
         return first
     try:
         result = function(*args, **kwargs)
@@ -109,7 +105,7 @@ def _call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return mark_like(first)
     if type(result) is not torch.Tensor or result.numel():
         return result
-    mark = mark_like(result, was_zeroed=zeroes or name == "zeros_like")
+    mark = mark_like(result, was_zeroed=zeroes)
     if isinstance(first, GradientMark) and (name in ("data", "detach") or result._base is not None):
         mark.source = weakref.ref(_root(first))
     if scales and (scaled := _marks_in(operands)):
@@ -118,19 +114,9 @@ def _call(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return mark
 
 
-def _zeroes(name: str, args: tuple[Any, ...]) -> bool:
-    """Whether a call makes all elements of its result 0, whatever they were."""
-    if name in _ZEROING:
-        return True
-    is_whole = name == "__setitem__" and (
-        args[1] is Ellipsis or (isinstance(args[1], slice) and args[1] == slice(None))
-    )
-    if len(args) < 2 or not (is_whole or name in (*_ZEROING_BY_ZERO, "data")):
-        return False
-    value = args[-1]
-    if isinstance(value, torch.Tensor):  # clipping multiplies by a single value, whose reading would wait for a device
-        return (isinstance(value, GradientMark) or (value.is_cpu and not value.dim())) and is_zero(value)
-    return isinstance(value, int | float) and value == 0
+def _is_zero_operand(value: torch.Tensor) -> bool:
+    """Clipping multiplies by a single value. On a device it is not read, because that would wait."""
+    return (isinstance(value, GradientMark) or (value.is_cpu and not value.dim())) and is_zero(value)
 
 
 def _marks_in(value: object) -> list[GradientMark]:

@@ -127,7 +127,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             hook.check_grad_scaler()
         gradients = self._steps.gradients
         gradients.reducer.note_scaled()
-        if gradients.local.is_exposed and not gradients.state.owes_reduction:
+        if gradients.local.may_reduce:
             gradients.finish_backward()  # all members must find the same overflow
         return False
 

@@ -167,6 +167,7 @@ class _Gradient:
         first_batch_id: the id of the first of those batches.
         micro: the micro-batch of the last backward pass, if it had one.
         is_custom: the script has set the weight of that pass.
+        is_reweighted: some pass has a weight other than its number of samples.
         scale: the factor for the gradients of the last backward pass.
         is_plain: all factors were 1, and the group has one member.
         is_sum: the loss of one of its batches was found to be a sum.
@@ -184,6 +185,7 @@ class _Gradient:
     first_batch_id: float = 0.0
     micro: MicroBatch | None = None
     is_custom: bool = False
+    is_reweighted: bool = False
     scale: float = 1.0
     is_plain: bool = True
     is_sum: bool = False
@@ -358,6 +360,7 @@ class StepState:
         gradient.is_custom = self.custom_weight is not None or (gradient.is_custom and not batch.samples)
         gradient.first_batch_id = gradient.first_batch_id or batch.batch_id
         gradient.scale = self.scale_of(batch)
+        gradient.is_reweighted |= custom is not None or batch.density != 1
         gradient.is_sum |= batch.is_sum
         gradient.is_scaled |= is_scaled
         gradient.is_discarded = is_discarded

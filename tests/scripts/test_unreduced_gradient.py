@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
+from hpcps.torch.gradient.exposed import InflightGradient
 
 pytestmark = pytest.mark.slow
 
@@ -46,10 +47,19 @@ CLEARS = {
     "set to None": each(lambda param: setattr(param, "grad", None)),
     "zero through data": each(lambda param: param.grad.data.zero_()),
     "zero in place": lambda model: model.zero_grad(set_to_none=False),
+    "copy zeros": each(lambda param: param.grad.copy_(torch.zeros_like(param.grad))),
+    "assign zeros": each(lambda param: setattr(param, "grad", torch.zeros_like(param.grad))),
+    "assign to data": each(lambda param: setattr(param.grad, "data", param.grad * 0)),
+    "multiply by zero": each(lambda param: setattr(param, "grad", param.grad.__imul__(0))),
+    "initialize": each(lambda param: nn.init.constant_(param.grad, 0)),
     "differentiate and clear": differentiate_and_clear,
 }
 CHANGES = CLEARS | {
     "read": each(lambda param: param.grad.norm().item()),
+    "replace data": each(lambda param: setattr(param.grad, "data", param.grad.data / 2)),
+    "set storage": each(lambda param: param.grad.set_(param.grad / 2)),
+    "own zeros": each(lambda param: setattr(param, "grad", torch.zeros_like(param))),
+    "drop one layer": lambda model: model[0].zero_grad(),
     "zero one layer": lambda model: model[0].zero_grad(set_to_none=False),
     "scale": each(lambda param: param.grad.mul_(0.5)),
     "differentiate and scale": differentiate_and_scale,
@@ -86,25 +96,29 @@ def train(job, *, change, habit="mean"):
                 nn.functional.cross_entropy(forward(x), y, reduction="sum" if habit == "sum" else "mean").backward()
                 if habit == "leaves micro-batches" and accumulates:
                     break
-        if accumulates:
+        if accumulates or habit == "every pass":
             change(model)
         if index % 2:
             optimizer.step()
-            optimizer.zero_grad()
+            if habit == "after the step":
+                change(model)
+            else:
+                optimizer.zero_grad()
     if job:
         job.finish()
     return model.state_dict()
 
 
-def run(worker, *, num_workers=3, mode="sync"):
+def run(worker, *, num_workers=3, mode="sync", optimizer_on="auto"):
     capacity = {"prior": [7, 3, 2][:num_workers], "rebalance": False}
-    config = resolve([nested_layer("test", {"sync_mode": mode, "capacity": capacity})]).config
+    settings = {"sync_mode": mode, "capacity": capacity, "optimizer_on": optimizer_on}
+    config = resolve([nested_layer("test", settings)]).config
     return run_ranks(worker, num_workers=num_workers, config=config).results
 
 
-def check(*, num_workers=3, **options):
+def check(*, num_workers=3, optimizer_on="auto", **options):
     expected = train(None, **options)
-    for result in run(partial(train, **options), num_workers=num_workers):
+    for result in run(partial(train, **options), num_workers=num_workers, optimizer_on=optimizer_on):
         torch.testing.assert_close(result, expected)
 
 
@@ -116,9 +130,23 @@ def test_a_change_reaches_the_step(change, habit, num_workers):
     check(change=CHANGES[change], habit=habit, num_workers=num_workers)
 
 
+@pytest.mark.full(ci=12)
+@pytest.mark.parametrize("num_workers", [3, 1])
+@pytest.mark.parametrize("optimizer_on", ["workers", "servers"])
+@pytest.mark.parametrize("habit", ["every pass", "after the step", "never reduces"])
+@pytest.mark.parametrize("change", ["replace", "replace data", "set storage", "drop one layer"])
+def test_new_memory_for_a_gradient_leaves_the_buffer_intact(change, habit, optimizer_on, num_workers):
+    check(change=CHANGES[change], habit=habit, optimizer_on=optimizer_on, num_workers=num_workers)
+
+
 @pytest.mark.parametrize("change", CLEARS)
 def test_clearing_discards_the_token_count_too(change):
     check(change=CLEARS[change], habit="ignored targets")
+
+
+def test_own_zeros_are_refused_where_the_token_count_matters():
+    with pytest.raises(DataError, match="overwritten it with zeros"):
+        run(partial(train, change=CHANGES["own zeros"], habit="ignored targets"))
 
 
 @pytest.mark.parametrize("habit", ["mean", "never reduces"])
@@ -177,6 +205,34 @@ def test_clipping_refuses_a_norm_that_would_differ_between_workers():
 def one_weight(job, **options):
     model = nn.Embedding.from_pretrained(torch.zeros(1, 1), freeze=False)
     return model.weight, ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job, **options)
+
+
+def halve_through_a_reference(job, *, take, reduces):
+    param, optimizer = one_weight(job)
+    with optimizer.no_sync():
+        (4 * param).mean().backward()
+    reference = take(param.grad)
+    with contextlib.nullcontext() if reduces else optimizer.no_sync():
+        (8 * param).mean().backward()
+    reference.mul_(0.5)
+    optimizer.step()
+    return param.item()
+
+
+@pytest.mark.parametrize("reduces", [True, False])
+def test_a_reference_follows_later_passes(reduces):
+    results = run(partial(halve_through_a_reference, take=torch.Tensor.detach, reduces=reduces))
+    assert results == pytest.approx([-(4 + 8) / 2] * 3)
+
+
+@pytest.mark.parametrize("reduces", [True, False])
+def test_a_write_to_an_outdated_view_is_refused(reduces):
+    with pytest.raises(DataError, match=r"take the view from p\.grad again"):
+        run(partial(halve_through_a_reference, take=torch.flatten, reduces=reduces))
+
+
+def test_the_proxy_of_a_push_takes_keywords():
+    assert InflightGradient(held=torch.ones(3), wait=lambda: None).sum() == 3
 
 
 def weigh_two_passes(job, weights):

@@ -59,7 +59,7 @@ class Collector:
         add_weighted_(view, given, scale, is_first=is_first)
         param.grad = None
         if gradient.is_plain and param.dtype == view.dtype and param.device == view.device:
-            self.expose(index, view)
+            self._expose_alias(index, view)
 
     def fill_missing(self, *, num_members: int, is_sent: Callable[[int], bool]) -> None:
         """Fill the buffer for the parameters that got no gradient from a hook."""
@@ -84,9 +84,13 @@ class Collector:
                 elif self.sharded:
                     self.expose(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
                 else:
-                    self.expose(index, self.reducer.visible_gradient(index))
+                    self._expose_alias(index, self.reducer.visible_gradient(index))
 
     def restore_sparse(self) -> None:
         """Make the means sparse where a member's gradient was. Collective over the group."""
         for index in self.sparse.restore(self.reducer.params):
             self.exposed.tensors[index] = self.reducer.params[index].grad  # type: ignore[assignment]
+
+    def _expose_alias(self, index: int, view: torch.Tensor) -> None:
+        """Expose a second tensor on a view's memory, so that ``p.grad.data = ...`` cannot move the reducer's own."""
+        self.expose(index, view.detach())

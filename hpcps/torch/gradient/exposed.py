@@ -96,7 +96,7 @@ class GradientProxy(torch.Tensor):
     """A tensor subclass with the layout of ``like`` that forwards every operation to the real gradient."""
 
     @staticmethod
-    def __new__(cls, like: torch.Tensor, *_: object) -> Any:
+    def __new__(cls, like: torch.Tensor) -> Any:
         return torch.Tensor._make_wrapper_subclass(
             cls, like.shape, strides=like.stride(), dtype=like.dtype, device=like.device
         )
@@ -123,6 +123,10 @@ class GradientProxy(torch.Tensor):
 
 class InflightGradient(GradientProxy):
     """Stands for the gradient ``held`` during its push. ``wait`` blocks until its memory may be written."""
+
+    @staticmethod
+    def __new__(cls, held: torch.Tensor, wait: Callable[[], None]) -> Any:
+        return GradientProxy.__new__(cls, held)
 
     def __init__(self, held: torch.Tensor, wait: Callable[[], None]) -> None:
         self.held = held

@@ -201,8 +201,9 @@ class GroupGradients:
 
     def expose_local(self) -> None:
         """Let the script see the gradient of a batch that has ended without a reduction."""
-        if self._may_split:
-            self.collector.take_plain()  # the factor of a later batch must not apply to this one
+        # The factor of a later batch must not apply to this one, and only the proxies carry changes to a buffer.
+        if self._may_split or not self.reducer.keeps_autograd_gradient:
+            self.collector.take_plain()
         self._parameter_hooks.add_before(self.reducer.params, self._before_adding)
         self.local.expose()
 
@@ -473,6 +474,7 @@ class GroupGradients:
             self.collector.expose_means(self.present)
         if summed.facts["has_sparse"].any():
             self.collector.restore_sparse()
+        self.local.forward_to_reduced()
         self.share.note_reduction(summed)
         if self._may_split:
             self._exposed.watch()

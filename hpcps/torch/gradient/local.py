@@ -12,18 +12,21 @@ from functools import cached_property, partial
 from typing import Any
 
 import torch
+from torch.utils.weak import WeakTensorKeyDictionary
 
+from hpcps.errors import DataError
 from hpcps.torch.gradient.collector import Collector
 from hpcps.torch.gradient.exposed import GradientProxy
 from hpcps.torch.gradient.hooks import GradientHooks
+from hpcps.torch.gradient.zeroing import is_in_place, operation_name, yields_zeros
 from hpcps.torch.intercept.autograd import add_weighted_, uncompiled
 from hpcps.worker.step_state import Phase
 
 __all__ = ["LocalGradient", "LocalGradients", "is_buffered"]
 
 _ALIASES = (torch.Tensor.detach, torch.Tensor.data.__get__)  # type: ignore[attr-defined]
-_ZEROING = (torch.Tensor.zero_, torch._foreach_zero_)
-_ZEROING_BY_ZERO = (torch.Tensor.fill_, torch.Tensor.mul_, torch.Tensor.__setitem__, torch._foreach_mul_)
+_ZEROS = WeakTensorKeyDictionary()
+"""The results of calls such as ``zeros_like(p.grad)``, with their version at that time."""
 
 
 class LocalGradient(GradientProxy):
@@ -50,10 +53,23 @@ class LocalGradient(GradientProxy):
     ) -> Any:
         if function in _ALIASES:
             return args[0]
-        if function in _ZEROING or (function in _ZEROING_BY_ZERO and type(args[-1]) in (int, float) and not args[-1]):
-            for each in args[0] if isinstance(args[0], list | tuple) else args[:1]:
-                each.was_zeroed = True
-        return super().__torch_function__(function, types, args, kwargs)
+        name = operation_name(function)
+        operands = (*args, *(kwargs or {}).values())
+        zeroes = yields_zeros(name, operands, _is_zeros)
+        result = super().__torch_function__(function, types, args, kwargs)
+        if zeroes and (is_in_place(name) or name == "data"):
+            for each in operands[0] if isinstance(operands[0], list | tuple) else operands[:1]:
+                if isinstance(each, LocalGradient):
+                    each.was_zeroed = True
+        elif zeroes and not result.is_inference():
+            _ZEROS[result] = result._version
+        # After ``p.grad *= 2`` the proxy must still be in ``p.grad``.
+        is_own = isinstance(operands[0], LocalGradient) and result is operands[0].held
+        return operands[0] if is_own and is_in_place(name) else result
+
+
+def _is_zeros(tensor: torch.Tensor) -> bool:
+    return tensor in _ZEROS and _ZEROS[tensor] == tensor._version
 
 
 def is_buffered(gradient: torch.Tensor) -> bool:
@@ -71,18 +87,40 @@ class LocalGradients:
         self._hooks = hooks
         self._restart = restart
         self._proxies: dict[int, LocalGradient] = {}
+        self._saved: dict[int, LocalGradient] = {}
+        """The proxies that the script has kept across a backward pass. They go on standing for ``p.grad``."""
+        self._outdated: list[tuple[torch.Tensor, int]] = []
+        """The copies of which it has kept a view across a backward pass, with their version at that time."""
+        self._is_overwritten = False
+        """It has turned the values of a parameter into zeros, by a call that need not clear them on every worker."""
+        self._has_stale_weight = False
+        """It has done so to the whole gradient, whose weight therefore still counts."""
+
+    @property
+    def may_reduce(self) -> bool:
+        """True between two accumulated batches, where all members can join a reduction."""
+        return self.is_exposed and not self._state.owes_reduction
 
     def expose(self) -> None:
-        """Put the proxies into ``p.grad`` before the script gets control, if the gradient is unreduced."""
-        if self.is_exposed or self._state.phase is not Phase.LOCAL:
+        """Put the proxies of an unreduced gradient into ``p.grad``, before the script gets control."""
+        if self.is_exposed:
             return
         self.is_exposed = True
         for index, param in enumerate(self._collector.reducer.params):
             if self._state.gradient.present[index] and param.grad is None and not self._state.gradient.is_plain:
-                param.grad = self._proxies[index] = LocalGradient(param)
-                self._proxies[index].read = partial(self._read, index)
+                proxy = self._saved.pop(index) if index in self._saved else LocalGradient(param)
+                vars(proxy).clear()
+                proxy.read = partial(self._read, index)
+                param.grad = self._proxies[index] = proxy
         for hook in self._hooks:
             hook.expose_local()
+
+    def forward_to_reduced(self) -> None:
+        """Let the proxies that the script has kept stand for the group's gradient."""
+        for index, proxy in self._saved.items():
+            if (reduced := self._collector.reducer.params[index].grad) is not None:
+                proxy.held = reduced
+        self._saved.clear()
 
     def take_changes(self) -> None:
         """Write the script's changes to the buffer. If it has cleared all gradients, their weight is discarded too."""
@@ -92,21 +130,50 @@ class LocalGradients:
         used = [at for at, proxy in self._proxies.items() if params[at].grad is not proxy or "held" in vars(proxy)]
         zeroed = set(filter(self._take_change, used))
         is_kept = [hook.keeps_local() for hook in self._hooks]
-        if not any(is_kept) and all(at in zeroed for at, each in enumerate(self._state.gradient.present) if each):
+        if any(is_kept):
+            return
+        if all(at in zeroed for at, each in enumerate(self._state.gradient.present) if each):
             for index in zeroed:  # zeros stay in p.grad, as in plain PyTorch
-                params[index].grad = self._proxies.pop(index).held
+                proxy = self._proxies.pop(index)
+                proxy.is_buffered = False
+                if params[index].grad is proxy:
+                    params[index].grad = proxy.held
             self._restart()
+        elif self._is_overwritten and self._proxies.keys() <= set(used):
+            self._has_stale_weight |= not any(self._collector.reducer.view(at).any() for at in self._proxies)
 
     def take_back(self) -> None:
-        """Take the script's changes, and withdraw the proxies."""
+        """Take the script's changes and empty ``p.grad``, before a backward pass or a step continues the gradient."""
         self.take_changes()
-        self.withdraw()
+        self._empty()
+        if self._state.phase is Phase.APPLIED:
+            return
+        if any(copy._version != version for copy, version in self._outdated):
+            raise DataError(
+                "cannot change a gradient through a view that was taken in no_sync, before a later backward pass; take"
+                " the view from p.grad again after each pass"
+            )
+        references = [weakref.ref(copy) for copy, _ in self._outdated]
+        self._outdated.clear()  # frees the copies whose views the script has dropped since
+        self._outdated += [(copy, copy._version) for each in references if (copy := each()) is not None]
+        if self._has_stale_weight and self._state.gradient.is_reweighted:
+            raise DataError(
+                "cannot tell whether the tokens or batch weights of a gradient from no_sync still count, because the"
+                " script has overwritten it with zeros; clear it with optimizer.zero_grad() or p.grad.zero_()"
+            )
 
     def withdraw(self) -> None:
-        """Empty ``p.grad``, before the buffer is written."""
+        """Empty ``p.grad`` and forget what the script has kept, because the gradient ends."""
+        self._empty()
+        self._saved.clear()
+        self._outdated.clear()
+        self._has_stale_weight = False
+
+    def _empty(self) -> None:
         if not self.is_exposed:
             return
         self.is_exposed = False
+        self._is_overwritten = False
         for index in list(self._proxies):
             self._release(index)
         for hook in self._hooks:
@@ -123,16 +190,28 @@ class LocalGradients:
         proxy = self._proxies[index]
         proxy.resolve()
         values = given.resolve() if isinstance(given, GradientProxy) else given.to_dense()
-        if not torch.equal(values, self._read(index)):  # reading alone must not round the buffer
+        before = self._read(index)
+        if not torch.equal(values, before):  # reading alone must not round the buffer
             add_weighted_(reducer.view(index), values, self._state.local_factor, is_first=True)
-        return proxy.was_zeroed and not values.any()
+            if not values.any() and before.isfinite().all():  # replacing NaN repairs a batch, which still counts
+                self._is_overwritten = True
+        return (proxy.was_zeroed or _is_zeros(values)) and not values.any()
 
     def _release(self, index: int) -> None:
-        self._collector.reducer.params[index].grad = None
+        """Empty one ``p.grad``. Weak references show whether the script still holds its proxy or its copy."""
+        param = self._collector.reducer.params[index]
+        is_current = param.grad is self._proxies[index]
+        param.grad = None
+        attributes = vars(self._proxies[index])
+        copy = weakref.ref(attributes.pop("held")) if is_current and "held" in attributes else None
+        if copy is not None and (viewed := copy()) is not None:
+            self._outdated.append((viewed, viewed._version))
         reference = weakref.ref(self._proxies.pop(index))
-        if (saved := reference()) is not None:  # the script holds it, and may read it after the buffer has changed
-            saved.resolve()
+        if (saved := reference()) is not None:
+            saved.resolve()  # the script may read it after the buffer has changed
             saved.is_buffered = False
+            if is_current:
+                self._saved[index] = saved
 
     def _read(self, index: int) -> torch.Tensor:
         reducer = self._collector.reducer

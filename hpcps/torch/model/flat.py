@@ -297,7 +297,9 @@ class FlatTensors:
 
     def is_pushed(self, index: int, gradient: torch.Tensor) -> bool:
         """Whether a push reads this gradient in place."""
-        return self._spaces[index] not in self._bridges and gradient is self.grad_views[index]
+        view = self.grad_views[index]
+        is_alike = type(gradient) is type(view) and gradient.layout == view.layout
+        return self._spaces[index] not in self._bridges and is_alike and gradient.data_ptr() == view.data_ptr()
 
     def _cut(self, flats: Mapping[Space, torch.Tensor]) -> list[Array]:
         arrays = {space: as_array(flat) for space, flat in flats.items()}

@@ -71,7 +71,7 @@ class AssignedGradients:
         for model in self._models if new else ():
             if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
                 self.take(model)
-        is_accumulated = bool(new) and gradients.local.is_exposed and not state.owes_reduction
+        is_accumulated = bool(new) and gradients.local.may_reduce
         if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
             return tensors
         gradients.finish_backward()
