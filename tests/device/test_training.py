@@ -450,3 +450,19 @@ def test_changes_of_an_unreduced_gradient_give_the_cpu_result(name: str, dtype: 
 
     expected, got = both(SMALL, accumulate, dtype=dtype)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("both_places")
+def test_a_kept_gradient_survives_the_next_backward_pass() -> None:
+    def mix(optimizer: ht.DistributedOptimizer, model: nn.Module) -> None:
+        kept = [param.grad.detach() for param in model.parameters()]
+        copies = [gradient.clone() for gradient in kept]
+        optimizer.zero_grad()
+        model(POINTS[:6].to(model[0].weight)).mean().backward()
+        for param, gradient, copied in zip(model.parameters(), kept, copies, strict=True):
+            assert torch.equal(gradient.cpu(), copied.cpu())
+            param.grad.data = param.grad + gradient
+
+    expected, got = both(SMALL, mix)
+    torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)

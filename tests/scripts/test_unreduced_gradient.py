@@ -207,30 +207,6 @@ def one_weight(job, **options):
     return model.weight, ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job, **options)
 
 
-def halve_through_a_reference(job, *, take, reduces):
-    param, optimizer = one_weight(job)
-    with optimizer.no_sync():
-        (4 * param).mean().backward()
-    reference = take(param.grad)
-    with contextlib.nullcontext() if reduces else optimizer.no_sync():
-        (8 * param).mean().backward()
-    reference.mul_(0.5)
-    optimizer.step()
-    return param.item()
-
-
-@pytest.mark.parametrize("reduces", [True, False])
-def test_a_reference_follows_later_passes(reduces):
-    results = run(partial(halve_through_a_reference, take=torch.Tensor.detach, reduces=reduces))
-    assert results == pytest.approx([-(4 + 8) / 2] * 3)
-
-
-@pytest.mark.parametrize("reduces", [True, False])
-def test_a_write_to_an_outdated_view_is_refused(reduces):
-    with pytest.raises(DataError, match=r"take the view from p\.grad again"):
-        run(partial(halve_through_a_reference, take=torch.flatten, reduces=reduces))
-
-
 def test_the_proxy_of_a_push_takes_keywords():
     assert InflightGradient(held=torch.ones(3), wait=lambda: None).sum() == 3
 

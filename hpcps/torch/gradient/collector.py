@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import torch
 
+from hpcps.torch.gradient.aliases import GradientAliases
 from hpcps.torch.gradient.exposed import Exposed
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.gradient.sparse import SparseGradients
@@ -26,6 +27,7 @@ class Collector:
     sparse: SparseGradients
     sharded: bool
     exposed: Exposed = field(default_factory=Exposed)
+    aliases: GradientAliases = field(default_factory=GradientAliases)
 
     def expose(self, index: int, gradient: torch.Tensor) -> None:
         """Put the group's gradient, or a placeholder for it, into ``p.grad``."""
@@ -37,6 +39,18 @@ class Collector:
             self.state.end_plain()
             for index in filter(self.is_exposed, list(self.exposed.tensors)):
                 self.take(index, self.reducer.params[index], 1.0)
+
+    def take_replaced(self) -> None:
+        """Update the buffer where a group of one has its unreduced gradient in ``p.grad`` too."""
+        if self.state.phase is not Phase.LOCAL or self.reducer.keeps_autograd_gradient:
+            return
+        for index in list(self.exposed.tensors):
+            param = self.reducer.params[index]
+            if param.grad is None:
+                del self.exposed.tensors[index]
+                self.state.set_present(index, False)
+            else:
+                self.take(index, param, 1.0)
 
     def is_exposed(self, index: int) -> bool:
         """Whether a parameter's ``p.grad`` is the tensor that `expose` has put there."""
@@ -57,9 +71,10 @@ class Collector:
             self.sparse.note(index, param, given)
         view = self.reducer.view(index)
         add_weighted_(view, given, scale, is_first=is_first)
+        self.aliases.note_taken(index, given)
         param.grad = None
         if gradient.is_plain and param.dtype == view.dtype and param.device == view.device:
-            self._expose_alias(index, view)
+            self._expose_values(index, view)
 
     def fill_missing(self, *, num_members: int, is_sent: Callable[[int], bool]) -> None:
         """Fill the buffer for the parameters that got no gradient from a hook."""
@@ -82,15 +97,16 @@ class Collector:
                 if not is_present:
                     param.grad = None
                 elif self.sharded:
+                    self.aliases.note_sharded(index)
                     self.expose(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
                 else:
-                    self._expose_alias(index, self.reducer.visible_gradient(index))
+                    self.aliases.note_taken(index, param.grad)
+                    self._expose_values(index, self.reducer.visible_gradient(index))
 
     def restore_sparse(self) -> None:
         """Make the means sparse where a member's gradient was. Collective over the group."""
         for index in self.sparse.restore(self.reducer.params):
             self.exposed.tensors[index] = self.reducer.params[index].grad  # type: ignore[assignment]
 
-    def _expose_alias(self, index: int, view: torch.Tensor) -> None:
-        """Expose a second tensor on a view's memory, so that ``p.grad.data = ...`` cannot move the reducer's own."""
-        self.expose(index, view.detach())
+    def _expose_values(self, index: int, values: torch.Tensor) -> None:
+        self.expose(index, self.aliases.expose(index, values, is_buffer=values is self.reducer.view(index)))

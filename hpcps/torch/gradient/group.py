@@ -201,8 +201,8 @@ class GroupGradients:
 
     def expose_local(self) -> None:
         """Let the script see the gradient of a batch that has ended without a reduction."""
-        # The factor of a later batch must not apply to this one, and only the proxies carry changes to a buffer.
-        if self._may_split or not self.reducer.keeps_autograd_gradient:
+        # The factor of a later batch must not apply to this one, and a buffer of another dtype needs the proxies.
+        if self._may_split or len(self._exposed.tensors) < sum(self.state.gradient.present):
             self.collector.take_plain()
         self._parameter_hooks.add_before(self.reducer.params, self._before_adding)
         self.local.expose()
@@ -264,6 +264,7 @@ class GroupGradients:
             self.start_step()
         if not self.state.is_reduced:
             self._trainer.find_parameters()
+            self.collector.aliases.move_cleared(self.reducer.params)
             self.state.join_without_gradient(self.losses.local_batch().group_samples)
             self._reduce()
 
@@ -330,6 +331,7 @@ class GroupGradients:
                 hook.add_to_applied(kept)
         elif state.is_reduced or state.is_restored:
             self._add_to_unapplied(kept)
+        self.collector.aliases.move_cleared(self.reducer.params)
         self._exposed.kept = kept
         self._exposed.closed = kept if closes else set()
         self._syncs = state.syncs and (batch.micro is None or batch.micro.is_last)
@@ -474,7 +476,6 @@ class GroupGradients:
             self.collector.expose_means(self.present)
         if summed.facts["has_sparse"].any():
             self.collector.restore_sparse()
-        self.local.forward_to_reduced()
         self.share.note_reduction(summed)
         if self._may_split:
             self._exposed.watch()

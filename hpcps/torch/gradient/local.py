@@ -25,6 +25,8 @@ from hpcps.worker.step_state import Phase
 __all__ = ["LocalGradient", "LocalGradients", "is_buffered"]
 
 _ALIASES = (torch.Tensor.detach, torch.Tensor.data.__get__)  # type: ignore[attr-defined]
+_ZEROED = "_hpcps_zeroed"
+"""Marks a storage that the script has zeroed. Values cannot show that: a worker without samples has only zeros."""
 _ZEROS = WeakTensorKeyDictionary()
 """The results of calls such as ``zeros_like(p.grad)``, with their version at that time."""
 
@@ -35,8 +37,6 @@ class LocalGradient(GradientProxy):
     read: Callable[[], torch.Tensor]
     is_buffered = True
     """It stands for the reducer's buffer. False in a proxy that the script has kept beyond that."""
-    was_zeroed = False
-    """The script has zeroed it in place. Values cannot show that, because a worker without samples has only zeros."""
 
     @cached_property
     def held(self) -> torch.Tensor:
@@ -52,7 +52,10 @@ class LocalGradient(GradientProxy):
         cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         if function in _ALIASES:
-            return args[0]
+            alias = torch.Tensor._make_subclass(cls, args[0].held)  # with memory, which ``other.data = alias`` takes
+            alias.held = args[0].held.detach()
+            alias.is_buffered = False
+            return alias
         name = operation_name(function)
         operands = (*args, *(kwargs or {}).values())
         zeroes = yields_zeros(name, operands, _is_zeros)
@@ -60,7 +63,7 @@ class LocalGradient(GradientProxy):
         if zeroes and (is_in_place(name) or name == "data"):
             for each in operands[0] if isinstance(operands[0], list | tuple) else operands[:1]:
                 if isinstance(each, LocalGradient):
-                    each.was_zeroed = True
+                    setattr(each.held.untyped_storage(), _ZEROED, True)
         elif zeroes and not result.is_inference():
             _ZEROS[result] = result._version
         # After ``p.grad *= 2`` the proxy must still be in ``p.grad``.
@@ -87,12 +90,8 @@ class LocalGradients:
         self._hooks = hooks
         self._restart = restart
         self._proxies: dict[int, LocalGradient] = {}
-        self._saved: dict[int, LocalGradient] = {}
-        """The proxies that the script has kept across a backward pass. They go on standing for ``p.grad``."""
-        self._outdated: list[tuple[torch.Tensor, int]] = []
-        """The copies of which it has kept a view across a backward pass, with their version at that time."""
         self._is_overwritten = False
-        """It has turned the values of a parameter into zeros, by a call that need not clear them on every worker."""
+        """The script has turned some gradient into zeros, by a call that need not clear them on every worker."""
         self._has_stale_weight = False
         """It has done so to the whole gradient, whose weight therefore still counts."""
 
@@ -108,19 +107,13 @@ class LocalGradients:
         self.is_exposed = True
         for index, param in enumerate(self._collector.reducer.params):
             if self._state.gradient.present[index] and param.grad is None and not self._state.gradient.is_plain:
-                proxy = self._saved.pop(index) if index in self._saved else LocalGradient(param)
-                vars(proxy).clear()
+                param.grad = self._proxies[index] = proxy = LocalGradient(param)
                 proxy.read = partial(self._read, index)
-                param.grad = self._proxies[index] = proxy
+                if (continued := self._collector.aliases.take_continued(index)) is not None:
+                    proxy.held = continued.copy_(proxy.read())
+                    vars(continued.untyped_storage()).pop(_ZEROED, None)
         for hook in self._hooks:
             hook.expose_local()
-
-    def forward_to_reduced(self) -> None:
-        """Let the proxies that the script has kept stand for the group's gradient."""
-        for index, proxy in self._saved.items():
-            if (reduced := self._collector.reducer.params[index].grad) is not None:
-                proxy.held = reduced
-        self._saved.clear()
 
     def take_changes(self) -> None:
         """Write the script's changes to the buffer. If it has cleared all gradients, their weight is discarded too."""
@@ -137,7 +130,7 @@ class LocalGradients:
                 proxy = self._proxies.pop(index)
                 proxy.is_buffered = False
                 if params[index].grad is proxy:
-                    params[index].grad = proxy.held
+                    params[index].grad = self._collector.aliases.expose(index, proxy.held, is_buffer=False)
             self._restart()
         elif self._is_overwritten and self._proxies.keys() <= set(used):
             self._has_stale_weight |= not any(self._collector.reducer.view(at).any() for at in self._proxies)
@@ -145,17 +138,13 @@ class LocalGradients:
     def take_back(self) -> None:
         """Take the script's changes and empty ``p.grad``, before a backward pass or a step continues the gradient."""
         self.take_changes()
+        if self.is_exposed:
+            self._collector.aliases.move_cleared(self._collector.reducer.params)
+            self._collector.take_replaced()
         self._empty()
         if self._state.phase is Phase.APPLIED:
             return
-        if any(copy._version != version for copy, version in self._outdated):
-            raise DataError(
-                "cannot change a gradient through a view that was taken in no_sync, before a later backward pass; take"
-                " the view from p.grad again after each pass"
-            )
-        references = [weakref.ref(copy) for copy, _ in self._outdated]
-        self._outdated.clear()  # frees the copies whose views the script has dropped since
-        self._outdated += [(copy, copy._version) for each in references if (copy := each()) is not None]
+        self._collector.aliases.check_outdated()
         if self._has_stale_weight and self._state.gradient.is_reweighted:
             raise DataError(
                 "cannot tell whether the tokens or batch weights of a gradient from no_sync still count, because the"
@@ -165,8 +154,7 @@ class LocalGradients:
     def withdraw(self) -> None:
         """Empty ``p.grad`` and forget what the script has kept, because the gradient ends."""
         self._empty()
-        self._saved.clear()
-        self._outdated.clear()
+        self._collector.aliases.reset()
         self._has_stale_weight = False
 
     def _empty(self) -> None:
@@ -195,23 +183,19 @@ class LocalGradients:
             add_weighted_(reducer.view(index), values, self._state.local_factor, is_first=True)
             if not values.any() and before.isfinite().all():  # replacing NaN repairs a batch, which still counts
                 self._is_overwritten = True
-        return (proxy.was_zeroed or _is_zeros(values)) and not values.any()
+        return (hasattr(values.untyped_storage(), _ZEROED) or _is_zeros(values)) and not values.any()
 
     def _release(self, index: int) -> None:
-        """Empty one ``p.grad``. Weak references show whether the script still holds its proxy or its copy."""
         param = self._collector.reducer.params[index]
-        is_current = param.grad is self._proxies[index]
+        is_continued = param.grad is self._proxies[index]
         param.grad = None
-        attributes = vars(self._proxies[index])
-        copy = weakref.ref(attributes.pop("held")) if is_current and "held" in attributes else None
-        if copy is not None and (viewed := copy()) is not None:
-            self._outdated.append((viewed, viewed._version))
+        held = vars(self._proxies[index]).get("held")
         reference = weakref.ref(self._proxies.pop(index))
-        if (saved := reference()) is not None:
-            saved.resolve()  # the script may read it after the buffer has changed
+        if (saved := reference()) is not None:  # the script holds it, and may read it after the buffer has changed
+            held = saved.resolve()
             saved.is_buffered = False
-            if is_current:
-                self._saved[index] = saved
+        if is_continued and held is not None:
+            self._collector.aliases.continue_in(index, held)
 
     def _read(self, index: int) -> torch.Tensor:
         reducer = self._collector.reducer

@@ -124,6 +124,7 @@ class ServerUpdate:
             )
         self._flat.wait_uploads()
         edits = self._client.overwrite(changed, self._values, self._options())
+        gradients.collector.aliases.move_cleared(self._params)
         present = self._gather(summed.present, computed=gradients.state.gradient.computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)

@@ -11,7 +11,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
-from typing import Any, TypeGuard
+from typing import Any
 
 import numpy as np
 import torch
@@ -128,7 +128,6 @@ class WorkerUpdate:
             if run is not None and gradients.state.gradient.computed:
                 metrics.resume()  # the step is compute time, and takes longer on a slower device
                 self._step(run)
-                self._unalias_gradients(self._models[optimizer_index])
                 metrics.pause()
             began_s = time.monotonic()
             after = self._options() if summed.is_partial else []
@@ -182,19 +181,6 @@ class WorkerUpdate:
         run()
         self._client.channel.timeline.add("apply", began_s, what="the optimizer step")
 
-    def _unalias_gradients(self, model: TrainedModel) -> None:
-        """Clone the state of a third-party optimizer that aliases ``p.grad``, which the next backward overwrites."""
-        for param, state in model.optimizer.state.items() if model.has_custom_optimizer else ():
-            if isinstance(state, dict) and isinstance(param, torch.Tensor) and _is_dense(param.grad):
-                memory = param.grad.untyped_storage().data_ptr()
-                state.update(
-                    {
-                        name: each.clone()
-                        for name, each in state.items()
-                        if _is_dense(each) and each.untyped_storage().data_ptr() == memory
-                    }
-                )
-
     def _copy_changed_options(self, before: list[dict[str, Any]], after: list[dict[str, Any]], source: int) -> None:
         """Broadcast what the step changed in the parameter groups, where some optimizers keep counters. Collective."""
         changed = [
@@ -242,10 +228,6 @@ class WorkerUpdate:
                 group.update(
                     {name: value for name, value in replaced.items() if group[name] == _like(value, other[name])}
                 )
-
-
-def _is_dense(value: object) -> TypeGuard[torch.Tensor]:
-    return isinstance(value, torch.Tensor) and not value.is_sparse
 
 
 def _is_option(value: object) -> bool:

@@ -1,0 +1,166 @@
+"""A reference to ``p.grad`` that a script keeps behaves as in one process, although hpcps reuses one buffer."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from functools import partial
+
+import pytest
+import torch
+from ranks import run_ranks
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import hpcps.torch as ht
+from hpcps.core.settings import nested_layer, resolve
+from hpcps.errors import DataError
+from hpcps.torch.gradient import aliases
+
+pytestmark = pytest.mark.slow
+
+with torch.random.fork_rng(devices=[]):
+    torch.manual_seed(0)
+    MODEL = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3))
+    DATA = TensorDataset(torch.randn(48, 4), torch.randn(48, 3))
+REFERENCES = {"tensor": lambda grad: grad, "data": lambda grad: grad.data, "view": lambda grad: grad[:]}
+
+
+class Script:
+    def __init__(self, job, reference, **options):
+        self.model = copy.deepcopy(MODEL)
+        self.params = list(self.model.parameters())
+        self.optimizer = torch.optim.SGD(self.params, lr=0.2, momentum=0.5)
+        self.no_sync = contextlib.nullcontext
+        if job:
+            self.optimizer = ht.DistributedOptimizer(self.optimizer, self.model, job, **options)
+            self.no_sync = self.optimizer.no_sync
+        self.reference = REFERENCES[reference]
+        self.kept = []
+        self.batch = None
+
+    def backward(self, factor=1, *, syncs=True):
+        with contextlib.nullcontext() if syncs else self.no_sync():
+            nn.functional.mse_loss(self.model(self.batch[0]), factor * self.batch[1]).backward()
+
+    def references(self):
+        return [self.reference(param.grad) for param in self.params]
+
+    def mix_in(self, gradients):
+        for param, gradient in zip(self.params, gradients, strict=False):
+            param.grad = param.grad + gradient / 2
+
+    def step(self, *, set_to_none=True):
+        self.optimizer.step()
+        self.optimizer.zero_grad(set_to_none)
+
+
+def two_losses(script, *, syncs=True):
+    script.backward(-2, syncs=syncs)
+    first = script.references()
+    script.model.zero_grad()
+    script.backward(syncs=syncs)
+    script.mix_in(first)
+    script.step()
+
+
+def previous_step(script):
+    script.backward()
+    current = script.references()
+    script.mix_in(script.kept)
+    script.kept = current
+    script.step()
+
+
+def cached(script, *, syncs=True):
+    script.backward(syncs=syncs)
+    script.kept = script.kept or script.references()
+    torch._foreach_mul_(script.kept, 0.3)
+    script.step(set_to_none=False)
+
+
+def across_passes(script, *, syncs=True, zeroes=False):
+    script.backward(-2, syncs=False)
+    early = script.references()
+    if zeroes:
+        torch._foreach_zero_(early)
+    script.backward(syncs=syncs)
+    torch._foreach_mul_(early, 0.3)
+    script.step()
+
+
+def data_of_another_tensor(script):
+    script.backward(syncs=False)
+    others = [torch.empty(0) for _ in script.params]
+    for param, other in zip(script.params, others, strict=True):
+        other.data = param.grad.data
+        param.grad.data = param.grad / 2
+    script.mix_in(others)
+    script.step()
+
+
+HABITS = {
+    "two losses": two_losses,
+    "two losses in no_sync": partial(two_losses, syncs=False),
+    "previous step": previous_step,
+    "cached": cached,
+    "cached in no_sync": partial(cached, syncs=False),
+    "across passes": across_passes,
+    "across passes in no_sync": partial(across_passes, syncs=False),
+    "zeroed between passes": partial(across_passes, zeroes=True),
+    "data of another tensor": data_of_another_tensor,
+}
+
+
+def train(job, *, habit, reference="tensor", **options):
+    script = Script(job, reference, **options)
+    loader = ht.DistributedLoader(DATA, 12, job, shuffle=False) if job else DataLoader(DATA, 12)
+    for _ in job.epochs(1) if job else range(1):
+        for script.batch in loader:
+            habit(script)
+    if job:
+        job.finish()
+    return script.model.state_dict()
+
+
+def check(*, num_workers=3, optimizer_on="auto", **options):
+    capacity = {"prior": [7, 3, 2][:num_workers], "rebalance": False}
+    settings = {"sync_mode": "sync", "optimizer_on": optimizer_on, "capacity": capacity}
+    config = resolve([nested_layer("test", settings)]).config
+    expected = train(None, **options)
+    for result in run_ranks(partial(train, **options), num_workers=num_workers, config=config).results:
+        torch.testing.assert_close(result, expected)
+
+
+@pytest.mark.full(ci=24)
+@pytest.mark.parametrize(("num_workers", "optimizer_on"), [(3, "workers"), (3, "servers"), (1, "servers")])
+@pytest.mark.parametrize("reference", REFERENCES)
+@pytest.mark.parametrize("habit", HABITS)
+@pytest.mark.parametrize("is_old_torch", [False, True])
+def test_a_kept_reference_acts_as_in_one_process(
+    habit, reference, num_workers, optimizer_on, is_old_torch, monkeypatch
+):
+    if is_old_torch:
+        monkeypatch.setattr(aliases, "_CAN_MOVE_STORAGE", False)
+    check(habit=HABITS[habit], reference=reference, num_workers=num_workers, optimizer_on=optimizer_on)
+
+
+@pytest.mark.skipif(not aliases._CAN_MOVE_STORAGE, reason="this version of torch always needs the copy")
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize(("num_workers", "optimizer_on"), [(3, "workers"), (3, "servers"), (1, "servers")])
+def test_a_script_that_keeps_nothing_causes_no_copy(num_workers, optimizer_on, set_to_none, monkeypatch):
+    def accumulate(script):
+        script.backward(syncs=False)
+        script.backward()
+        script.optimizer.step()
+        script.model.zero_grad(set_to_none)
+
+    moved = []
+    monkeypatch.setattr(aliases._Alias, "move", lambda alias: moved.append(alias.view.shape))
+    check(habit=accumulate, num_workers=num_workers, optimizer_on=optimizer_on)
+    assert not moved
+
+
+def test_a_write_that_cannot_reach_a_sharded_gradient_is_refused():
+    with pytest.raises(DataError, match="cannot change a sharded gradient"):
+        check(habit=across_passes, gradients="sharded")
