@@ -95,11 +95,12 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
   if (!counts && from.is_cpu()) waits = false;  // the result of an operator, which comes as late as all else
   auto device = from.is_cpu() ? to.device() : from.device();
   auto& queue = current_queue(device.index());
-  // the memory as it is now: `tensor.data = other` may follow before the task is carried out
-  auto number = queue.add([source = from.detach(), target = to.detach()] {
+  // As in CUDA, the addresses are fixed now: a tensor or its storage may get other memory before the task runs.
+  auto owners = std::pair(from.detach(), to.detach());
+  auto number = queue.add([owners, source = on_host(owners.first), target = on_host(owners.second)] {
     at::AutoDispatchBelowADInplaceOrView below;
     at::NoGradGuard no_grad;
-    on_host(target).copy_(on_host(source));
+    target.copy_(source);
   });
   if (crosses && counts) {
     (from.is_cpu() ? bytes_in : bytes_out) += from.nbytes();
