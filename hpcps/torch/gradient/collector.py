@@ -49,7 +49,7 @@ class Collector:
             if param.grad is None:
                 del self.exposed.tensors[index]
                 self.state.set_present(index, False)
-            else:
+            elif not self._shows_buffer(index):
                 self.take(index, param, 1.0)
 
     def is_exposed(self, index: int) -> bool:
@@ -99,7 +99,7 @@ class Collector:
                 elif self.sharded:
                     self.aliases.note_sharded(index)
                     self.expose(index, ShardedGradient(param, index, self.reducer.decisions.unscale))
-                else:
+                elif not self._shows_buffer(index):
                     self.aliases.note_taken(index, param.grad)
                     self._expose_values(index, self.reducer.visible_gradient(index))
 
@@ -107,6 +107,13 @@ class Collector:
         """Make the means sparse where a member's gradient was. Collective over the group."""
         for index in self.sparse.restore(self.reducer.params):
             self.exposed.tensors[index] = self.reducer.params[index].grad  # type: ignore[assignment]
+
+    def _shows_buffer(self, index: int) -> bool:
+        """Whether ``p.grad`` is already exposed on the buffer's memory, as in a group of one."""
+        gradient = self.reducer.params[index].grad
+        if gradient is None or gradient.is_sparse or not self.is_exposed(index):
+            return False
+        return gradient.data_ptr() == self.reducer.view(index).data_ptr()
 
     def _expose_values(self, index: int, values: torch.Tensor) -> None:
         self.expose(index, self.aliases.expose(index, values, is_buffer=values is self.reducer.view(index)))

@@ -123,6 +123,7 @@ class GroupGradients:
         """Close the reducer, and use another one for the same parameters from the next step on."""
         self.reducer.wait_free()
         self.reducer.close()
+        self.collector.aliases.release_buffer(self.reducer.params)
         self.reducer = self.collector.reducer = reducer
         self._readiness.reset(reducer.buckets)
 
