@@ -96,7 +96,7 @@ PATCHES = (
           "Weights the loss by the local batch size, and notices a loss scale"),
     Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING | Use.NATIVE,
           "Notices when Python reads values of the local batch (for the initial check of the loss), and when numpy"
-          " shares a parameter's memory (for the pipelined pull)"),
+          " shares a parameter's memory (for the pipelined pull) or a gradient's (to move it out of the buffer)"),
     Patch("torch:Tensor", ("data_ptr", "const_data_ptr"), Use.NATIVE, _ADDRESSES, optional=("const_data_ptr",)),
     Patch("torch:UntypedStorage", ("data_ptr",), Use.NATIVE, _ADDRESSES),
     *(Patch(f"torch.{graph}", ("capture_begin",), Use.NATIVE, _ADDRESSES, is_importable=False)

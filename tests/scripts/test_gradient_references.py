@@ -23,7 +23,12 @@ with torch.random.fork_rng(devices=[]):
     torch.manual_seed(0)
     MODEL = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3))
     DATA = TensorDataset(torch.randn(48, 4), torch.randn(48, 3))
-REFERENCES = {"tensor": lambda grad: grad, "data": lambda grad: grad.data, "view": lambda grad: grad[:]}
+REFERENCES = {
+    "tensor": lambda grad: grad,
+    "data": lambda grad: grad.data,
+    "view": lambda grad: grad[:],
+    "array": lambda grad: torch.from_numpy(grad.numpy()),
+}
 
 
 class Script:
@@ -141,15 +146,17 @@ def test_a_kept_reference_acts_as_in_one_process(
     habit, reference, num_workers, optimizer_on, is_old_torch, monkeypatch
 ):
     if is_old_torch:
-        monkeypatch.setattr(aliases, "_CAN_MOVE_STORAGE", False)
+        monkeypatch.setattr(aliases, "CAN_MOVE_STORAGE", False)
     check(habit=HABITS[habit], reference=reference, num_workers=num_workers, optimizer_on=optimizer_on)
 
 
-@pytest.mark.skipif(not aliases._CAN_MOVE_STORAGE, reason="this version of torch always needs the copy")
+@pytest.mark.skipif(not aliases.CAN_MOVE_STORAGE, reason="this version of torch always needs the copy")
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize(("num_workers", "optimizer_on"), [(3, "workers"), (3, "servers"), (1, "servers")])
 def test_a_script_that_keeps_nothing_causes_no_copy(num_workers, optimizer_on, set_to_none, monkeypatch):
     def accumulate(script):
+        script.backward(syncs=False)
+        script.model.zero_grad(set_to_none)
         script.backward(syncs=False)
         script.backward()
         script.optimizer.step()
@@ -159,6 +166,41 @@ def test_a_script_that_keeps_nothing_causes_no_copy(num_workers, optimizer_on, s
     monkeypatch.setattr(aliases._Alias, "move", lambda alias: moved.append(alias.view.shape))
     check(habit=accumulate, num_workers=num_workers, optimizer_on=optimizer_on)
     assert not moved
+
+
+@pytest.mark.skipif(not hasattr(nn.utils, "get_total_norm"), reason="this version of torch lacks the function")
+def test_the_norm_of_detached_gradients_is_that_of_the_group():
+    def clip(script):
+        script.backward(syncs=False)
+        nn.utils.clip_grads_with_norm_(script.params, 0.1, nn.utils.get_total_norm(script.references()))
+        script.step()
+
+    check(habit=clip, reference="data")
+
+
+def test_an_expanded_gradient_is_not_written():
+    def average(script):
+        script.backward(syncs=False)
+        for gradient in script.references():
+            gradient.data = gradient.mean().expand_as(gradient)
+        script.step()
+
+    check(habit=average)
+
+
+@pytest.mark.skipif(not aliases.CAN_MOVE_STORAGE, reason="this version of torch cannot move a storage")
+@pytest.mark.parametrize("num_workers", [3, 1])
+def test_the_former_data_of_a_parameter_keeps_its_values(num_workers):
+    def interpolate(script):
+        former = [param.data for param in script.params]
+        for param in script.params:
+            param.data = param.data.clone()
+        script.backward()
+        script.step()
+        for param, values in zip(script.params, former, strict=True):
+            param.data = (param.data + values) / 2
+
+    check(habit=interpolate, num_workers=num_workers, optimizer_on="servers")
 
 
 def test_a_write_that_cannot_reach_a_sharded_gradient_is_refused():

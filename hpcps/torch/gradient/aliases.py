@@ -6,6 +6,7 @@ buffer's memory, and either case costs a copy only if the script really holds th
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,11 +17,14 @@ from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.exposed import GradientProxy
+from hpcps.torch.intercept.addresses import address_of
+from hpcps.torch.intercept.patches import watch_arrays
+from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, move_storage
 
 __all__ = ["GradientAliases"]
 
-_CAN_MOVE_STORAGE = hasattr(torch.UntypedStorage, "_swap_data_ptr_")
-"""Without it, a kept view cannot leave the buffer. ``p.grad`` is then always a copy, as it is by default in DDP."""
+_on_host: weakref.WeakValueDictionary[int, _Alias] = weakref.WeakValueDictionary()
+"""The aliases that numpy could view, by the ``id`` of their storage."""
 
 
 class _Alias:
@@ -31,7 +35,11 @@ class _Alias:
         with torch.inference_mode(False):
             self.tensor: torch.Tensor = dlpack.from_dlpack(dlpack.to_dlpack(view))  # type: ignore[attr-defined]
         self.storage: Any = self.tensor.untyped_storage()
+        self.is_moved = False
         self._num_own_uses = self._count_uses()
+        if view.is_cpu:
+            _on_host[id(self.storage)] = self
+            watch_arrays(_move_before_array)
 
     @property
     def is_used(self) -> bool:
@@ -41,8 +49,9 @@ class _Alias:
         return tensor is not None and tensor.layout is torch.strided and tensor.untyped_storage() is self.storage
 
     def move(self) -> None:
-        self.storage._swap_data_ptr_(self.tensor.clone().untyped_storage())
-        self.storage.former_memory = self.view  # a NumPy array still points there
+        if not self.is_moved:
+            move_storage(self.tensor)
+        self.is_moved = True
 
     def _count_uses(self) -> int:
         return int(torch._C._storage_Use_Count(self.storage._cdata))
@@ -83,15 +92,16 @@ class GradientAliases:
     def expose(self, index: int, values: torch.Tensor, *, is_buffer: bool) -> torch.Tensor:
         """Return the tensor for ``p.grad``. It is never the reducer's own, which ``p.grad.data = ...`` would move."""
         if (tensor := self._pop_continued(index)) is not None:
-            if tensor.data_ptr() != values.data_ptr():
+            if address_of(tensor) != address_of(values):
                 tensor.copy_(values)
         elif not (is_buffer and values.numel()):
             tensor = values.detach()
-        elif _CAN_MOVE_STORAGE:
-            if index not in self._aliases or self._aliases[index].view is not values:
-                self._aliases[index] = _Alias(values)
-            tensor = self._aliases[index].tensor.detach()
-        else:
+        elif CAN_MOVE_STORAGE:
+            alias = self._aliases.get(index)
+            if alias is None or alias.is_moved or alias.view is not values:
+                alias = self._aliases[index] = _Alias(values)
+            tensor = alias.tensor.detach()
+        else:  # a kept view could not leave the buffer, so this is a copy, as by default in DDP
             tensor = values.clone()
         self._exposed[index] = TensorWeakRef(tensor)
         return tensor
@@ -104,7 +114,8 @@ class GradientAliases:
 
     def continue_in(self, index: int, tensor: torch.Tensor) -> None:
         """Show the next value of a gradient in this tensor, if the script still holds it then."""
-        self._continued[index] = _WeakView(tensor)
+        if 0 not in tensor.stride():  # an expanded tensor cannot hold other values
+            self._continued[index] = _WeakView(tensor)
 
     def take_continued(self, index: int) -> torch.Tensor | None:
         """Return that tensor with memory of its own, or None if the script does not hold it."""
@@ -148,6 +159,15 @@ class GradientAliases:
 
     def _pop_continued(self, index: int) -> torch.Tensor | None:
         return self._continued.pop(index).get() if index in self._continued else None
+
+
+def _move_before_array(tensor: torch.Tensor) -> None:
+    """A numpy array keeps its address, so a gradient must leave the buffer before it becomes one."""
+    held = tensor.resolve() if isinstance(tensor, GradientProxy) else tensor
+    if type(held) is torch.Tensor and torch._C._has_storage(held):
+        alias = _on_host.get(id(held.untyped_storage()))
+        if alias is not None:
+            alias.move()
 
 
 def _resolved(gradient: torch.Tensor | None) -> torch.Tensor | None:

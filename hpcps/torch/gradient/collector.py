@@ -11,6 +11,7 @@ from hpcps.torch.gradient.aliases import GradientAliases
 from hpcps.torch.gradient.exposed import Exposed
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.gradient.sparse import SparseGradients
+from hpcps.torch.intercept.addresses import address_of
 from hpcps.torch.intercept.autograd import add_weighted_
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.step_state import Phase, StepState
@@ -44,13 +45,13 @@ class Collector:
         """Update the buffer where a group of one has its unreduced gradient in ``p.grad`` too."""
         if self.state.phase is not Phase.LOCAL or self.reducer.keeps_autograd_gradient:
             return
-        for index in list(self.exposed.tensors):
-            param = self.reducer.params[index]
-            if param.grad is None:
-                del self.exposed.tensors[index]
-                self.state.set_present(index, False)
-            elif not self._shows_buffer(index):
-                self.take(index, param, 1.0)
+        params = self.reducer.params
+        for index in [index for index in self.exposed.tensors if params[index].grad is None]:
+            del self.exposed.tensors[index]
+            self.state.set_present(index, False)
+        self.aliases.move_cleared(params)
+        for index in [index for index in self.exposed.tensors if not self._shows_buffer(index)]:
+            self.take(index, params[index], 1.0)
 
     def is_exposed(self, index: int) -> bool:
         """Whether a parameter's ``p.grad`` is the tensor that `expose` has put there."""
@@ -113,7 +114,7 @@ class Collector:
         gradient = self.reducer.params[index].grad
         if gradient is None or gradient.is_sparse or not self.is_exposed(index):
             return False
-        return gradient.data_ptr() == self.reducer.view(index).data_ptr()
+        return address_of(gradient) == address_of(self.reducer.view(index))
 
     def _expose_values(self, index: int, values: torch.Tensor) -> None:
         self.expose(index, self.aliases.expose(index, values, is_buffer=values is self.reducer.view(index)))

@@ -22,7 +22,7 @@ from hpcps.torch.gradient.zeroing import is_in_place, operation_name, yields_zer
 from hpcps.torch.intercept.autograd import add_weighted_, uncompiled
 from hpcps.worker.step_state import Phase
 
-__all__ = ["LocalGradient", "LocalGradients", "is_buffered"]
+__all__ = ["LocalGradient", "LocalGradients", "is_buffered", "source_of"]
 
 _ALIASES = (torch.Tensor.detach, torch.Tensor.data.__get__)  # type: ignore[attr-defined]
 _ZEROED = "_hpcps_zeroed"
@@ -37,6 +37,8 @@ class LocalGradient(GradientProxy):
     read: Callable[[], torch.Tensor]
     is_buffered = True
     """It stands for the reducer's buffer. False in a proxy that the script has kept beyond that."""
+    source: torch.Tensor | None = None
+    """The proxy from which ``detach()`` or ``data`` has made it."""
 
     @cached_property
     def held(self) -> torch.Tensor:
@@ -55,6 +57,7 @@ class LocalGradient(GradientProxy):
             alias = torch.Tensor._make_subclass(cls, args[0].held)  # with memory, which ``other.data = alias`` takes
             alias.held = args[0].held.detach()
             alias.is_buffered = False
+            alias.source = source_of(args[0])
             return alias
         name = operation_name(function)
         operands = (*args, *(kwargs or {}).values())
@@ -73,6 +76,11 @@ class LocalGradient(GradientProxy):
 
 def _is_zeros(tensor: torch.Tensor) -> bool:
     return tensor in _ZEROS and _ZEROS[tensor] == tensor._version
+
+
+def source_of(gradient: torch.Tensor) -> torch.Tensor:
+    """Return the proxy of which a tensor is an alias, or else the tensor."""
+    return gradient.source if isinstance(gradient, LocalGradient) and gradient.source is not None else gradient
 
 
 def is_buffered(gradient: torch.Tensor) -> bool:
@@ -139,7 +147,6 @@ class LocalGradients:
         """Take the script's changes and empty ``p.grad``, before a backward pass or a step continues the gradient."""
         self.take_changes()
         if self.is_exposed:
-            self._collector.aliases.move_cleared(self._collector.reducer.params)
             self._collector.take_replaced()
         self._empty()
         if self._state.phase is Phase.APPLIED:

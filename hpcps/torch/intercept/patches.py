@@ -52,7 +52,7 @@ class _Watchers(threading.local):
     on_return: Callable[[], None] | None = None
     clipping: ClipWatcher | None = None
     on_export: Callable[[torch.Tensor], None] | None = None
-    on_array: Callable[[torch.Tensor], None] | None = None
+    on_array: frozenset[Callable[[torch.Tensor], None]] = frozenset()
     is_fetching = False
     on_exhausted: Callable[[], None] | None = None
 
@@ -118,9 +118,10 @@ def watch_exports(watcher: Callable[[torch.Tensor], None]) -> None:
         patch(torch.Tensor, name, _watched_export)
 
 
+@functools.cache
 def watch_arrays(watcher: Callable[[torch.Tensor], None]) -> None:
     """Call ``watcher(tensor)`` when the script views a tensor as a numpy array."""
-    _Watchers.on_array = staticmethod(watcher)
+    _Watchers.on_array |= {watcher}
     patch(torch.Tensor, "numpy", _watched_export)
 
 
@@ -129,8 +130,9 @@ def _watched_export(original: Callable[..., Any]) -> Callable[..., Any]:
     def export(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
         if _watchers.on_export is not None and torch._C._len_torch_dispatch_stack() and not is_own_call():
             _watchers.on_export(tensor)
-        if _watchers.on_array is not None and original.__name__ == "numpy" and not is_own_call():
-            _watchers.on_array(tensor)
+        if _watchers.on_array and original.__name__ == "numpy" and not is_own_call():
+            for watcher in _watchers.on_array:
+                watcher(tensor)
         return original(tensor, *args, **kwargs)
 
     export.__module__ = "torch"  # for pickle, which finds a function by its name

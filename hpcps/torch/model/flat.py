@@ -21,6 +21,7 @@ from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.intercept.addresses import address_of
+from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, move_storage
 from hpcps.worker.client import Array
 
 __all__ = ["FlatTensors", "describe_parameters", "describe_shared_memory", "describe_tensor", "shaped", "wire_dtype"]
@@ -135,7 +136,6 @@ class FlatTensors:
             for space, device in space_devices.items()
             if host_gradients and space in self.values and device == first_device
         }
-        local_values = self.values | {space: bridge.values for space, bridge in self._bridges.items()}
         self.gradients = {
             space: self._bridges[space].gradient if space in self._bridges else GradientBuffer(flat)
             for space, flat in grads.items()
@@ -151,8 +151,7 @@ class FlatTensors:
             end = begins[space] + spec.numel
             begins[space] = end
             self.grad_views.append(shaped(local_grads.get(space), begin, end, param))
-            shift = self._bridges[space].shift_of(begin) if space in self._bridges else 0
-            self.value_views.append(shaped(local_values.get(space), begin + shift, end + shift, param))
+            self.value_views.append(self._view_values(space, begin, end, param))
             self._ranges.append((begin, end))
             _adopt(param, self.value_views[-1])
         for bridge in self._bridges.values():
@@ -267,6 +266,8 @@ class FlatTensors:
         changed = {index for index, param in enumerate(self.params) if _state(param) != self._seen[index]}
         if any(address_of(self.params[index]) != self._seen[index][1] for index in changed):
             self._check_not_tied()
+            for index in own:
+                self._release_former(index)
         with torch.no_grad():
             local = [index for index in own if self.params[index].device == self.value_views[index].device]
             pairs = [(self.params[index], self.value_views[index]) for index in local]
@@ -278,6 +279,22 @@ class FlatTensors:
         for space in {self._spaces[index] for index in changed}.intersection(self._bridges):
             self._bridges[space].fetch_values()
         return sorted(changed)
+
+    def _view_values(self, space: Space, begin: int, end: int, param: torch.nn.Parameter) -> torch.Tensor:
+        if (bridge := self._bridges.get(space)) is None:
+            return shaped(self.values.get(space), begin, end, param)
+        shift = bridge.shift_of(begin)
+        return shaped(bridge.values, begin + shift, end + shift, param)
+
+    def _release_former(self, index: int) -> None:
+        """Stop writing to the former ``p.data`` of a parameter that has left the buffer: the script may hold it."""
+        view = self.value_views[index]
+        param = self.params[index]
+        is_alike = view.numel() > 0 and view.shape == param.shape
+        if CAN_MOVE_STORAGE and is_alike and address_of(view) == self._seen[index][1]:
+            move_storage(view)
+            with torch.inference_mode(False):
+                self.value_views[index] = self._view_values(self._spaces[index], *self._ranges[index], param)
 
     def _check_not_tied(self) -> None:
         if shared := describe_shared_memory(list(zip(self.names, self.params, strict=True))):
@@ -299,7 +316,7 @@ class FlatTensors:
         """Whether a push reads this gradient in place."""
         view = self.grad_views[index]
         is_alike = type(gradient) is type(view) and gradient.layout == view.layout
-        return self._spaces[index] not in self._bridges and is_alike and gradient.data_ptr() == view.data_ptr()
+        return self._spaces[index] not in self._bridges and is_alike and address_of(gradient) == address_of(view)
 
     def _cut(self, flats: Mapping[Space, torch.Tensor]) -> list[Array]:
         arrays = {space: as_array(flat) for space, flat in flats.items()}

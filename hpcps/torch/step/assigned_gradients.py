@@ -13,6 +13,7 @@ import torch
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.local import source_of
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.worker.step_state import Phase
@@ -63,8 +64,8 @@ class AssignedGradients:
         if (is_settled and not gradients.local.is_exposed) or state.phase is Phase.BACKWARD:
             return tensors
         params = gradients.reducer.params
-        owners = {id(param.grad): index for index, param in enumerate(params) if param.grad is not None}
-        indices = [owners.get(id(each)) for each in tensors]
+        owners = {id(source_of(param.grad)): index for index, param in enumerate(params) if param.grad is not None}
+        indices = [owners.get(id(source_of(each))) for each in tensors]
         new = {
             id(params[index]) for index in indices if index is not None and not gradients.collector.is_exposed(index)
         }
