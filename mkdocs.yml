@@ -86,6 +86,7 @@ nav:
       - reference/settings.md
       - reference/formats.md
       - reference/patches.md
+      - reference/old-names.md
       - Examples: examples.md
       - performance.md
       - CONTRIBUTING.md

@@ -131,7 +131,7 @@ def test_settings_exist(document: str) -> None:
     words = re.findall(r"(?:`|--set )([a-z]+)\.([a-z_]+)\b(?!\.|\()", text_of(document))
     files = {path.parent.name + "." + path.stem for path in ROOT.glob("hpcps/*/*.py")}
     unknown = {f"{section}.{leaf}" for section, leaf in words if section in sections} - set(names()) - files
-    unknown -= set(DEPRECATED) if document.endswith("upgrade.md") else set()
+    unknown -= set(DEPRECATED) if document.endswith("old-names.md") else set()
     assert unknown == set()
 
 
@@ -143,7 +143,7 @@ def test_no_description_is_empty(page: str) -> None:
 def test_the_upgrade_page_lists_every_old_name() -> None:
     renamed = [each.old_name for each in reference() if each.old_name]
     old = [*DEPRECATED, *RENAMED_FLAGS, *(re.sub(r"^guard\..*", "guard.*", name) for name in renamed)]
-    assert [name for name in old if f"`{name}`" not in text_of("docs/how-to/upgrade.md")] == []
+    assert [name for name in old if f"`{name}`" not in text_of("docs/reference/old-names.md")] == []
 
 
 def test_messages_of_the_guide_are_in_the_source() -> None:

@@ -1,4 +1,4 @@
-"""Translates the deprecated settings of version 0.1 into current ones. ``docs/how-to/upgrade.md`` lists them."""
+"""Translates the deprecated settings of version 0.1 into current ones. ``docs/reference/old-names.md`` lists them."""
 
 from __future__ import annotations
 
