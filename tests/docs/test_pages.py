@@ -140,7 +140,7 @@ def test_no_description_is_empty(page: str) -> None:
     assert re.findall(r"^.*\|\s*\|$", text_of(f"docs/reference/{page}.md"), re.MULTILINE) == []
 
 
-def test_the_upgrade_page_lists_every_old_name() -> None:
+def test_the_reference_lists_every_old_name() -> None:
     renamed = [each.old_name for each in reference() if each.old_name]
     old = [*DEPRECATED, *RENAMED_FLAGS, *(re.sub(r"^guard\..*", "guard.*", name) for name in renamed)]
     assert [name for name in old if f"`{name}`" not in text_of("docs/reference/old-names.md")] == []
