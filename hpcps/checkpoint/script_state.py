@@ -223,7 +223,7 @@ class ScriptState(StepHooks):
             states = {name: read_state(objects[name]) for name in objects}
         groups = [dict(group) for group in self._groups]
         undo = Undo([states, [{**group, "params": None} for group in groups], self._params_outside()])
-        moments = [dict(model.optimizer.state) for model in self._models]
+        moments = [{} if on_servers else dict(model.optimizer.state) for model in self._models]
         undo_moments = Undo(moments)
         self._held_steps = self.num_steps
 

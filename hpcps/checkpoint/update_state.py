@@ -109,6 +109,8 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             if residual is not None:
                 client.compression.set_residual(shard, residual)
     update.refresh()
+    for state in update.states:
+        state.attach()
     for index, model in enumerate(steps.models if "optimizers" in saved else ()):
         if model.has_custom_optimizer:  # the workers ran it, and saved only its per-element state by shard
             rest = saved["optimizers"][index]["state"] if steps.worker.worker_index == 0 else {}

@@ -51,6 +51,7 @@ def add_model(
     if not isinstance(previous, Steps):
         _attach(job, _build_steps(job, (model,)))
         return 0
+    previous.site.detach_states()
     for each in previous.models if job.is_first and previous.site.on_servers else ():
         each.load_state(previous.site.update.state_of(each), exact=True)  # the new shard layout resets the servers
     steps = _build_steps(job, (*previous.models, model), previous.models if previous.site.needs_servers else ())

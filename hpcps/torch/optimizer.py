@@ -6,6 +6,7 @@ This is the public face of ``torch/step/steps.py``.
 from __future__ import annotations
 
 import contextlib
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, cast
@@ -46,7 +47,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     Args:
         optimizer: any optimizer. Servers can run those of ``torch.optim`` except LBFGS, and other classes that update
             each parameter by itself. Training starts from the first worker's optimizer state. While servers hold the
-            state, it is empty here.
+            state, ``state`` is a copy that is fetched on use.
         model: the model. Its parameters and buffers start as the first worker's.
         job: the result of ``hpcps.init()``.
         max_grad_norm: clip the global norm of the group's mean gradient to this before each step; None for no clipping.
@@ -110,6 +111,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if name == "_wrapped" or name.startswith("__"):
             raise AttributeError(name)
         return getattr(self._wrapped, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Assign the wrapped optimizer's public attributes there, where its step reads them."""
+        is_own = name.startswith("_") or hasattr(type(self), name) or "_wrapped" not in vars(self)
+        if not is_own and hasattr(self._wrapped, name) and not callable(value):
+            setattr(self._wrapped, name, value)
+        else:
+            super().__setattr__(name, value)
 
     @property
     def _steps(self) -> Steps:
@@ -221,10 +230,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
         steps.check_state_available()
         if _customizes_load(self._wrapped):  # only the optimizer knows what this state means
             flags = [dict(group) for group in self.param_groups]
-            model.load(state_dict)
-            state = own_state(model)
+            before = self._wrapped.state
             if steps.site.on_servers:
-                self._wrapped.state.clear()
+                self._wrapped.state = defaultdict(dict)
+            try:
+                model.load(state_dict)
+                state = own_state(model)
+            finally:
+                if steps.site.on_servers:
+                    self._wrapped.state = before
             self._check_flags(flags, self.param_groups)
             self._check_features(state)
             self._distribute(state)

@@ -16,6 +16,7 @@ import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
 from hpcps.torch.gradient import aliases
+from hpcps.torch.model import flat
 
 pytestmark = pytest.mark.slow
 
@@ -201,6 +202,21 @@ def test_the_former_data_of_a_parameter_keeps_its_values(num_workers):
             param.data = (param.data + values) / 2
 
     check(habit=interpolate, num_workers=num_workers, optimizer_on="servers")
+
+
+@pytest.mark.parametrize("num_workers", [3, 1])
+def test_former_data_that_cannot_move_is_refused_only_if_the_script_holds_it(num_workers, monkeypatch):
+    def shrink(script, *, keeps):
+        script.backward()
+        script.step()
+        script.kept = [param.data for param in script.params] if keeps else []
+        for param in script.params:
+            param.data = param.data * 0.9
+
+    monkeypatch.setattr(flat, "CAN_MOVE_STORAGE", False)
+    check(habit=partial(shrink, keeps=False), num_workers=num_workers, optimizer_on="servers")
+    with pytest.raises(DataError, match="still holds its former data"):
+        check(habit=partial(shrink, keeps=True), num_workers=num_workers, optimizer_on="servers")
 
 
 def test_a_write_that_cannot_reach_a_sharded_gradient_is_refused():

@@ -19,7 +19,7 @@ from hpcps.errors import DataError
 from hpcps.torch.gradient.exposed import GradientProxy
 from hpcps.torch.intercept.addresses import address_of
 from hpcps.torch.intercept.patches import watch_arrays
-from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, move_storage
+from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, move_storage
 
 __all__ = ["GradientAliases"]
 
@@ -36,14 +36,14 @@ class _Alias:
             self.tensor: torch.Tensor = dlpack.from_dlpack(dlpack.to_dlpack(view))  # type: ignore[attr-defined]
         self.storage: Any = self.tensor.untyped_storage()
         self.is_moved = False
-        self._num_own_uses = self._count_uses()
+        self._num_own_uses = count_uses(self.tensor)
         if view.is_cpu:
             _on_host[id(self.storage)] = self
             watch_arrays(_move_before_array)
 
     @property
     def is_used(self) -> bool:
-        return self._count_uses() > self._num_own_uses
+        return count_uses(self.tensor) > self._num_own_uses
 
     def backs(self, tensor: torch.Tensor | None) -> bool:
         return tensor is not None and tensor.layout is torch.strided and tensor.untyped_storage() is self.storage
@@ -52,9 +52,6 @@ class _Alias:
         if not self.is_moved:
             move_storage(self.tensor)
         self.is_moved = True
-
-    def _count_uses(self) -> int:
-        return int(torch._C._storage_Use_Count(self.storage._cdata))
 
 
 class _WeakView:

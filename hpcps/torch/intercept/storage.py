@@ -6,9 +6,14 @@ from typing import Any
 
 import torch
 
-__all__ = ["CAN_MOVE_STORAGE", "move_storage"]
+__all__ = ["CAN_MOVE_STORAGE", "count_uses", "move_storage"]
 
 CAN_MOVE_STORAGE = hasattr(torch.UntypedStorage, "_swap_data_ptr_")
+
+
+def count_uses(tensor: torch.Tensor) -> int:
+    """Return the references to a tensor's storage. Each view of it holds one."""
+    return int(torch._C._storage_Use_Count(tensor.untyped_storage()._cdata))
 
 
 def move_storage(tensor: torch.Tensor) -> None:

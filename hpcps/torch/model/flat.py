@@ -21,7 +21,7 @@ from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.intercept.addresses import address_of
-from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, move_storage
+from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, move_storage
 from hpcps.worker.client import Array
 
 __all__ = ["FlatTensors", "describe_parameters", "describe_shared_memory", "describe_tensor", "shaped", "wire_dtype"]
@@ -291,10 +291,18 @@ class FlatTensors:
         view = self.value_views[index]
         param = self.params[index]
         is_alike = view.numel() > 0 and view.shape == param.shape
-        if CAN_MOVE_STORAGE and is_alike and address_of(view) == self._seen[index][1]:
+        if not is_alike or address_of(view) != self._seen[index][1]:
+            return
+        with torch.inference_mode(False):
+            unused = self._view_values(self._spaces[index], *self._ranges[index], param)
+        if CAN_MOVE_STORAGE:
             move_storage(view)
-            with torch.inference_mode(False):
-                self.value_views[index] = self._view_values(self._spaces[index], *self._ranges[index], param)
+        elif count_uses(view) > count_uses(unused):
+            raise DataError(
+                f"cannot train {self.names[index]!r} on servers: the script has given it other memory and still holds"
+                " its former data, which a step would overwrite; keep p.detach().clone(), or upgrade torch"
+            )
+        self.value_views[index] = unused
 
     def _check_not_tied(self) -> None:
         if shared := describe_shared_memory(list(zip(self.names, self.params, strict=True))):

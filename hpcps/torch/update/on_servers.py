@@ -29,6 +29,7 @@ from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.update.base import own_state
 from hpcps.torch.update.pipelined_pull import PipelinedPull
+from hpcps.torch.update.remote_state import RemoteState
 from hpcps.worker.client import Array
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
@@ -84,6 +85,10 @@ class ServerUpdate:
         self._pull = PipelinedPull(worker, self._flat, self._edits)
         self._last = GroupSum()
         self._has_pushed = False
+        self.states = [RemoteState(model, self.state_of) for model in models]
+        self._downloaded: set[TrainedModel] = set()
+        """The models whose optimizer state this worker has downloaded since the last reduction began."""
+        self._warned_late_read = False
 
     def begin(self) -> None:
         """Give all workers and the servers the first worker's values, and the servers its optimizer state."""
@@ -105,12 +110,14 @@ class ServerUpdate:
 
     def facts(self) -> Fields:
         self.complete_pull()  # of the parameters that this batch has not used
+        self._downloaded.clear()
         return {"edits": self._comparison.facts}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
         self.complete_pull()
+        self._check_state(optimizer_index)
         began_s = time.monotonic()
         reducer = self.reducer
         summed = self._last = gradients.state.last
@@ -169,21 +176,19 @@ class ServerUpdate:
             self._client.route.shards,
             {first + index: param for index, param in enumerate(model.params)},
         )
+        if found:
+            self._downloaded.add(model)
         restore_numbers_(found.values(), model.rule.numbers)
         return {numbers[tensor - first]: kept for tensor, kept in found.items()}
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
-        """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
-        model.load_state(self.state_of(model), exact=True)
-        try:
-            return model.optimizer.state_dict()
-        finally:
-            model.optimizer.state.clear()
+        return self.states[self._models.index(model)].state_dict()
 
     def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None]:
-        return partial(self._load, self._split(model, state))
+        return partial(self._load, model, self._split(model, state))
 
-    def _load(self, states: Mapping[int, Mapping[str, Array]]) -> None:
+    def _load(self, model: TrainedModel, states: Mapping[int, Mapping[str, Array]]) -> None:
+        self.states[self._models.index(model)].attach()
         self._client.end_of_data()
         self._client.wait_responses()
         self._client.wait_for_workers("the other workers to load the state of an optimizer")
@@ -198,6 +203,8 @@ class ServerUpdate:
     def close(self) -> None:
         """Leave the script plain parameters, also after an error."""
         self._pull.abandon()
+        for state in self.states:
+            state.detach()
 
     def settle(self) -> None:
         self.complete_pull()
@@ -344,6 +351,17 @@ class ServerUpdate:
         self._comparison.note(is_comparable=is_comparable, is_written=is_written, is_found=is_found)
 
     # --- optimizer -------------------------------------------------------------------------------------
+
+    def _check_state(self, optimizer_index: int) -> None:
+        """After the reduction, the other members push their shards without waiting for this one."""
+        is_late = self._models[optimizer_index] in self._downloaded and len(self._client.group.workers) > 1
+        if is_late and not self._warned_late_read:
+            self._warned_late_read = True
+            logger.warning(
+                "the script read the optimizer state between backward and step, when the servers may already have"
+                " applied part of that step; read it before backward or after step"
+            )
+        self.states[optimizer_index].check_unchanged()
 
     def _first_tensor(self, model: TrainedModel) -> int:
         return sum(len(each.params) for each in self._models[: self._models.index(model)])

@@ -29,6 +29,7 @@ from hpcps.torch.update.local_steps import LocalUpdate
 from hpcps.torch.update.offloaded_state import OffloadedState
 from hpcps.torch.update.on_servers import ServerUpdate
 from hpcps.torch.update.on_workers import WorkerUpdate
+from hpcps.torch.update.remote_state import RemoteState
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import (
@@ -135,7 +136,7 @@ class UpdateSite:
         if self._place.on_servers or (is_split and self._place.follows_groups):
             self.update = update = self._server_update()
             update.begin()
-            self._clear_states()
+            self._attach_states()
         else:
             self._worker_update().begin()
             if is_split:
@@ -165,7 +166,7 @@ class UpdateSite:
             if not self.on_servers:
                 self.update = self._server_update()
                 gradients.use_reducer(self.update.reducer)
-                self._clear_states()
+                self._attach_states()
                 self._report(self._place.reason)
                 self._choose_reduction()
 
@@ -218,11 +219,18 @@ class UpdateSite:
         if self._place.steps_locally:
             self._enter_local_group(gradients)
         elif self._returns and (not self._may_lack_memory() or self._all(self._state_fits(beside_batch=False))):
+            self.detach_states()
             self._worker_update().take_over()
             gradients.use_reducer(self.update.reducer)
             self._report("the workers are one group again")
         self._returns = False
         self._choose_reduction()
+
+    def detach_states(self) -> None:
+        """Give the optimizers their own ``state`` back, before the servers' state is loaded into it."""
+        for state in self._server_update().states if self.on_servers else ():
+            state.check_unchanged()
+            state.detach()
 
     def complete_pull(self) -> None:
         """Wait for the parameters that the last step has left in flight."""
@@ -284,9 +292,9 @@ class UpdateSite:
         self.lacks_memory = True
         self._place = place_optimizer(self.worker.config, dataclasses.replace(self.facts, lacks_memory=True))
 
-    def _clear_states(self) -> None:
-        for model in self.models:
-            model.optimizer.state.clear()
+    def _attach_states(self) -> None:
+        for state in self._server_update().states:
+            state.attach()
 
     def _choose_reduction(self, place: str = "") -> None:
         """Run the trial of reduction methods once per place of the optimizer, in the first generation that needs it."""
@@ -332,6 +340,7 @@ class UpdateSite:
         self.update.hand_over()
         self.update = self._server_update()
         gradients.use_reducer(self.update.reducer)
+        self._attach_states()
         self._report(reason)
 
     def _may_lack_memory(self) -> bool:
@@ -354,9 +363,8 @@ class UpdateSite:
         needs: dict[torch.device, int] = {}
         for model in self.models:
             for param in model.params:
-                copies = model.num_moments * (param not in model.optimizer.state) + (
-                    0 if beside_batch else _FIRST_COPIES
-                )
+                lacks_state = isinstance(model.optimizer.state, RemoteState) or param not in model.optimizer.state
+                copies = model.num_moments * lacks_state + (0 if beside_batch else _FIRST_COPIES)
                 needs[param.device] = needs.get(param.device, 0) + copies * param.nbytes
                 if param.is_cpu and self.worker.config.checkpoint.is_on:  # this worker's part of a checkpoint's copy
                     needs[param.device] += (1 + model.num_moments) * param.nbytes // self.worker.num_workers
