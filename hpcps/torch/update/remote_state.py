@@ -105,7 +105,7 @@ class RemoteState(MutableMapping[Any, Any]):
     def get(self, key: Any, default: Any = None) -> Any:
         return self._fetch().get(key, default)
 
-    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, key: Any, *default: Any) -> Any:
         return self._fetch().pop(key, *default)
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
