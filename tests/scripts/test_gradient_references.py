@@ -205,15 +205,19 @@ def test_the_former_data_of_a_parameter_keeps_its_values(num_workers):
 
 
 @pytest.mark.parametrize("num_workers", [3, 1])
-def test_former_data_that_cannot_move_is_refused_only_if_the_script_holds_it(num_workers, monkeypatch):
+@pytest.mark.parametrize("reference", ["data", "array"])
+def test_former_data_that_cannot_move_is_refused_only_if_the_script_holds_it(num_workers, reference, monkeypatch):
     def shrink(script, *, keeps):
         script.backward()
         script.step()
-        script.kept = [param.data for param in script.params] if keeps else []
+        script.kept = [REFERENCES[reference](param.data) for param in script.params]
+        if not keeps:
+            script.kept.clear()
         for param in script.params:
             param.data = param.data * 0.9
 
-    monkeypatch.setattr(flat, "CAN_MOVE_STORAGE", False)
+    if reference == "data":
+        monkeypatch.setattr(flat, "CAN_MOVE_STORAGE", False)
     check(habit=partial(shrink, keeps=False), num_workers=num_workers, optimizer_on="servers")
     with pytest.raises(DataError, match="still holds its former data"):
         check(habit=partial(shrink, keeps=True), num_workers=num_workers, optimizer_on="servers")

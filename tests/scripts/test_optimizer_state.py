@@ -42,7 +42,8 @@ def move(optimizer):
 def count(optimizer):
     state = optimizer.state[weight_of(optimizer)]
     state["calls"] = state.get("calls", 0) + 1
-    return state["calls"]
+    state["name"] = "weight"
+    return int(state["calls"])
 
 
 def halve(optimizer):
@@ -100,6 +101,7 @@ def check(optimizer_on="servers", **options):
 def test_a_script_reads_the_state_of_the_servers(habit, on_inner, caplog):
     check(habit=READS[habit], on_inner=on_inner)
     assert "between backward and step" not in caplog.text
+    assert caplog.text.count("values of its own") == (2 if habit == "own entry" else 0)
 
 
 @pytest.mark.parametrize("habit", [move, lambda optimizer: bool(optimizer.state_dict())], ids=["state", "state_dict"])
@@ -129,3 +131,40 @@ def test_assigned_parameter_groups_take_effect(optimizer_on):
 def test_a_script_that_leaves_the_state_alone_downloads_nothing(monkeypatch):
     monkeypatch.setattr(ServerUpdate, "state_of", None)
     check(habit=lambda optimizer: None)
+
+
+def test_an_own_entry_can_change_after_a_load():
+    def count_twice(optimizer):
+        count(optimizer)
+        optimizer.load_state_dict(optimizer.state_dict())
+        return count(optimizer)
+
+    check(habit=count_twice)
+
+
+def test_a_state_dict_of_the_inner_optimizer_outlasts_the_step():
+    def keep(optimizer):
+        return len(vars(optimizer).setdefault("kept", optimizer.state_dict())["state"][0])
+
+    check(habit=keep, on_inner=True)
+
+
+def test_an_edit_through_a_tensor_of_an_earlier_step_is_refused():
+    def edit_later(optimizer):
+        if hasattr(optimizer, "kept"):
+            optimizer.kept.data.zero_()
+        else:
+            optimizer.kept = optimizer.state[weight_of(optimizer)]["exp_avg"]
+
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        check(habit=edit_later)
+
+
+def test_state_that_is_set_before_the_first_step_is_refused():
+    def seed(optimizer):
+        if not hasattr(optimizer, "is_seeded"):
+            optimizer.is_seeded = True
+            optimizer.state[weight_of(optimizer)]["exp_avg"] = torch.ones(6, 4)
+
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        check(habit=seed, before_step=True)

@@ -20,7 +20,8 @@ from hpcps.errors import DataError
 from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
 from hpcps.torch.device.stage import GradientBuffer
-from hpcps.torch.intercept.addresses import address_of
+from hpcps.torch.intercept.addresses import address_of, is_exposed, mark_exposed
+from hpcps.torch.intercept.patches import watch_arrays
 from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, move_storage
 from hpcps.worker.client import Array
 
@@ -114,6 +115,7 @@ class FlatTensors:
         self.params = list(params)
         self.names = [spec.name for spec in specs]
         self._route = route
+        watch_arrays(mark_exposed)
         sizes: dict[Space, int] = {}
         starts: dict[Space, list[int]] = {}
         for spec in specs:
@@ -295,12 +297,13 @@ class FlatTensors:
             return
         with torch.inference_mode(False):
             unused = self._view_values(self._spaces[index], *self._ranges[index], param)
-        if CAN_MOVE_STORAGE:
+        if CAN_MOVE_STORAGE and not is_exposed(view):  # a numpy array would keep the old address
             move_storage(view)
         elif count_uses(view) > count_uses(unused):
             raise DataError(
                 f"cannot train {self.names[index]!r} on servers: the script has given it other memory and still holds"
-                " its former data, which a step would overwrite; keep p.detach().clone(), or upgrade torch"
+                " its former data, in a tensor, array or state_dict that a step would overwrite; clone or delete that,"
+                " or change the parameter in place"
             )
         self.value_views[index] = unused
 

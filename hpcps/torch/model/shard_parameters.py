@@ -27,7 +27,7 @@ from hpcps.torch.model.optimizer_trial import is_initial_point
 from hpcps.torch.model.write_watch import WriteWatch
 from hpcps.worker.client import Array
 
-__all__ = ["ShardParameters"]
+__all__ = ["TORCH_STATE", "ShardParameters"]
 
 logger = logging.getLogger(__name__)
 
@@ -41,9 +41,9 @@ _MOMENTUM_STEPS = 24
 _MIN_REPEAT_COSINE = 0.5
 _MAX_REPEATED = 6
 """Similar merges of a shard in a row."""
-_TORCH_STATE = frozenset(
+TORCH_STATE = frozenset(
     {"acc_delta", "ax", "exp_avg", "exp_avg_sq", "exp_inf", "grad_avg", "max_exp_avg_sq", "momentum_buffer", "prev"}
-    | {"eta", "mu", "mu_product", "square_avg", "step", "step_size", "sum", "variance"}
+    | {"col_var", "eta", "mu", "mu_product", "row_var", "square_avg", "step", "step_size", "sum", "variance"}
 )
 """The state of ``torch.optim``, whose optimizers all continue from the parameters."""
 _MAX_SAMPLED = 1 << 14
@@ -86,7 +86,7 @@ class ParameterCopies:
 def _shaped_state(optimizer: Optimizer, param: torch.Tensor) -> Iterator[tuple[str, torch.Tensor]]:
     state: Any = optimizer.state.get(param)
     for name, value in state.items() if isinstance(state, dict) else ():
-        if name in _TORCH_STATE or not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != param.shape:
+        if name in TORCH_STATE or not isinstance(value, torch.Tensor) or value.is_sparse or value.shape != param.shape:
             continue
         is_number = value.is_floating_point() or value.is_complex()
         if is_number and value.is_complex() == param.is_complex() and value.data_ptr() != param.data_ptr():

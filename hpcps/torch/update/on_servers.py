@@ -1,6 +1,6 @@
 """The update on the servers: each member pushes the shards that it owns, and pulls new values as the mode requires.
 
-The parameters live in flat buffers that pull responses are written to. The script's own optimizer holds no state.
+The parameters live in flat buffers that pull responses are written to. `RemoteState` shows the optimizer's state.
 """
 
 from __future__ import annotations

@@ -6,16 +6,25 @@ A step cannot upload the script's changes to that copy, because an upload needs 
 from __future__ import annotations
 
 import copy
+import functools
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, MutableMapping
+from numbers import Number
 from typing import Any
 
 import torch
+from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
+from hpcps.torch.model.shard_parameters import TORCH_STATE
 from hpcps.torch.model.trained_model import State, TrainedModel
 
 __all__ = ["RemoteState"]
+
+logger = logging.getLogger(__name__)
+
+_MANY_FETCHES = 200
 
 
 class RemoteState(MutableMapping[Any, Any]):
@@ -26,58 +35,63 @@ class RemoteState(MutableMapping[Any, Any]):
         self._optimizer: Any = model.optimizer
         self._download = download
         self._entries: Any = None
-        """The optimizer's own dictionary, while this object is in its place."""
+        """What the script sees; None unless this object is attached."""
         self._fetched: dict[torch.Tensor, dict[str, Any]] | None = None
         """The servers' values, if the script has used the state since the last step."""
+        self._earlier: list[tuple[str, TensorWeakRef, torch.Tensor]] = []
+        """The tensors of earlier copies that the script may still hold, with their names and values."""
+        self._has_new_entries = False
+        """The script had entries of its own before the last step, which may have given the servers the same names."""
+        self._num_fetches = 0
+        self._warn_once = functools.cache(logger.warning)
 
     def attach(self) -> None:
         """Take the place of the optimizer's state, which the servers have received."""
-        self.detach()
-        self._entries = self._optimizer.state
-        self._entries.clear()
+        self._entries = defaultdict(dict)
+        self._fetched = None
+        self._earlier.clear()
         self._optimizer.state = self
 
     def detach(self) -> None:
-        """Give the optimizer its own dictionary back, without the servers' entries."""
-        self.forget()
+        """Give the optimizer a plain dictionary again, without the servers' entries."""
+        self._drop_copy()
         if self._optimizer.state is self:
             self._optimizer.state = self._entries
         self._entries = None
 
-    def forget(self) -> None:
-        """Drop the copy, because the servers' state changes."""
-        for param, names in (self._fetched or {}).items():
-            for name in names:
-                self._entries.get(param, {}).pop(name, None)
-        for key in list(self._entries or ()):
-            if isinstance(self._entries[key], dict) and not self._entries[key]:
-                del self._entries[key]
-        self._fetched = None
-
     def check_unchanged(self) -> None:
         """Raise `DataError` if the script has changed what the servers hold; otherwise drop the copy."""
-        if not self._is_used:
+        self._earlier = [(name, kept, value) for name, kept, value in self._earlier if kept() is not None]
+        for name, kept, value in self._earlier:
+            if (tensor := kept()) is not None:
+                _check_equal(name, tensor, value)
+        is_used = self._is_used
+        if self._entries is None or not (is_used or self._has_new_entries):
             return
         self._fetch()
         given = self._optimizer.state
         for param, held in (self._fetched or {}).items():
             for name, value in held.items():
-                if not _is_equal(given.get(param, {}).get(name), value):
-                    raise DataError(
-                        f"cannot step: the script has changed {name!r} in optimizer.state, which is a copy while the"
-                        " servers run the optimizer; after the change, call"
-                        " optimizer.load_state_dict(optimizer.state_dict()) on the DistributedOptimizer of all workers"
-                    )
+                own = given.get(param, {}).get(name)
+                _check_equal(name, own, value)
+                if torch.is_tensor(own):
+                    self._earlier.append((name, TensorWeakRef(own), value))
         if given is not self:
-            self._entries = given
+            self._entries = defaultdict(dict, given)
             self._optimizer.state = self
-        self.forget()
+        self._drop_copy()
+        self._has_new_entries = is_used and any(not isinstance(each, dict) or each for each in self._entries.values())
+        if self._has_new_entries:
+            self._warn_once(
+                "the script keeps values of its own in optimizer.state, but the servers run the optimizer, so"
+                " checkpoints and state_dict() may lack them; keep them in an object that job.checkpoint registers"
+            )
 
     def state_dict(self) -> dict[str, Any]:
         """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
         given = self._optimizer.state
-        entries = given if self._is_used else self._download_by_param()
-        self._optimizer.state = defaultdict(dict, {key: copy.copy(each) for key, each in entries.items()})
+        entries = given if self._is_used or self._entries else self._download_by_param()
+        self._optimizer.state = defaultdict(dict, {key: _loadable(each) for key, each in entries.items()})
         try:
             return self._model.optimizer.state_dict()
         finally:
@@ -124,7 +138,7 @@ class RemoteState(MutableMapping[Any, Any]):
     @property
     def _is_used(self) -> bool:
         is_replaced = self._entries is not None and self._optimizer.state is not self
-        return is_replaced or self._fetched is not None or bool(self._entries)
+        return is_replaced or self._fetched is not None
 
     def _download_by_param(self) -> dict[torch.Tensor, dict[str, Any]]:
         params = self._model.all_params
@@ -134,18 +148,44 @@ class RemoteState(MutableMapping[Any, Any]):
         if self._entries is None:  # the script has kept this object, and the workers have the state again
             return self._optimizer.state
         if self._fetched is None:
+            self._num_fetches += 1
+            if self._num_fetches == _MANY_FETCHES:
+                logger.warning("each step that uses optimizer.state downloads it from the servers; use it less often")
             with torch.inference_mode(False):
                 self._fetched = self._download_by_param()
                 for param, held in self._fetched.items():
-                    for name, value in held.items():
-                        self._entries.setdefault(param, {}).setdefault(name, copy.deepcopy(value))
+                    for name in list(held):
+                        self._entries[param].setdefault(name, copy.deepcopy(held[name]))
+                        if not (self._model.has_custom_optimizer or name in TORCH_STATE):
+                            del held[name]  # the script's own entry, which came to the servers with a loaded state
         return self._entries
 
+    def _drop_copy(self) -> None:
+        for param, held in (self._fetched or {}).items():
+            if self._entries.get(param, {}).keys() <= held.keys():
+                self._entries.pop(param, None)  # left whole, because a state_dict of the script may share it
+                continue
+            for name in held:
+                self._entries[param].pop(name, None)
+        self._fetched = None
 
-def _is_equal(given: Any, held: Any) -> bool:
+
+def _loadable(entry: Any) -> Any:
+    """Copy a parameter's state without the values that servers cannot hold."""
+    if not isinstance(entry, dict):
+        return entry
+    return {name: value for name, value in entry.items() if isinstance(value, torch.Tensor | Number)}
+
+
+def _check_equal(name: str, given: Any, held: Any) -> None:
     """Compare values alone, because scripts move loaded state to their device."""
-    if given is None or held is None:
-        return given is held
-    own = torch.as_tensor(given).cpu()
-    other = torch.as_tensor(held).cpu()
-    return own.shape == other.shape and bool(((own == other) | (own.isnan() & other.isnan())).all())
+    if given is not None:
+        own = torch.as_tensor(given).cpu()
+        other = torch.as_tensor(held).cpu()
+        if own.shape == other.shape and ((own == other) | (own.isnan() & other.isnan())).all():
+            return
+    raise DataError(
+        f"cannot step: the script has changed {name!r} of optimizer.state, but the servers run the optimizer, and each"
+        " step has only a copy of its state; get the value from optimizer.state, change it, and call"
+        " optimizer.load_state_dict(optimizer.state_dict()) on the DistributedOptimizer of all workers"
+    )

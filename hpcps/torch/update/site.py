@@ -293,7 +293,8 @@ class UpdateSite:
         self._place = place_optimizer(self.worker.config, dataclasses.replace(self.facts, lacks_memory=True))
 
     def _attach_states(self) -> None:
-        for state in self._server_update().states:
+        for model, state in zip(self.models, self._server_update().states, strict=True):
+            model.optimizer.state.clear()
             state.attach()
 
     def _choose_reduction(self, place: str = "") -> None:
