@@ -72,6 +72,10 @@ if [ "$flavour" = openmpi ]; then
         flags+=(--prtemca plm_ssh_agent "$agent" --host "$hosts" --map-by slot:OVERSUBSCRIBE)
     else
         flags+=(--oversubscribe)
+        # Open MPI 5 does not start where a killed mpirun with the same process id has left its files.
+        PRTE_MCA_prte_tmpdir_base=$(mktemp -d)
+        export PRTE_MCA_prte_tmpdir_base
+        trap 'rm -rf "$PRTE_MCA_prte_tmpdir_base"' EXIT
     fi
 elif $net; then
     flags+=(-launcher ssh -launcher-exec "$agent" -hosts "$hosts")

@@ -1,4 +1,4 @@
-"""Runs the launcher as a child process: forwards signals to it, and explains its exit code."""
+"""Runs the launcher as a child process, and explains its exit code."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from types import FrameType
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpcps.cli.signals import ABORT_S, TERMINATING, SignalForwarder, set_mask
 from hpcps.core.config import REQUEUE
 
 if TYPE_CHECKING:
@@ -30,14 +31,9 @@ LOST = 128 + signal.SIGKILL
 OUT_OF_MEMORY = 253
 """Exit code that srun(1) reserves for a task that exceeded the job's memory. Versions that return 1 say why."""
 
-_TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
-
 _POLL_S = 0.1
 _KILL_S = 1.0
 """Time that a launcher gets to end the ranks that it still reaches."""
-
-_ABORT_S = 5.0
-"""Time in which a job ends by itself: after the grace period, or after its launcher was terminated."""
 
 _LIBC = ctypes.CDLL(None)
 _PR_SET_PDEATHSIG = 1
@@ -48,7 +44,6 @@ _KILLED = {
     128 + signal.SIGSEGV: "a library crashed; set PYTHONFAULTHANDLER=1 to see the stack",
 }
 """The likely cause, by exit code."""
-_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def run_child(
@@ -65,10 +60,8 @@ def run_child(
     Args:
         words: its command line.
         environ: its environment.
-        saves: the job checkpoints and exits on SIGUSR1, which every launcher forwards to its ranks. The first
-            terminating signal is therefore forwarded as SIGUSR1.
-        connection: takes the first terminating signal to the scripts. The child is then terminated only after the grace
-            period, or by a further Ctrl-C.
+        saves: see `SignalForwarder`.
+        connection: see `SignalForwarder`.
         lost_hosts: returns the hosts of the job that have stopped responding. The child is then ended, because
             launchers wait for such a host.
         watch: finds that the job stalls after its scripts have ended. The child is then ended, and the exit code is
@@ -76,70 +69,29 @@ def run_child(
 
     Returns: its exit code, and whether the exit was intended.
     """
-    from hpcps.launch.signal_relay import GRACE_S
     from hpcps.telemetry.console import is_terminal, relay
 
     print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
-    # Signals that arrive before the child exists are queued. Ignored signals (nohup) stay ignored.
-    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
-    passed = [number for number, handler in handlers.items() if handler != signal.SIG_IGN]
-    received: list[int] = []
-    waiting: list[int] = []
+    signals = SignalForwarder(saves=saves, connection=connection)
     lost: list[str] = []
-    child: subprocess.Popen[bytes] | None = None
-    deadline: threading.Timer | None = None
     watcher: threading.Thread | None = None
-    has_own_group = saves or connection is not None
-
-    def send(child: subprocess.Popen[bytes], number: int) -> None:
-        nonlocal deadline
-        if saves and len(received) == 1 and number in _TERMINATING:
-            os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
-            child.send_signal(signal.SIGUSR1)
-        elif number in _TERMINATING and deadline is None and connection is not None and connection.send(number):
-            deadline = threading.Timer(GRACE_S + _ABORT_S, child.terminate)
-            deadline.start()
-        elif number in _TERMINATING and deadline is not None:
-            # Slurm, shells and timeout(1) repeat their signals; only a user's repetition means "now".
-            if number == signal.SIGINT and _terminal_interrupts():
-                child.send_signal(number)
-        elif number != signal.SIGINT or has_own_group or not _terminal_interrupts():
-            child.send_signal(number)
-
-    def forward() -> None:
-        while child is not None and waiting:
-            send(child, waiting[0])
-            del waiting[0]
-
-    def on_signal(number: int, _frame: FrameType | None) -> None:
-        if number in _TERMINATING or (saves and number == signal.SIGUSR1):  # a script may handle the others and go on
-            received.append(number)
-        waiting.append(number)
-        if len(waiting) == 1:  # else this handler has interrupted another, which forwards both signals
-            forward()
 
     def prepare() -> None:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)  # end the job if this process is killed
-        for number in passed:
-            signal.signal(number, signal.SIG_DFL)
-        if has_own_group:
-            os.setpgid(0, 0)  # so that Ctrl-C reaches only this process
-        set_mask(mask)
+        _remove_stale_rendezvous(environ)
+        signals.prepare_child()
 
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
     try:
-        for number in passed:
-            signal.signal(number, on_signal)
-        source = subprocess.DEVNULL if saves or (has_own_group and os.isatty(0)) else None
+        signals.install()
+        source = subprocess.DEVNULL if saves or (signals.has_own_group and os.isatty(0)) else None
         errors = subprocess.PIPE if is_terminal() else None  # the ranks cannot detect the terminal themselves
         child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
         if lost_hosts is not None:
-            threading.Thread(target=_end_on_loss, args=[child, lost_hosts, received, lost], daemon=True).start()
+            threading.Thread(target=_end_on_loss, args=[child, lost_hosts, signals.received, lost], daemon=True).start()
         if watch is not None:
             watcher = threading.Thread(target=_end_on_stall, args=[child, watch], daemon=True)
             watcher.start()
-        forward()
-        set_mask(mask)
+        signals.forward_to(child)
         relay(child)
         code = _wait(child)
         if watch is not None and watcher is not None:
@@ -151,12 +103,18 @@ def run_child(
         print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)
         return 1, True
     finally:
-        if deadline is not None:
-            deadline.cancel()
-        for number in passed:
-            signal.signal(number, handlers[number])
-        set_mask(mask)
-    return _outcome(words[0], code, received, has_lost_host=bool(lost), was_relayed=deadline is not None)
+        signals.close()
+    was_relayed = signals.deadline is not None
+    return _outcome(words[0], code, signals.received, has_lost_host=bool(lost), was_relayed=was_relayed)
+
+
+def _remove_stale_rendezvous(environ: Mapping[str, str]) -> None:
+    """Open MPI 5 does not start where a killed mpirun with the same process id has left its rendezvous files."""
+    base = environ.get("TMPDIR") or environ.get("TEMP") or environ.get("TMP") or "/tmp"
+    host = os.uname().nodename.partition(".")[0]  # other hosts may share the directory
+    with contextlib.suppress(OSError):
+        for path in Path(base, f"ompi.{os.getpid()}").glob(f"pmix.{host}.*"):
+            path.unlink()
 
 
 def _wait(child: subprocess.Popen[bytes]) -> int:
@@ -176,7 +134,7 @@ def _outcome(
     """Explain the child's return code after these signals; returns what `run_child` does."""
     was_killed = code < 0
     code = 128 - code if was_killed else code
-    ends = [number for number in received if number in _TERMINATING]
+    ends = [number for number in received if number in TERMINATING]
     if code == REQUEUE:
         return code, True
     if has_lost_host and not ends:
@@ -202,7 +160,7 @@ def _end_on_loss(
 ) -> None:
     """End the child once a host is lost, and add the hosts to ``lost``. A job that was told to end keeps its time."""
     while child.returncode is None:
-        if (found := lost_hosts()) and set(received).isdisjoint(_TERMINATING):
+        if (found := lost_hosts()) and set(received).isdisjoint(TERMINATING):
             lost += found
             print(f"hpcps launch: {', '.join(found)} stopped responding; ending this attempt", file=sys.stderr)
             _end(child, _KILL_S)
@@ -213,7 +171,7 @@ def _end_on_loss(
 def _end_on_stall(child: subprocess.Popen[bytes], watch: ExitWatch) -> None:
     while child.returncode is None:
         if watch.poll(_POLL_S):
-            _end(child, _ABORT_S)
+            _end(child, ABORT_S)
             return
 
 
@@ -223,16 +181,3 @@ def _end(child: subprocess.Popen[bytes], seconds: float) -> None:
     with contextlib.suppress(subprocess.TimeoutExpired):
         child.wait(seconds)
     child.kill()
-
-
-def set_mask(mask: Iterable[int]) -> None:
-    """Set the signals that this thread blocks."""
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _terminal_interrupts() -> bool:
-    """True if this process is in the terminal's foreground group, all of which Ctrl-C reaches."""
-    try:
-        return os.tcgetpgrp(0) == os.getpgrp()
-    except OSError:
-        return False

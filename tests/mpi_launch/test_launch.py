@@ -157,3 +157,28 @@ def test_the_launcher_leaves_the_arguments_of_the_script_alone(run_mpi: RunMpi) 
     job = run_mpi.launch(2, run_mpi.script(SHOW_ARGUMENTS), *words)
     assert job.rc == 0, job.output
     assert [json.loads(path.read_text()) for path in run_mpi.folder.glob("*.json")] == [words, words]
+
+
+@pytest.mark.slow
+def test_the_files_of_a_killed_mpirun_with_the_same_process_id_do_not_stop_a_job(run_mpi: RunMpi) -> None:
+    # A test cannot choose a process id, so the child of hpcps launch leaves the files itself, right after the fork.
+    launch = """
+import os, pathlib, sys
+from hpcps.cli.main import main
+
+def leave_files():
+    host = os.uname().nodename.partition(".")[0]
+    folder = pathlib.Path(os.environ["TMPDIR"], f"ompi.{os.getpid()}")
+    (folder / "0").mkdir(parents=True)
+    for name in ("tool", f"tool.{os.getpid()}", f"tool.prterun-{host}-{os.getpid()}@0"):
+        (folder / f"pmix.{host}.{name}").write_text("stale")
+    (folder / "hwloc.sm").write_text("stale")
+    os.write(2, b"left stale files\\n")
+
+os.register_at_fork(after_in_child=leave_files)
+sys.exit(main(sys.argv[1:]))
+"""
+    words = [sys.executable, run_mpi.script(launch, "launch.py"), "launch", "-n", "2", run_mpi.script(ALONE)]
+    job = run_mpi.finish(*run_mpi.start(words, {"TMPDIR": str(run_mpi.folder)}))
+    assert "left stale files" in job.output
+    assert job.rc == 0 and "a world of 1" in job.output, job.output
