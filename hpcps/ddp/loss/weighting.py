@@ -10,6 +10,7 @@ In a steady run the weights are predicted (``prediction.py``), and `LossWeightin
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -301,8 +302,8 @@ class LossWeighting:
             self.check.rules(losses, (), batch)
             whole = [LossTerm(kind=TermKind.UNKNOWN, node=loss.grad_fn) for loss in losses if loss.grad_fn is not None]
             return [Part(1, Count.SAMPLES, whole)] if whole and self._setting == "mean" else []
-        given = [*gradients, *[None] * (len(losses) - len(gradients))]
-        terms = [term for pair in zip(losses, given, strict=True) for term in read_terms(*pair) if not term.is_zero]
+        given = itertools.zip_longest(losses, gradients)
+        terms = [term for loss, gradient in given for term in read_terms(loss, gradient) if not term.is_zero]
         parts = _parts(terms, self.check.rules(losses, terms, batch))
         parts = [_over_items(each, self.check.num_items) if each.count is Count.ITEMS else each for each in parts]
         counted = self._counted

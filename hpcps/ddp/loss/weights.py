@@ -4,6 +4,8 @@ A term is a sum over local samples, divided by something. Comparing that divisor
 that differs is a local count (samples, tokens, class weights), and the term is weighted by it. One that is the same
 everywhere is a constant or a count over all ranks, and the term keeps weight 1.
 
+A native script has other weights (``torch/loss/weights.py``), because its workers do not compare before backward.
+
 `PartMatching` matches the parts of a loss between workers that reach them through different operators. The key of a
 part digests the operators just below it, and those may depend on the worker's kernels or precision. Two keys then stand
 for the same part if they have the same kind of reduction, and no worker has ever had both.
@@ -21,7 +23,7 @@ import numpy as np
 import torch
 
 from hpcps.torch.device.host_bridge import read_together
-from hpcps.torch.loss.counts import Count, is_empty, is_number
+from hpcps.torch.loss.counts import Count, is_clamped, is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.step_state import Floats
@@ -171,7 +173,7 @@ def _has_clamped_count(part: Part, divisors: Sequence[float]) -> bool:
     """A Python number beside a counted tensor is a constant, as of accumulation steps."""
     pairs = zip(part.terms[0].divisors, divisors, strict=True)
     counts = [value for each, value in pairs if part.is_python_count or not is_number(each)]
-    return part.count is Count.DIVISOR and min(counts or divisors, default=2) <= 1 and is_empty(part.terms[0])
+    return part.count is Count.DIVISOR and is_clamped(part.terms[0], min(counts or divisors, default=0))
 
 
 def _describe(part: Part) -> str:

@@ -12,7 +12,7 @@ import torch
 
 from hpcps import kernels
 
-__all__ = ["graph_nodes", "add_weighted_", "at_end_of_backward", "uncompiled", "will_accumulate"]
+__all__ = ["graph_nodes", "add_weighted_", "at_end_of_backward", "operation", "uncompiled", "will_accumulate"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _MIN_KERNEL_ELEMS = 1 << 18
@@ -103,3 +103,8 @@ def graph_nodes(roots: Iterable[Any]) -> Iterator[Any]:
         inputs = {each for each, _ in node.next_functions if each is not None} - seen
         seen |= inputs
         stack += inputs
+
+
+def operation(node: Any) -> str:
+    """Return the name of a node's operation, such as ``NllLoss``."""
+    return type(node).__name__.rstrip("0123456789").removesuffix("Backward")

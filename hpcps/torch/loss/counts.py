@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import torch
 
-from hpcps.torch.loss.graph import Constant, Edge, LossTerm, Node, TermKind, input_edges, operation
+from hpcps.torch.loss.graph import Constant, Edge, LossTerm, Node, TermKind, input_edges, is_by_constant, operation
 
 __all__ = ["Count", "classify", "is_clamped", "is_empty", "is_number"]
 
@@ -92,9 +92,7 @@ def is_empty(term: LossTerm) -> bool:
 def _input_supports(node: Node, support: torch.Tensor) -> Iterator[tuple[Edge, torch.Tensor]]:
     """Yield each input that needs a gradient, with 1 where it may affect the nonzero elements of ``support``."""
     edges = dict(input_edges(node))
-    name = operation(node)
-    is_by_constant = (name, list(edges)) in (("Mul", [0]), ("Mul", [1]), ("Div", [0]))
-    if not (is_by_constant or name in _SELECTING) or _has_unpack_hook(node):
+    if not (is_by_constant(node) or operation(node) in _SELECTING) or _has_unpack_hook(node):
         yield from ((edge, _everywhere(edge)) for edge in edges.values())
         return
     gradients = node(support)

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.torch.intercept.autograd import graph_nodes
+from hpcps.torch.intercept.autograd import graph_nodes, operation
 
 __all__ = [
     "Constant",
@@ -25,6 +25,7 @@ __all__ = [
     "TermKind",
     "activation_shapes",
     "input_edges",
+    "is_by_constant",
     "operation",
     "reaches",
     "read_terms",
@@ -247,10 +248,9 @@ def _read_reduction(path: LossTerm) -> LossTerm:
 
 def _constant_of(node: Node) -> Constant | None:
     """Return the constant by which a node multiplies or divides; None for any other node."""
-    inputs = [index for index, _ in input_edges(node)]
-    if (operation(node), inputs) not in (("Mul", [0]), ("Mul", [1]), ("Div", [0])) or _is_recomputed(node):
+    if not is_by_constant(node) or _is_recomputed(node):
         return None
-    constant = node._saved_self if inputs[0] else node._saved_other
+    constant = node._saved_self if node.next_functions[0][0] is None else node._saved_other
     return constant if torch.is_tensor(constant) else float(constant)
 
 
@@ -300,6 +300,6 @@ def _shape(edge: Edge) -> tuple[int, ...]:
     return tuple(edge[0]._input_metadata[edge[1]].shape)
 
 
-def operation(node: Node) -> str:
-    """Return the name of a node's operation, such as ``NllLoss``."""
-    return type(node).__name__.rstrip("0123456789").removesuffix("Backward")
+def is_by_constant(node: Node) -> bool:
+    """Whether a node multiplies or divides by something that needs no gradient."""
+    return (operation(node), [index for index, _ in input_edges(node)]) in (("Mul", [0]), ("Mul", [1]), ("Div", [0]))

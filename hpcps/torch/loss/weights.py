@@ -6,6 +6,9 @@
 
 The *density* of a batch is its count, such as its targets that are not ignored, per sample. No member waits for another
 here, so members may skip batches.
+
+A DDP script has other weights (``ddp/loss/weights.py``), because its gradients are averaged equally: each term needs
+its final factor before backward, from all workers' counts, whereas a group divides by its total weight afterwards.
 """
 
 from __future__ import annotations

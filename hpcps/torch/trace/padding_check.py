@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.torch.intercept.autograd import at_end_of_backward, graph_nodes
+from hpcps.torch.intercept.autograd import at_end_of_backward, graph_nodes, operation
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.trace.sample_flow import is_multiple
@@ -81,7 +81,7 @@ class ObservedBatch:
         names = set()
         watched = set()
         for node in graph_nodes(loss.grad_fn for loss in losses):
-            name = type(node).__name__.rstrip("0123456789").removesuffix("Backward")
+            name = operation(node)
             names.add(name)
             self.divides_by_width |= self._uses_width(node, name)
             # Reentrant checkpointing hides the layers, but has the frozen embeddings as a leaf.
