@@ -14,7 +14,6 @@ import itertools
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -226,7 +225,10 @@ class LossWeighting:
         if objection is not None:
             return Verdict(False, objection.describe(self._site(objection)))
         may_be_local = rows["has_read"].any() and digests.all()
-        if (may_be_local or (digests.all() and np.ptp(digests))) and (place := self._local_number()) is not None:
+        place = None
+        if may_be_local or (digests.all() and np.ptp(digests)):
+            place = local_number(self._rows(self.check.used_numbers.row()).tolist())
+        if place is not None:
             site = self.check.used_numbers.sites.get(place, self._backward_site)
             if may_be_local:
                 return Verdict(False, Objection.NUMBER.describe(site))
@@ -351,16 +353,14 @@ class LossWeighting:
             for claim in self.check.unverified.take(self._worker.metrics.num_steps):
                 self._notices.say_unverified(claim)
 
-    def _local_number(self) -> int | None:
-        """Return the place of a Python number that comes from a local batch. Collective over the workers."""
-        return local_number(self._rows(self.check.used_numbers.row()).tolist())
-
     def _rows(self, row: Sequence[float]) -> Floats:
         """Return every worker's row, padded with zeros. Collective over the workers."""
-        gather = partial(self._worker.client.gather, what="the other workers to reach backward")
+        return self._gather(row, width=max(1, int(self._gather([len(row)], width=1).max())))
+
+    def _gather(self, row: Sequence[float], *, width: int) -> Floats:
+        padded = [*row, *[0.0] * (width - len(row))]
         with self._worker.metrics.waiting():
-            width = max(1, int(gather([len(row)]).max()))
-            return gather([*row, *[0.0] * (width - len(row))])
+            return self._worker.client.gather(padded, "the other workers to reach backward")
 
     def _refuse_if_too_late(self, rows: Rows, *, size_ratios: Floats) -> None:
         is_late = rows["is_late"] > 0
@@ -387,11 +387,7 @@ class LossWeighting:
     def _all_facts(self, loss: LossReading, rows: Rows) -> Rows:
         """Return the facts of all parts, shape [workers, parts]. Collective if there are many parts."""
         width = int(rows["num_parts"].max()) * NUM_FACTS
-        table = rows["facts"][:, :width]
-        if width > _NUM_INLINE * NUM_FACTS:
-            row = [*loss.facts, *[0.0] * (width - len(loss.facts))]
-            with self._worker.metrics.waiting():
-                table = self._worker.client.gather(row, "the other workers to reach backward")
+        table = self._gather(loss.facts, width=width) if width > _NUM_INLINE * NUM_FACTS else rows["facts"][:, :width]
         return FACTS.unpack(table.reshape(len(rows), width // NUM_FACTS, NUM_FACTS))
 
     def _explain(self, found: Sequence[tuple[Part, Weight]]) -> None:

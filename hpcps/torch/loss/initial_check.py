@@ -233,8 +233,7 @@ class LossCheck:
             self._trace.mark(GATHERED, list(parts), site=script_site())
         elif self.objection is None and (self._is_in_batch or has_new_batch):
             self._gather_watch = self._gather_watch or GatherWatch()
-            self._gather_watch.resume()
-            self._gather_watch.add(parts, script_site())
+            self._gather_watch.note_gather(parts, script_site())
 
     def expect(self, size: int, size_ratio: float) -> None:
         """Run when an uneven batch is drawn, on any thread."""
@@ -265,8 +264,9 @@ class LossCheck:
             count = self._rules.get(key)
             if count is None:
                 count = self._first_rules.get(key, assumed_rule(term).count)
-                if self.has_passed and batch.is_uneven:
-                    self._assume(key, count)
+                if self.has_passed and batch.is_uneven and self.objection is None:
+                    self._assumed.setdefault(key, (count, 0))
+                    self.unverified.note_other_loss()
             found.append((key, count))
         return found
 
@@ -293,9 +293,8 @@ class LossCheck:
         if self._gather_watch is not None:
             self._gather_watch.stop()
             self._gather_watch = None
-        if self._trace is not None:
-            self._trace.stop()
-            self._trace = None
+        self.pause()
+        self._trace = None
 
     def _check_gathered(self, tensors: object, batch: CheckedBatch) -> None:
         """Pause the watch of the gathers, and object if it has followed one to these tensors."""
@@ -417,11 +416,6 @@ class LossCheck:
             self.add_objection(Objection.UNKNOWN, is_late=is_uneven)
         elif assumed is not None and (assumed[0] in _SUMS) != (rule.count in _SUMS):
             self.add_objection(Objection.UNKNOWN, is_late=True)
-
-    def _assume(self, key: int, count: Count) -> None:
-        if self.objection is None:
-            self._assumed.setdefault(key, (count, 0))
-            self.unverified.note_other_loss()
 
     def _check_size(self, numbers: frozenset[Number]) -> None:
         watch = self._watch

@@ -84,8 +84,8 @@ class SizeWatch:
         lost = set().union(*self.pins.constants.values()) - {each.value for each in numbers} - {1}
         moved = [old * each for old in lost for each in (ratio, 1 / ratio)]
         for each in sorted(each for each in numbers if not each.is_visible):
-            has_reassigned = each.value not in self.known and any(math.isclose(each.value, old) for old in moved)
-            if has_reassigned or self.pins.power(each[:2], each.value, split):
+            has_moved = each.value not in self.known and any(math.isclose(each.value, old) for old in moved)
+            if has_moved or self.pins.power(each[:2], each.value, split):
                 return each
         return None
 

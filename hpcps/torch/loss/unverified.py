@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 import torch
@@ -27,8 +27,7 @@ class Unverified:
     """One worker's list."""
 
     def __init__(self) -> None:
-        self._seen: set[tuple[BlindSpot, str]] = set()
-        self._counts: Counter[BlindSpot] = Counter()
+        self._sites: defaultdict[BlindSpot, set[str]] = defaultdict(set)
         self._new: list[str] = []
         self._read_sites: dict[str, None] = {}
         self._have_losses_differed = False
@@ -40,9 +39,8 @@ class Unverified:
 
     def add(self, spot: BlindSpot, site: str) -> None:
         """Record a blind spot."""
-        if (spot, site) not in self._seen and self._counts[spot] < _MAX_SITES:
-            self._seen.add((spot, site))
-            self._counts[spot] += 1
+        if site not in self._sites[spot] and len(self._sites[spot]) < _MAX_SITES:
+            self._sites[spot].add(site)
             self._new.append(spot.value.format(site))
 
     def end_check(self, spots: BlindSpots, trace: OpTrace) -> None:
@@ -64,7 +62,7 @@ class Unverified:
 
     def note_input(self, first: torch.Tensor | None, step: int) -> None:
         """Record the first input of an uneven batch, to notice a buffer that begins to fill between two checks."""
-        if type(first) is torch.Tensor and first.layout is torch.strided and not self._counts[BlindSpot.KEPT]:
+        if type(first) is torch.Tensor and first.layout is torch.strided and not self._sites[BlindSpot.KEPT]:
             self._later_inputs[first.untyped_storage()] = step
             if sum(step >= each + _KEPT_STEPS for each in self._later_inputs.values()) >= _MIN_KEPT:
                 self.add(BlindSpot.KEPT, script_site())

@@ -29,8 +29,12 @@ class GatherWatch(OpTrace):  # type: ignore[no-untyped-call]
         self._num_ops = 0
         super().__init__()
 
-    def add(self, tensors: object, site: str) -> None:
-        """Record the result of a gather at the script's file and line."""
+    def note_gather(self, parts: object, site: str) -> None:
+        """Record the result of a gather at the script's file and line, and watch from here on."""
+        self.resume()
+        self._add(parts, site)
+
+    def _add(self, tensors: object, site: str) -> None:
         self._sites |= dict.fromkeys((view.storage for view in views_in(self.describe([*tensors_in(tensors)]))), site)
 
     def site_of(self, tensors: object) -> str | None:
@@ -42,10 +46,9 @@ class GatherWatch(OpTrace):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
         self._num_ops += not self._is_stopped
-        if not self._is_stopped and self._num_ops <= _MAX_OPS and (site := self.site_of([args, kwargs])) is not None:
-            name = func.name()
-            if _uses_values(name):
-                self.add(result, site)
+        is_watched = not self._is_stopped and self._num_ops <= _MAX_OPS
+        if is_watched and (site := self.site_of([args, kwargs])) is not None and _uses_values(func.name()):
+            self._add(result, site)
         return result
 
 
@@ -59,27 +62,18 @@ class KeptGathers(GatherWatch):  # type: ignore[no-untyped-call]
         """The storage of the latest concatenation with gathered rows."""
         super().__init__()
 
-    def note_gather(self, parts: object, site: str) -> None:
-        """Record the result of a gather, and watch from here on."""
-        self.resume()
-        self.add(parts, site)
-
     @property
     def kept_site(self) -> str | None:
         """The site of a gather whose rows, or tensors that are computed from them, still exist; else None."""
         self._forget_freed()
         return next(iter(self._sites.values()), None)
 
-    def follow_kept(self) -> None:
-        """Watch from here on if there are such rows."""
+    def begin_forward(self, inputs: object) -> None:
+        """Run before a training forward pass, and watch from here on if there are such rows."""
         if self.kept_site is None:
             self.stop()
         else:
             self.resume()
-
-    def begin_forward(self, inputs: object) -> None:
-        """Run before a training forward pass."""
-        self.follow_kept()
         self._input_site = self._input_site or self.site_of(inputs)  # a compiled model hides their way on
 
     def site_behind(self, losses: object) -> str | None:
@@ -95,7 +89,7 @@ class KeptGathers(GatherWatch):  # type: ignore[no-untyped-call]
             # DDP broadcasts its buffers in one piece, which does not compute the others from a logged one.
             self._sites.pop(self._concatenated, None)
         elif _uses_values(name):
-            self.add(result, site)
+            self._add(result, site)
             is_plain = name == "aten::cat" and type(result) is torch.Tensor and result.layout is torch.strided
             self._concatenated = result.untyped_storage()._cdata if is_plain else 0
         return result
