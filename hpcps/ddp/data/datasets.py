@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
 from hpcps.torch.data.samples import digest_samples
 from hpcps.torch.device.devices import cpu_default_device
@@ -130,13 +130,14 @@ def _digest(value: object) -> int:
 
 def in_child(read: Callable[[], _Result], context: Any) -> _Result | None:
     """Return the result of a function that has run in a DataLoader worker; None if it has failed."""
+    dataset: Any = [read]  # the worker passes this one sample to the collate_fn
     with cpu_default_device(), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         loader = DataLoader(
-            _Call(read),
+            dataset,
             batch_size=None,
             num_workers=1,
-            collate_fn=_unchanged,
+            collate_fn=_call,
             multiprocessing_context=context,
             timeout=_TIMEOUT_S,
             generator=torch.Generator(),
@@ -148,19 +149,8 @@ def in_child(read: Callable[[], _Result], context: Any) -> _Result | None:
     return result  # type: ignore[no-any-return]
 
 
-def _unchanged(result: _Result) -> _Result:
-    return result
-
-
-class _Call(Dataset[Any]):
-    def __init__(self, read: Callable[[], object]) -> None:
-        self._read = read
-
-    def __len__(self) -> int:
-        return 1
-
-    def __getitem__(self, _: int) -> object:
-        return self._read()
+def _call(read: Any) -> Any:
+    return read()
 
 
 def _content(leaf: object) -> bytes:

@@ -286,20 +286,17 @@ class Loaders:
     def draw(self, source: LoaderPass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
         """Yield this worker's part of each batch of a pass."""
         try:
-            yield from self._draw(source, batches)
+            for index, batch in enumerate(batches):
+                with self.lock:
+                    source.first = source.first or batch
+                    source.is_ending = source.loader.ends_unequally and index >= source.loader.num_batches
+                    part = self._part(source, batch, index)
+                    if torch.is_grad_enabled():
+                        self.note_part(source, part)
+                yield list(part.indices)
         except GeneratorExit:
             source.is_closed = True
             raise
-
-    def _draw(self, source: LoaderPass, batches: Iterator[GlobalBatch]) -> Iterator[list[int]]:
-        for index, batch in enumerate(batches):
-            with self.lock:
-                source.first = source.first or batch
-                source.is_ending = source.loader.ends_unequally and index >= source.loader.num_batches
-                part = self._part(source, batch, index)
-                if torch.is_grad_enabled():
-                    self.note_part(source, part)
-            yield list(part.indices)
         source.is_exhausted = True
         source.is_ending = source.loader.ends_unequally
 

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
-from hpcps.torch.device.rng import States, read_random, write_random
+from hpcps.torch.device.rng import SharedRng, States, read_random, write_random
 
 __all__ = [
     "GlobalBatch",
@@ -176,7 +176,7 @@ class _Replay:
         self.rank = self._holders[0].rank
         self.is_usable = True
         self.loaded: tuple[States, object] | None = None
-        self._size_ratios = [type(each.sampler).__name__ for each in self._holders] == ["BatchSamplerShard"]
+        self._shares = [type(each.sampler).__name__ for each in self._holders] == ["BatchSamplerShard"]
         self._dataset = dataset
         self._random_at_iter = read_random()
         self._random_at_draw = self._random_at_iter
@@ -229,25 +229,16 @@ class _Replay:
         except (TypeError, NotImplementedError):
             return []
         num_samples = len(self._dataset) if isinstance(self._dataset, Sized) else 0
-        if (
-            self._size_ratios
-            or num_batches * self._first_size * self._holders[0].world_size > _MAX_RECORDED * num_samples
-        ):
+        if self._shares or num_batches * self._first_size * self._holders[0].world_size > _MAX_RECORDED * num_samples:
             return []
         self._num_recorded = num_batches
-        outside = read_random()
-        try:
+        with SharedRng(None):
             return [list(itertools.islice(self._begin(each), num_batches)) for each in self._copies()]
-        finally:
-            write_random(outside)
 
     def _run_to(self, index: int) -> list[list[Any]]:
         if not self._running:
-            outside = read_random()
-            try:
+            with SharedRng(None):
                 self._running = [(each, self._begin(each)) for each in self._copies()]
-            finally:
-                write_random(outside)
         parts: list[list[Any] | None] = []
         while self._position <= index:
             if changes := self._changes.pop(self._position, None):
@@ -259,7 +250,7 @@ class _Replay:
         return [part for part in parts if part is not None]
 
     def _copies(self) -> Iterator[Batches]:
-        return copies_for_ranks(self._start, self._dataset, shares=self._size_ratios)
+        return copies_for_ranks(self._start, self._dataset, shares=self._shares)
 
     def _begin(self, twin: Batches) -> Iterator[list[Any]]:
         """Run a copy up to its first batch. Samplers shuffle until then, possibly with the global generators."""
