@@ -149,7 +149,7 @@ class Session(LoopHooks):
 
     def may_reassign(self, model: DistributedDataParallel) -> bool:
         """Return whether a step of whole micro-batches may begin for a model (``micro/``)."""
-        is_wanted = self._balances and self._worker.config.partition.micro_batches and not self._is_closed
+        is_wanted = self._switch.is_on and self._worker.config.partition.micro_batches and not self._is_closed
         is_possible = model in self._models.states and not (model._join_config.enable or self._models.has_sharded)
         return is_wanted and is_possible and self._place is None
 
@@ -203,7 +203,7 @@ class Session(LoopHooks):
         state.bypasses = syncs and state.is_exchanged
         if state.bypasses and isinstance(model, DistributedDataParallel):
             model.require_backward_grad_sync = False
-        is_weighted = self._place is None and self._balances and self._balancer.wants(self._batch)
+        is_weighted = self._place is None and self._switch.is_on and self._balancer.wants(self._batch)
         is_weighted &= not self._is_quiet
         batch = self._batch._replace(is_new=False) if continues else self._batch
         with keeping_stopped_traces():
@@ -240,9 +240,9 @@ class Session(LoopHooks):
         self.checks.begin_backward(self._batch, syncs=any(state.syncs for state in waiting))
         if self._place is not None:
             self._worker.metrics.discount(self._place.begin_backward(losses))
-        elif self._balances and self._is_quiet:
+        elif self._switch.is_on and self._is_quiet:
             self._balancer.pass_quietly(self._batch)
-        elif self._balances and self._balancer.wants(self._batch):
+        elif self._switch.is_on and self._balancer.wants(self._batch):
             loss = self._weighting.read(losses, gradients, self._batch)
             self._weights += self._balancer.weigh(loss, self._batch, syncs=any(state.syncs for state in waiting))
             self._batch = self._batch._replace(is_new=False)
@@ -269,7 +269,7 @@ class Session(LoopHooks):
         """Run before an ``all_gather`` over all workers. Returns their tensors if the lengths differ, else None."""
         if not tensor.dim() or self._is_closed or self._place is not None:
             return None
-        if self._balances:
+        if self._switch.is_on:
             self._weighting.check.before_gather()
         lengths = uneven_lengths(self._worker, tensor, name=name) if self._is_uneven else None
         if lengths is None:
@@ -303,10 +303,6 @@ class Session(LoopHooks):
     # --- internals -------------------------------------------------------------------------------------
 
     @property
-    def _balances(self) -> bool:
-        return self._switch.is_on
-
-    @property
     def _is_closed(self) -> bool:
         return self._phase is Phase.CLOSED
 
@@ -331,7 +327,7 @@ class Session(LoopHooks):
             event = OptimizerEvent(on="workers", reason="it is the script's own", model_bytes=model_bytes)
             self._worker.client.report(event)
             self.checks.start_comparison(self.ddp_models, has_sharded=self._models.has_sharded)
-        if self._balances:
+        if self._switch.is_on:
             self.streams.follow_latest(
                 group=getattr(model, "process_group", torch.distributed.group.WORLD), device=model.device
             )
@@ -401,7 +397,7 @@ class Session(LoopHooks):
     def _end_compute(self) -> None:
         """Run at the end of backward, before DDP waits for its own all-reduce."""
         synced = [state for state in self._in_backward if state.syncs]
-        if self._balances and (self._place is None or self.has_reassigned) and not synced:
+        if self._switch.is_on and (self._place is None or self.has_reassigned) and not synced:
             replicated = (state for state in self._in_backward if not self._models.has_sharded)
             params = (param for state in replicated for param in state.params.values())
             is_uneven = self._batch.is_uneven or self._place is not None
@@ -445,7 +441,7 @@ class Session(LoopHooks):
             report_unbalanced(
                 self._worker, self._assignments, loader=loader, num_samples=num_samples, num_batches=num_batches
             )
-            if self._balances and self._place is None:
+            if self._switch.is_on and self._place is None:
                 self._unbalanced.explain(loader, may_reassign=self._balancer.may_reassign)
         self.checks.save_gradient()
         self._local.end_step()

@@ -354,8 +354,7 @@ class Balancer:
         self.feeds = loader.status is Status.BALANCED
         if self.feeds:
             shape = LoaderSize(loader.global_batch, loader.num_batches, True)
-            partition = tuple(map(int, rows["proposal"]))
-            partition = self.fixed_partition or partition
+            partition = self.fixed_partition or tuple(map(int, rows["proposal"]))
             if shape == self.assignments.shape:
                 source.use(partition, start=start)
                 self.is_uneven |= loader.is_uneven

@@ -88,17 +88,12 @@ class ScriptOptimizers:
         if threading.get_ident() != self._thread:
             return False
         if optimizer not in self._is_own:  # its first step has run the first forward pass, in a closure
-            self._add(optimizer)
+            params = [param for group in optimizer.param_groups for param in group["params"]]
+            self._is_own[optimizer] = any(id(param) in self._param_ids for param in params)
+            scaler = _scalers.get(optimizer)
+            if self._is_own[optimizer] and scaler is not None and scaler not in self._scalers:
+                self._scalers.append(scaler)
         return self._is_own[optimizer]
-
-    def _add(self, optimizer: Optimizer) -> None:
-        params = [param for group in optimizer.param_groups for param in group["params"]]
-        self._is_own[optimizer] = any(id(param) in self._param_ids for param in params)
-        if not self._is_own[optimizer]:
-            return
-        scaler = _scalers.get(optimizer)
-        if scaler is not None and scaler not in self._scalers:
-            self._scalers.append(scaler)
 
 
 def _noting_scaler(original: Callable[..., Any]) -> Callable[..., Any]:

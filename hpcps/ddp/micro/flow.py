@@ -101,9 +101,6 @@ class _BatchTrace(OpTrace):  # type: ignore[no-untyped-call]
             self.note_values(args)
         return super().__torch_dispatch__(func, types, args, kwargs)
 
-    def is_alive(self, storage: int) -> bool:
-        return not self._storages[storage].expired()  # type: ignore[no-untyped-call]
-
     def note_values(self, args: Iterable[Any]) -> None:
         for each in tensors_in([*args]) if self.notes_values else ():
             if each.requires_grad or not is_readable(each):
@@ -184,7 +181,7 @@ class BatchFlow:
 
     def is_alive(self, storage: int) -> bool:
         """Return whether a storage of the trace still exists."""
-        return self._trace.is_alive(storage)
+        return not self._trace.expiry_of(storage)()
 
     def take_ops(self) -> list[Op]:
         """Return the records that `read` has followed last, and forget them: some keep a tensor alive."""

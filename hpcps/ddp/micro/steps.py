@@ -217,9 +217,8 @@ class WholeSteps:
             self.is_uneven = self.has_reassigned
             step.sites = self._sites if self.is_uneven else None
         is_regular = self.is_uneven or not np.ptp(np.bincount(offers.owners))
-        if (
-            self.has_reassigned and is_regular and self._worker.config.sync_mode == "sync"
-        ):  # groups have other agreements
+        is_sync = self._worker.config.sync_mode == "sync"  # groups have other agreements
+        if self.has_reassigned and is_regular and is_sync:
             step.all_call = self._all_call
         step.shape = self._shape
         step.num_samples = sum(sizes)
