@@ -17,13 +17,12 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import h5py
+import numpy as np
 
 from hpcps.errors import DataError, StorageError
-
-if TYPE_CHECKING:
-    import h5py
-    import numpy as np
 
 __all__ = [
     "PLUGINS",
@@ -65,8 +64,6 @@ def check_closed(path: Path) -> None:
 
 def open_file(path: Path) -> h5py.File:
     """Open a file for reading without locking, which many cluster file systems do not support."""
-    import h5py
-
     try:
         return h5py.File(path, "r", locking=False)
     except (OSError, ValueError) as error:
@@ -76,8 +73,6 @@ def open_file(path: Path) -> h5py.File:
 
 
 def _open_problem(path: Path, error: Exception) -> str:
-    import h5py
-
     if isinstance(error, OSError) and error.errno:
         return f"cannot read {path}: {os.strerror(error.errno)}"
     size_bytes = path.stat().st_size
@@ -115,8 +110,6 @@ def find_dataset(file: h5py.File, key: str) -> h5py.Dataset:
         DataError: there is no such dataset.
         StorageError: it is a link to another file, which cannot be read.
     """
-    import h5py
-
     found = file.get(key)
     if isinstance(found, h5py.Dataset):
         return found
@@ -138,8 +131,6 @@ def find_dataset(file: h5py.File, key: str) -> h5py.Dataset:
 
 def dataset_names(file: h5py.File, key: str = "") -> str:
     """List up to ten datasets of a file, the names most similar to ``key`` first."""
-    import h5py
-
     names: list[str] = []
     file.visititems(lambda name, item: names.append(name) if isinstance(item, h5py.Dataset) else None)
     return ", ".join(map(repr, difflib.get_close_matches(key, names, n=10, cutoff=0.0))) or "no datasets"
@@ -172,8 +163,6 @@ def check_storage(dataset: h5py.Dataset, parents: tuple[h5py.Dataset, ...] = ())
 
 def _check_byte_order(dtype: np.dtype[Any], what: str) -> None:
     """Reject rows of variable length in the other byte order, whose bytes h5py does not swap."""
-    import h5py
-
     for name in dtype.base.names or ():
         _check_byte_order(dtype.base[name], what)
     if not getattr(h5py.check_vlen_dtype(dtype.base), "isnative", True):
@@ -184,8 +173,6 @@ def _check_byte_order(dtype: np.dtype[Any], what: str) -> None:
 
 
 def _check_filters(dataset: h5py.Dataset, what: str) -> None:
-    import h5py
-
     properties = dataset.id.get_create_plist()
     for index in range(properties.get_nfilters()):
         number, _, _, name = properties.get_filter(index)
@@ -294,8 +281,6 @@ def _expand(name: str, number: int) -> str:
 
 def _bounds(space: h5py.h5s.SpaceID) -> tuple[tuple[int, ...], tuple[int, ...]] | None:
     """The first and last corner of a selection; None if it is unlimited, or all of an extent that was not stored."""
-    import h5py
-
     if not space.shape:
         return None
     if space.get_select_type() == h5py.h5s.SEL_HYPERSLABS and space.is_regular_hyperslab():

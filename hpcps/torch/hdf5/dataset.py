@@ -10,7 +10,6 @@ from typing import Any
 from torch.utils.data import Dataset
 
 from hpcps.errors import DataError
-from hpcps.torch.hdf5.samples import SampleFile
 from hpcps.torch.hdf5.values import is_numeric, to_values
 
 __all__ = ["HDF5Dataset"]
@@ -43,6 +42,8 @@ class HDF5Dataset(Dataset[Any]):
     """
 
     def __init__(self, path: str | os.PathLike[str], *keys: str, transform: Callable[..., Any] | None = None) -> None:
+        from hpcps.torch.hdf5.samples import SampleFile  # only a script that reads such a file loads h5py
+
         self._file = SampleFile(path, keys)
         self._transform = transform
         for key, dtype in zip(keys, self._file.dtypes, strict=True):

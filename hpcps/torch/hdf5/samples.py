@@ -12,8 +12,9 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
+import h5py
 import numpy as np
 import numpy.typing as npt
 
@@ -28,10 +29,6 @@ from hpcps.torch.hdf5.checks import (
     open_file,
     reading,
 )
-
-if TYPE_CHECKING:
-    import h5py
-
 
 __all__ = ["SampleFile"]
 
