@@ -23,7 +23,7 @@ import numpy as np
 import torch
 
 from hpcps.torch.device.host_bridge import read_together
-from hpcps.torch.loss.counts import Count, is_clamped, is_number
+from hpcps.torch.loss.counts import Count, is_empty, is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.step_state import Floats
@@ -173,7 +173,7 @@ def _has_clamped_count(part: Part, divisors: Sequence[float]) -> bool:
     """A Python number beside a counted tensor is a constant, as of accumulation steps."""
     pairs = zip(part.terms[0].divisors, divisors, strict=True)
     counts = [value for each, value in pairs if part.is_python_count or not is_number(each)]
-    return part.count is Count.DIVISOR and is_clamped(part.terms[0], min(counts or divisors, default=0))
+    return part.count is Count.DIVISOR and min(counts or divisors, default=2) <= 1 and is_empty(part.terms[0])
 
 
 def _describe(part: Part) -> str:
