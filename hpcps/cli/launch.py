@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from hpcps.cli.child import OUT_OF_MEMORY, run_child, set_mask
 from hpcps.cli.help import HELP_FLAGS, TieredParser
-from hpcps.cli.options import Request, add_flags, add_launcher_flags
+from hpcps.cli.options import Request, add_flags, add_launcher_flags, requeue_defaults
 from hpcps.cli.run import check_program, print_settings, with_defaults
 from hpcps.cli.script_kind import warn_of_torchrun_script
 from hpcps.cli.torchrun_flags import add_torchrun_flags, take_torchrun_flags
@@ -44,6 +44,7 @@ _REQUEUE_S = 60.0
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
+    defaults = requeue_defaults()
     parser = TieredParser(
         prog="hpcps launch",
         usage="hpcps launch [flags] script.py [arguments]\n       hpcps launch [flags] -m module [arguments]",
@@ -60,8 +61,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--requeue",
         action="store_true",
-        help="requeue the Slurm job after it checkpoints and stops; sets the defaults --heterogeneous on, --log-dir"
-        " hpcps-run-JOBID and, for a native script, --checkpoint-dir hpcps-checkpoints-JOBID",
+        help="requeue the Slurm job after it checkpoints and stops; sets the defaults --heterogeneous"
+        f" {defaults['heterogeneous']}, --log-dir {defaults['log.dir']} and, for a native script, --checkpoint-dir"
+        f" {defaults['checkpoint.default_dir']}",
     )
     parser.add_argument("--dry-run", action="store_true", help="print the command without running it")
     add_flags(parser)
@@ -136,9 +138,9 @@ def _with_requeue_defaults(request: Request, environ: Mapping[str, str]) -> Requ
     if not job:
         raise ConfigError("cannot requeue the job: this is not a Slurm job; leave out --requeue")
     sources = request.resolved.sources
-    wanted = {"heterogeneous": "on", "log.dir": f"hpcps-run-{job}"}
-    if sources["checkpoint.dir"] == DEFAULT_SOURCE and not saves_itself(request):
-        wanted["checkpoint.default_dir"] = f"hpcps-checkpoints-{job}"
+    wanted = requeue_defaults(job)
+    if sources["checkpoint.dir"] != DEFAULT_SOURCE or saves_itself(request):
+        del wanted["checkpoint.default_dir"]
     values = {name: value for name, value in wanted.items() if sources[name] == DEFAULT_SOURCE}
     flags = (*(f"--default={name}={value}" for name, value in values.items()), *request.flags)
     return dataclasses.replace(with_defaults(request, values, environ)[0], flags=flags)

@@ -43,6 +43,7 @@ __all__ = [
     "add_output_directory",
     "add_run_directory",
     "read_request",
+    "requeue_defaults",
     "split_arguments",
 ]
 
@@ -155,6 +156,11 @@ class _Assign(argparse.Action):
     ) -> None:
         pair = (self.setting, str(values)) if self.setting else parse_assignment(str(values))
         namespace.assignments = [*(namespace.assignments or []), pair]
+
+
+def requeue_defaults(job: str = "JOBID") -> dict[str, str]:
+    """The defaults that ``--requeue`` gives to the settings of a Slurm job; without its id, as help shows them."""
+    return {"heterogeneous": "on", "log.dir": f"hpcps-run-{job}", "checkpoint.default_dir": f"hpcps-checkpoints-{job}"}
 
 
 def add_launcher_flags(parser: argparse.ArgumentParser) -> None:

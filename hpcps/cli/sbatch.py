@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpcps.cli.help import EVERYDAY_FLAGS, TieredParser
-from hpcps.cli.options import LAUNCHER_HELP, add_flags, read_request, split_arguments
+from hpcps.cli.options import LAUNCHER_HELP, add_flags, read_request, requeue_defaults, split_arguments
 from hpcps.cli.run import check_program, program_words
 from hpcps.cli.script_kind import warn_of_torchrun_script
 from hpcps.cli.torchrun_flags import take_torchrun_flags
@@ -32,7 +32,7 @@ _COMMON_FLAGS = (
     ("--gpus", "[TYPE:]N", "total GPUs; each gets one worker"),
     ("--gpus-per-node", "[TYPE:]N", "GPUs on each node"),
     ("--gpus-per-task", "N", "GPUs of each task"),
-    ("--cpus-per-gpu", "N", "CPUs for each GPU; default: the site's, or 4"),
+    ("--cpus-per-gpu", "N", "CPUs for each GPU; default: the site's, or {cpus_per_gpu}"),
     ("--gres", "LIST", "generic resources of each node, GPUs among them"),
     ("--constraint", "FEATURES", "features that the nodes must have"),
     ("--mem", "SIZE", "memory of each node"),
@@ -47,11 +47,11 @@ _COMMON_FLAGS = (
     ("--mail-user", "ADDRESS", "recipient of Slurm's mail"),
 )
 """The flags of sbatch that ``--help-all`` lists."""
-_JOB_DEFAULTS = {
-    "--log-dir": "directory for per-rank logs and events; default: hpcps-run-JOBID",
-    "--checkpoint-dir": "where a native script saves and resumes; default: hpcps-checkpoints-JOBID",
-    "--heterogeneous": "give faster workers larger local batches; default: on",
-}
+_JOB_DEFAULTS = (
+    ("--log-dir", "log.dir", "directory for per-rank logs and events"),
+    ("--checkpoint-dir", "checkpoint.default_dir", "where a native script saves and resumes"),
+    ("--heterogeneous", "heterogeneous", "give faster workers larger local batches"),
+)
 _PROFILE = ("--capacity-prior", ".json")
 _OTHER = "--slurm"
 _OWN = ("--dry-run", "--test-only", "--wait", "--job-name", "--requeue")
@@ -60,7 +60,7 @@ _OWN = ("--dry-run", "--test-only", "--wait", "--job-name", "--requeue")
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
-    from hpcps.launch.sbatch import SWITCHES, WITH_VALUE
+    from hpcps.launch.sbatch import CPUS_PER_GPU, SWITCHES, WITH_VALUE
 
     parser = TieredParser(
         everyday=(*EVERYDAY_FLAGS, "--partition", "--ntasks", "--gpus", "--time", "--dry-run"),
@@ -76,7 +76,7 @@ def make_parser() -> argparse.ArgumentParser:
         "flags of Slurm's sbatch", "sbatch's other flags and its short forms are passed on too, except --wrap and -m."
     )
     for flag, metavar, text in _COMMON_FLAGS:
-        slurm.add_argument(flag, metavar=metavar, help=text)
+        slurm.add_argument(flag, metavar=metavar, help=text.format(cpus_per_gpu=CPUS_PER_GPU))
     for flag in (*WITH_VALUE, *SWITCHES):
         if flag not in (*(row[0] for row in _COMMON_FLAGS), *_OWN):
             slurm.add_argument(flag, help=argparse.SUPPRESS)  # so that a typo gets a suggestion
@@ -95,8 +95,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--dry-run", action="store_true", help="print the batch script without submitting it")
     parser.add_argument("--test-only", action="store_true", help="only ask Slurm when the job would start")
     add_flags(parser)
-    for flag, text in _JOB_DEFAULTS.items():
-        parser._option_string_actions[flag].help = text
+    for flag, setting, text in _JOB_DEFAULTS:
+        parser._option_string_actions[flag].help = f"{text}; default: {requeue_defaults()[setting]}"
     return parser
 
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from hpcps.errors import ConfigError
 
 __all__ = [
+    "CPUS_PER_GPU",
     "SWITCHES",
     "WITH_VALUE",
     "JobSpec",
@@ -25,7 +26,7 @@ __all__ = [
     "script_of",
 ]
 
-_CPUS_PER_GPU = 4
+CPUS_PER_GPU = 4
 """CPUs for the script, the progress thread and two DataLoader workers. Slurm's default is one CPU per task."""
 _CPU_FLAGS = ("--cpus-per-", "--exclusive", "--mincpus", "--tres-per-task", "--ntasks-per-gpu", "--overcommit")
 _UNPRINTABLE = re.compile("[\x00-\x08\x0a-\x1f\x7f\x85\u2028\u2029\ud800-\udfff]")
@@ -173,4 +174,4 @@ def cpu_flags(component: Sequence[str], *, has_site_default: Callable[[], bool])
     is_chosen = any(flag.startswith(_CPU_FLAGS) for flag in component)
     if not (is_per_task or asks_for_gpus(component)) or is_chosen or has_site_default():
         return ()
-    return (f"--cpus-per-{'task' if is_per_task else 'gpu'}={_CPUS_PER_GPU}",)
+    return (f"--cpus-per-{'task' if is_per_task else 'gpu'}={CPUS_PER_GPU}",)
