@@ -1,12 +1,14 @@
 """Runs the attempts of ``hpcps launch``: restarts a failed job while it makes progress, on the hosts that respond.
 
-Each restart begins from the first attempt's layout, so a host that has returned gets its ranks back.
+Each restart begins from the first attempt's layout, so a host that has returned gets its ranks back. With
+``--requeue``, Slurm starts the next attempt of a job that has saved itself or was lost.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import signal
 import socket
 import sys
 import time
@@ -15,7 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpcps.cli.child import FAILED, LOST, run_child
+from hpcps.checkpoint.location import read_record, remove_record
+from hpcps.cli.child import FAILED, LOST, OUT_OF_MEMORY, run_child, set_mask
 from hpcps.cli.launch_command import (
     ALLOCATIONS,
     expected_layout,
@@ -25,23 +28,34 @@ from hpcps.cli.launch_command import (
     relays_signals,
     wants_reports,
 )
-from hpcps.cli.options import Request
+from hpcps.cli.options import Request, requeue_defaults
+from hpcps.cli.run import with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
-from hpcps.core.config import LAUNCH_VARIABLE
+from hpcps.core.config import LAUNCH_VARIABLE, REQUEUE
 from hpcps.core.paths import absolute_path
+from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.core.units import counted
+from hpcps.errors import ConfigError
 from hpcps.launch.exit_report import EXIT_WATCH_VARIABLE
 from hpcps.launch.exit_watch import ExitWatch, exit_timeout_s
 from hpcps.launch.host_monitor import HostMonitor
 from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout, replace_lost
 from hpcps.launch.signal_relay import ADDRESS_VARIABLE, JobConnection
+from hpcps.launch.slurm import has_private_shm, is_requeued, job_id, requeue
 
-__all__ = ["Outcome", "progress_of", "run_attempts", "saves_itself"]
+__all__ = ["Outcome", "progress_of", "run_attempts", "run_job", "saves_itself", "with_requeue_defaults"]
 
 _MISUSED = 2
 """Exit code of a script with invalid arguments."""
 _RETURN_TIMEOUTS = 10
 """A job that has too few hosts, and cannot be requeued, waits this many heartbeat timeouts for one to return."""
+_PEER_DIED = 14
+"""Exit code of Open MPI's ranks after another rank has died."""
+
+_MAX_LOSSES = 10
+"""Requeues after a loss, where no new checkpoint of hpcps shows that the job gets any further."""
+_REQUEUE_S = 60.0
+"""Time to wait for Slurm to end a requeued job; a job that exits earlier would count as failed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +83,41 @@ def saves_itself(request: Request) -> bool:
 def progress_of(request: Request) -> str:
     """What counts as progress, for messages."""
     return "a training step" if saves_itself(request) else "a new checkpoint"
+
+
+def with_requeue_defaults(request: Request, environ: Mapping[str, str]) -> Request:
+    """Add the defaults of a Slurm job that requeues itself. The script's own arguments override them.
+
+    Raises:
+        ConfigError: this is not a Slurm job.
+    """
+    job = job_id(environ)
+    if not job:
+        raise ConfigError("cannot requeue the job: this is not a Slurm job; leave out --requeue")
+    sources = request.resolved.sources
+    wanted = requeue_defaults(job)
+    if sources["checkpoint.dir"] != DEFAULT_SOURCE or saves_itself(request):
+        del wanted["checkpoint.default_dir"]
+    values = {name: value for name, value in wanted.items() if sources[name] == DEFAULT_SOURCE}
+    flags = (*(f"--default={name}={value}" for name, value in values.items()), *request.flags)
+    return dataclasses.replace(with_defaults(request, values, environ)[0], flags=flags)
+
+
+def run_job(request: Request, environ: Mapping[str, str]) -> int:
+    """Run the attempts within this launch, ask Slurm for another one if need be, and return the exit code."""
+    _warn_of_private_shm(request)
+    outcome = run_attempts(request, environ)
+    code = outcome.code
+    is_killed = (code > 128 or code == _PEER_DIED) and code != OUT_OF_MEMORY
+    is_lost = (is_killed or outcome.has_lost_host) and not outcome.is_intended
+    if request.requeue and (code == REQUEUE or is_lost):
+        if obstacle := _why_not_requeue(request, environ, outcome):
+            _say(f"{obstacle}; not requeuing it")
+        else:
+            _requeue(environ, "lost" if is_lost else "saved")
+    elif request.requeue and not code:
+        remove_record(request.resolved.config.checkpoint)
+    return code
 
 
 def run_attempts(request: Request, environ: Mapping[str, str]) -> Outcome:
@@ -272,11 +321,65 @@ def _newest(request: Request) -> list[Path]:
     if not (request.restarts or request.requeue):
         return []
     from hpcps.checkpoint.directory import CheckpointDirectory  # imported late, because it loads numpy
-    from hpcps.checkpoint.location import read_record
 
     config = request.resolved.config.checkpoint
     directory = absolute_path(config.dir or read_record(config).directory or config.default_dir)
     return CheckpointDirectory(Path(directory)).newest_first()[:1] if directory else []
+
+
+def _warn_of_private_shm(request: Request) -> None:
+    """Warn if the in-memory checkpoints of a job that requeues itself will not reach its next attempt."""
+    if request.requeue and request.resolved.config.checkpoint.replicas and has_private_shm():
+        _say(
+            "this site gives each job a private /dev/shm, so a requeue loses the in-memory checkpoints of --replicas"
+            " and resumes from disk; add --restarts N to recover within the job"
+        )
+
+
+def _why_not_requeue(request: Request, environ: Mapping[str, str], outcome: Outcome) -> str:
+    """Why another attempt would get no further, or an empty string."""
+    if read_record(request.resolved.config.checkpoint).started_over:
+        return "the job names another checkpoint directory in each attempt, and so never resumes"
+    if outcome.code == REQUEUE:
+        return ""
+    if is_requeued(environ) and not (outcome.has_progressed or outcome.has_lost_host):
+        return f"the job was lost again without {progress_of(request)}"
+    is_unproven = saves_itself(request) or not outcome.has_progressed
+    if is_unproven and _count_loss(request, environ) > _MAX_LOSSES:
+        return f"the job was lost more than {_MAX_LOSSES} times, and may crash at the same step in each attempt"
+    return ""
+
+
+def _count_loss(request: Request, environ: Mapping[str, str]) -> int:
+    """Count a loss of this job in its log directory, and return the losses of all its attempts."""
+    path = Path(absolute_path(request.resolved.config.log.dir or "."), f"losses-{job_id(environ)}")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a") as file:
+            file.write("lost\n")
+        return len(path.read_text().split())
+    except OSError:  # Slurm's count includes preemptions
+        return int(environ.get("SLURM_RESTART_COUNT") or 0)
+
+
+def _requeue(environ: Mapping[str, str], what: str) -> None:
+    """Ask Slurm to requeue this job, and wait for Slurm to end this process."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # Slurm may send it before scontrol returns
+    received: list[bool] = []  # another thread, such as numpy's, may still receive it
+    before = signal.signal(signal.SIGTERM, lambda *_: received.append(True))
+    try:
+        problem = requeue(environ)
+        if problem:
+            _say(f"the job was {what}, but not requeued: {problem}")
+        else:
+            _say(f"the job was {what} and requeued; it resumes from its newest checkpoint, if it saves any")
+    finally:
+        signal.signal(signal.SIGTERM, before)
+        set_mask(mask)
+    if received:
+        signal.raise_signal(signal.SIGTERM)
+    if not problem:
+        time.sleep(_REQUEUE_S)
 
 
 def _say(text: str) -> None:

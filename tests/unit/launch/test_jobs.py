@@ -48,7 +48,7 @@ def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setenv("MPI4PY_LIBMPI", "/x/libmpi.so.40")
-    monkeypatch.setattr("hpcps.cli.launch._REQUEUE_S", 0.0)
+    monkeypatch.setattr("hpcps.cli.attempts._REQUEUE_S", 0.0)
     return tmp_path
 
 
