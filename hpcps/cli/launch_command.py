@@ -64,7 +64,8 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
     relayed = {RELAY_VARIABLE: "1"} if is_terminal() and not request.dry_run else {}
     variables = {**relayed, **request.variables}
     parts = components(environ)
-    num_ranks, hosts = _ranks(request, environ)
+    num_ranks = num_ranks_of(request, environ)
+    hosts = _hosts(request, num_ranks)
     launcher = mpirun.find_launcher(environ, kind=request.launcher)
     words, reasons = protect([*request.flags, *program_words(request.program)], launcher_kind=launcher.kind)
     address = [ADDRESS_VARIABLE] if name == "run" and wants_reports(request, environ) else []
@@ -115,19 +116,8 @@ def host_command(request: Request, environ: Mapping[str, str], host: str, argv: 
 
 def expected_layout(request: Request, environ: Mapping[str, str]) -> Layout:
     """Where the ranks will run if the first ones serve. The job itself may choose other servers."""
-    if request.layout is not None:
-        return request.layout
-    config = request.resolved.config
-    num_ranks = _num_ranks(request, environ)
     tasks = [node.name for node in request.nodes for _ in range(node.num_tasks)]
-    names = _endpoint_hosts(request, num_ranks)
-    names = names or list(itertools.islice(itertools.cycle(tasks), num_ranks))
-    return Layout(workers=tuple(names[config.server_num :]), servers=tuple(names[: config.server_num]))
-
-
-def num_ranks_of(request: Request, environ: Mapping[str, str]) -> int:
-    """The number of ranks that `job_command` starts."""
-    return _ranks(request, environ)[0]
+    return _layout(request, num_ranks_of(request, environ), tasks)
 
 
 def _forwarded(environ: Mapping[str, str]) -> list[str]:
@@ -148,33 +138,37 @@ def _check_outside_rank(environ: Mapping[str, str]) -> None:
         raise conflict
 
 
-def _ranks(request: Request, environ: Mapping[str, str]) -> tuple[int, list[HostSlots]]:
-    """The number of ranks, and their hosts unless the launcher chooses them."""
+def _layout(request: Request, num_ranks: int, tasks: Sequence[str] = ()) -> Layout:
+    """The request's own layout, else that of its endpoints, else one that cycles through the hosts of ``tasks``."""
     if request.layout is not None:
-        counts = request.layout.ranks_by_host
-        num_ranks = sum(counts.values())
-    else:
-        num_ranks = _num_ranks(request, environ)
-        names = _endpoint_hosts(request, num_ranks)
-        num_servers = request.resolved.config.server_num
-        counts = Layout(workers=tuple(names[num_servers:]), servers=tuple(names[:num_servers])).ranks_by_host
+        return request.layout
+    config = request.resolved.config
+    names = [request.launch_names.get(host, host) for host in map(host_of, _endpoints(config, num_ranks))]
+    names = names or list(itertools.islice(itertools.cycle(tasks), num_ranks))
+    return Layout(workers=tuple(names[config.server_num :]), servers=tuple(names[: config.server_num]))
+
+
+def _hosts(request: Request, num_ranks: int) -> list[HostSlots]:
+    """The hosts of the ranks, unless the launcher chooses them."""
     hosts = []
-    for name, slots in counts.items():
+    for name, slots in _layout(request, num_ranks).ranks_by_host.items():
         node = _node(request, name)
         hosts.append(HostSlots(name=name, slots=slots, component=node.component, num_gpus=node.num_gpus))
-    return num_ranks, hosts
+    return hosts
 
 
 def _node(request: Request, host: str) -> Node:
     return next((node for node in request.nodes if node.name == host), Node(name=host))
 
 
-def _num_ranks(request: Request, environ: Mapping[str, str]) -> int:
-    """The number of ranks: from ``-n``, else from the worker and server counts, else from Slurm's tasks.
+def num_ranks_of(request: Request, environ: Mapping[str, str]) -> int:
+    """The ranks that `job_command` starts: by the layout, ``-n``, the worker and server counts, or Slurm's tasks.
 
     Raises:
         ConfigError: none of them is given, or they disagree.
     """
+    if request.layout is not None:
+        return sum(request.layout.ranks_by_host.values())
     config = request.resolved.config
     num_tasks = sum(part.num_tasks for part in components(environ))
     num_workers = config.worker_num or len(config.worker_endpoints)
@@ -204,11 +198,6 @@ def _num_ranks(request: Request, environ: Mapping[str, str]) -> int:
             " one rank more for a worker; raise -n or lower --server-num"
         )
     return request.num_ranks
-
-
-def _endpoint_hosts(request: Request, num_ranks: int) -> list[str]:
-    hosts = map(host_of, _endpoints(request.resolved.config, num_ranks))
-    return [request.launch_names.get(host, host) for host in hosts]
 
 
 def _endpoints(config: RunConfig, num_ranks: int) -> tuple[str, ...]:
