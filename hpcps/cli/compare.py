@@ -11,8 +11,8 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -49,6 +49,35 @@ class _RunFailed(Exception):
 
     def __init__(self, code: int) -> None:
         self.code = code
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Script:
+    """What all runs share."""
+
+    flags: Sequence[str]
+    program: Sequence[str]
+    directory: Path
+    environ: Mapping[str, str]
+
+    def run(self, label: str, folder: str, own_flags: Sequence[str]) -> RunEvents:
+        from hpcps.telemetry.reader import read_run
+
+        print(f"hpcps compare: running {label}", file=sys.stderr, flush=True)
+        began_s = time.time()
+        out = self.directory / folder
+        for stale in out.glob(GRADIENT_SAMPLES.format("*")):
+            stale.unlink()
+        if code := launch.main([*self.flags, *own_flags, f"--log-dir={out}", "--", *self.program], self.environ):
+            print(f"hpcps compare: the run with {label} failed", file=sys.stderr)
+            raise _RunFailed(code)
+        events = read_run(out) if any(out.glob("events-r*.jsonl")) else None
+        if events is None or events.last_s < began_s:
+            raise DataError(
+                f"cannot compare: the run left no events in {out}; the script must join the job (see --ddp), and all"
+                " hosts must share --out"
+            )
+        return events
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -107,35 +136,29 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     baseline = [*_BASELINE_FLAGS, f"--set=comm.reduce={'torch' if is_ddp else 'mpi'}"]
     read_request(launch.make_parser(), flags, environ)  # refuse wrong flags before the baseline runs
     print(f"hpcps compare: {_NOTICE}", file=sys.stderr)
-    run_script = partial(_run, flags=flags, program=request.program, directory=directory, environ=environ)
+    script = _Script(flags=flags, program=request.program, directory=directory, environ=environ)
     own = flags[: flags.index(_FORCED_FLAGS[0])]
     command = "" if config.loss == "auto" else shlex.join(["hpcps", "launch", *own, *request.program])
     try:
-        _compare(run_script, baseline, name=name, command=command)
+        _compare(script, baseline, name=name, command=command)
     except _RunFailed as failure:
         return failure.code
     return 0
 
 
-def _compare(
-    run_script: Callable[[str, str, Sequence[str]], RunEvents],
-    baseline_flags: Sequence[str],
-    *,
-    name: str,
-    command: str,
-) -> None:
+def _compare(script: _Script, baseline_flags: Sequence[str], *, name: str, command: str) -> None:
     """Run the comparison. ``command`` launches the script with the ``--loss`` that is being checked; "" without one."""
     from hpcps.telemetry.checks import compare_throughput
     from hpcps.telemetry.gradient_check import check_gradients, check_replicas, doubt, gradients_differ
 
-    baseline = run_script(name, "baseline", baseline_flags)
-    ours = run_script("hpcps", "hpcps", ())
+    baseline = script.run(name, "baseline", baseline_flags)
+    ours = script.run("hpcps", "hpcps", ())
     throughput = compare_throughput(baseline, ours, name=name)
     expected = _recordings(baseline)
     found = _recordings(ours)
     pooled = None
     if any(event.warning == BY_COUNT for event in ours.scripts) and gradients_differ(expected, found):
-        pooled = _recordings(run_script("equal batches, weighted by their counts", "pooled", _POOLED_FLAGS))
+        pooled = _recordings(script.run("equal batches, weighted by their counts", "pooled", _POOLED_FLAGS))
     print(f"\n{throughput}")
     print(check_gradients(expected, found, pooled=pooled, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
     print(check_replicas(expected, found))
@@ -146,27 +169,6 @@ def _compare(
     print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}")
 
 
-def _run(
-    label: str,
-    folder: str,
-    own_flags: Sequence[str],
-    *,
-    flags: Sequence[str],
-    program: Sequence[str],
-    directory: Path,
-    environ: Mapping[str, str],
-) -> RunEvents:
-    print(f"hpcps compare: running {label}", file=sys.stderr, flush=True)
-    began_s = time.time()
-    out = directory / folder
-    for stale in out.glob(GRADIENT_SAMPLES.format("*")):
-        stale.unlink()
-    if code := launch.main([*flags, *own_flags, f"--log-dir={out}", "--", *program], environ):
-        print(f"hpcps compare: the run with {label} failed", file=sys.stderr)
-        raise _RunFailed(code)
-    return _read(out, began_s=began_s)
-
-
 def _shared_flags(request: Request, *, is_patched: bool, num_batches: int) -> list[str]:
     """The flags of both runs, for ``hpcps launch``."""
     flags = ["--heterogeneous=on"] if request.resolved.sources["heterogeneous"] == DEFAULT_SOURCE else []
@@ -175,18 +177,6 @@ def _shared_flags(request: Request, *, is_patched: bool, num_batches: int) -> li
     flags += [flag for flag in request.flags if flag.partition("=")[0] not in _OWN_FLAGS]
     flags += ["--ddp=on"] if is_patched else []
     return [*flags, *_FORCED_FLAGS, f"--set=capacity.compare_batches={num_batches}"]
-
-
-def _read(directory: Path, *, began_s: float) -> RunEvents:
-    from hpcps.telemetry.reader import read_run
-
-    events = read_run(directory) if any(directory.glob("events-r*.jsonl")) else None
-    if events is None or events.last_s < began_s:
-        raise DataError(
-            f"cannot compare: the run left no events in {directory}; the script must join the job (see --ddp), and all"
-            " hosts must share --out"
-        )
-    return events
 
 
 def _recordings(events: RunEvents) -> list[Recording]:

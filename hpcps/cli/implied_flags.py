@@ -16,6 +16,7 @@ from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.cli.torchrun_flags import TorchrunFlags, take_torchrun_flags
 from hpcps.core.settings import DEFAULT_SOURCE, SLURM
 from hpcps.errors import ConfigError
+from hpcps.launch import gpus
 from hpcps.launch.allocation import Node, job_nodes
 from hpcps.launch.layout import PER_GPU_VARIABLE, gpu_layout
 from hpcps.launch.mpirun import hosts_from_endpoints
@@ -103,8 +104,6 @@ def is_ddp_implied(request: Request, torchrun: TorchrunFlags) -> bool:
 
 def _layout(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str], *, is_ddp: bool) -> list[str]:
     """The flags that count and place the workers, ``--worker-num`` first; none if the others already do."""
-    from hpcps.launch.gpus import count_gpus
-
     config = request.resolved.config
     num_tasks = sum(part.num_tasks for part in components(environ))
     num_given = config.worker_num or max(request.num_ranks - config.server_num, 0)
@@ -112,9 +111,9 @@ def _layout(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str
         if request.num_ranks or num_given or config.worker_endpoints or num_tasks > 1:
             return []
         if any(name in environ for name in ALLOCATIONS):  # a job of one task runs as one process, unless GPUs idle
-            num_gpus = count_gpus(environ) if is_ddp and num_tasks else 0
+            num_gpus = gpus.count_gpus(environ) if is_ddp and num_tasks else 0
             return [f"--worker-num={num_gpus}"] if num_gpus > 1 else []
-        num_workers = count_gpus(environ) or int(torchrun.is_used)
+        num_workers = gpus.count_gpus(environ) or int(torchrun.is_used)
         return [f"--worker-num={num_workers}"] if num_workers else []
     if len(components(environ)) > 1 and _takes_all_nodes(torchrun, request.nodes):
         return []
@@ -173,22 +172,21 @@ def _per_host(text: str, request: Request, environ: Mapping[str, str], hosts: Se
     num_hosts = max(len(hosts), 1)
     if text.isdecimal():
         return [int(text)] * num_hosts
-    gpus = [0] * num_hosts if text == "cpu" else _gpus_of(hosts, request, environ)
-    if not all(gpus) and text in ("gpu", "xpu"):
+    counts = [0] * num_hosts if text == "cpu" else _gpus_of(hosts, request, environ)
+    if not all(counts) and text in ("gpu", "xpu"):
         raise ConfigError(
-            f"cannot start one worker per GPU: {hosts[gpus.index(0)] if hosts else 'this host'} has none that torch"
+            f"cannot start one worker per GPU: {hosts[counts.index(0)] if hosts else 'this host'} has none that torch"
             f" sees; replace --nproc-per-node={text} by a number, or check CUDA_VISIBLE_DEVICES"
         )
-    return [count or (len(os.sched_getaffinity(0)) if text and not any(gpus) else 1) for count in gpus]
+    return [count or (len(os.sched_getaffinity(0)) if text and not any(counts) else 1) for count in counts]
 
 
 def _gpus_of(hosts: Sequence[str], request: Request, environ: Mapping[str, str]) -> list[int]:
-    from hpcps.launch.gpus import ASK_HOST, count_gpus, count_remote_gpus
 
     known = {node.name: node.num_gpus for node in request.nodes}
     if any(known.get(host) for host in hosts):
         return [known.get(host, 0) for host in hosts]
     if not hosts or components(environ):
-        return [count_gpus(environ)] * max(len(hosts), 1)
-    commands = {host: host_command(request, environ, host, [sys.executable, "-c", ASK_HOST]).argv for host in hosts}
-    return count_remote_gpus(commands)
+        return [gpus.count_gpus(environ)] * max(len(hosts), 1)
+    argv = [sys.executable, "-c", gpus.ASK_HOST]
+    return gpus.count_remote_gpus({host: host_command(request, environ, host, argv).argv for host in hosts})

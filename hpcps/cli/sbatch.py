@@ -145,11 +145,10 @@ def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, 
         raise ConfigError(
             "cannot write the script: the number of ranks is not known; pass --worker-num, or --ntasks, or --gpus"
         )
-    components = [(*each, *cpu_flags(each, has_site_default=has_cpus_per_gpu)) for each in components]
-    if request.restarts:
-        components = [
-            each if any(flag.startswith("--no-kill") for flag in each) else (*each, "--no-kill") for each in components
-        ]
+    for index, each in enumerate(components):
+        components[index] += cpu_flags(each, has_site_default=has_cpus_per_gpu)
+        if request.restarts and not any(flag.startswith("--no-kill") for flag in each):
+            components[index] += ("--no-kill",)
     script = request.program[1] if request.program[0] == "-m" else Path(request.program[0]).stem
     job = JobSpec(
         name=_last("--job-name", how) or script,
@@ -203,7 +202,9 @@ def _split(arguments: Sequence[str]) -> tuple[list[tuple[str, ...]], list[str], 
         if name == "--wrap":
             raise ConfigError("cannot accept flag '--wrap': hpcps sbatch writes the command; name a Python script")
         if name == _OTHER:
-            components[-1] += (_as_directive(value),)
+            if not value.startswith("-"):
+                raise ConfigError(f"cannot accept {name}={value!r}: need a flag of sbatch; write {name}=--exclusive")
+            components[-1] += (value,)
         elif name == "--num-ranks":
             components[-1] += (f"--ntasks={value}",)
         elif is_slurm and name not in _OWN:
@@ -223,13 +224,6 @@ def _read_other_flag(parser: argparse.ArgumentParser, words: list[str]) -> tuple
         hint = "" if is_known else f"; if your site's sbatch has this flag, write {_OTHER}={words[0]}"
         raise ConfigError(f"{error}{hint}") from None
     return flag, [*left, *words[count:]]
-
-
-def _as_directive(text: str) -> str:
-    """The value of ``--slurm``."""
-    if not text.startswith("-"):
-        raise ConfigError(f"cannot accept {_OTHER}={text!r}: need a flag of sbatch; write {_OTHER}=--exclusive")
-    return text
 
 
 def _last(name: str, flags: Sequence[str]) -> str:
