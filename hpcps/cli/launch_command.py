@@ -20,8 +20,7 @@ from hpcps.launch.arguments import protect
 from hpcps.launch.layout import Layout
 from hpcps.launch.mpirun import Command, HostSlots
 from hpcps.launch.signal_relay import ADDRESS_VARIABLE
-from hpcps.launch.slurm import components
-from hpcps.launch.step_resources import inherited_requests
+from hpcps.launch.slurm import components, inherited_requests
 
 __all__ = [
     "ALLOCATIONS",

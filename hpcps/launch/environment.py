@@ -57,8 +57,7 @@ _LAUNCHERS = (
 srun, Slurm's variables count the daemons.
 """
 
-_PMIX = ("a PMIx launcher", "PMIX_RANK")
-_WITHOUT_SIZE = (_PMIX, ("mpiexec of PALS", "PALS_RANKID"), ("aprun", "ALPS_APP_PE"))
+_WITHOUT_SIZE = (("a PMIx launcher", "PMIX_RANK"), ("mpiexec of PALS", "PALS_RANKID"), ("aprun", "ALPS_APP_PE"))
 """(launcher, rank variable) of the launchers that do not export the world size."""
 
 _LOCAL_SIZES = (
@@ -109,19 +108,14 @@ def launcher_hint(environ: Mapping[str, str]) -> LauncherHint | None:
             launcher = step.launcher
         return LauncherHint(launcher=launcher, size=size, rank=rank, variable=size_name)
     # srun uses PMIx too; a non-Slurm namespace inside a step belongs to a launcher whose daemons srun started.
-    if "PMIX_NAMESPACE" in environ and not environ["PMIX_NAMESPACE"].startswith("slurm"):
-        foreign = _without_size(environ, *_PMIX)
-        if foreign is not None:
-            return foreign
-    if step is not None:
+    is_foreign = "PMIX_NAMESPACE" in environ and not environ["PMIX_NAMESPACE"].startswith("slurm")
+    if step is not None and not (is_foreign and _count(environ, "PMIX_RANK") is not None):
         return step
-    hints = (_without_size(environ, launcher, rank_name) for launcher, rank_name in _WITHOUT_SIZE)
-    return next((hint for hint in hints if hint is not None), None)
-
-
-def _without_size(environ: Mapping[str, str], launcher: str, rank_name: str) -> LauncherHint | None:
-    rank = _count(environ, rank_name)
-    return None if rank is None else LauncherHint(launcher=launcher, size=0, rank=rank, variable=rank_name)
+    for launcher, rank_name in _WITHOUT_SIZE:
+        rank = _count(environ, rank_name)
+        if rank is not None:
+            return LauncherHint(launcher=launcher, size=0, rank=rank, variable=rank_name)
+    return None
 
 
 def in_slurm_step(environ: Mapping[str, str]) -> bool:

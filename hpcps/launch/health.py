@@ -6,7 +6,7 @@ import math
 import shlex
 import statistics
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from hpcps.core.units import GiB, MiB, counted, format_bit_rate, format_bytes, format_number
@@ -132,7 +132,8 @@ def find_faults(ranks: Sequence[RankHealth], *, num_servers: int = 1) -> tuple[F
         num_servers: the number of ranks that need no GPU.
     """
     hosts = by_host(ranks)
-    found = [finding for rule in _RULES for finding in rule(hosts)]
+    rules = _errors, _software, _cores, _memory, _shared_memory, _clocks, _links, _interfaces, _folders
+    found = [finding for rule in rules for finding in rule(hosts)]
     return (*found, *_gpus(hosts, num_servers))
 
 
@@ -384,16 +385,3 @@ def _gpus(hosts: _Hosts, num_servers: int) -> Iterator[Finding]:
             need=need,
             remedy=remedy if knows_gpus else "install a GPU build of torch: see pytorch.org/get-started",
         )
-
-
-_RULES: tuple[Callable[[_Hosts], Iterator[Finding]], ...] = (
-    _errors,
-    _software,
-    _cores,
-    _memory,
-    _shared_memory,
-    _clocks,
-    _links,
-    _interfaces,
-    _folders,
-)

@@ -18,8 +18,7 @@ from hpcps.core.endpoints import host_of
 from hpcps.core.units import counted
 from hpcps.errors import LaunchError
 from hpcps.launch.environment import in_slurm_step, is_cray_mpich, is_installed, mpi_family, output_of
-from hpcps.launch.slurm import Component, components
-from hpcps.launch.step_resources import gpu_flag
+from hpcps.launch.slurm import Component, components, gpu_flag
 
 __all__ = ["Command", "HostSlots", "Launcher", "build_command", "find_launcher", "hosts_from_endpoints"]
 
@@ -233,25 +232,20 @@ def build_command(
             f" dies; need the mpirun of Open MPI 5: {how}, or use --restarts instead of --fault-tolerant",
             op="launch",
         )
+    if launcher.kind == "srun" and len(parts) > 1:
+        if hosts and not may_overcommit:
+            raise LaunchError(
+                f"cannot place ranks on hosts in a Slurm job of {len(parts)} components, which are placed already;"
+                " leave out the endpoints: hpcps chooses the servers",
+                op="launch",
+            )
+        return _for_components(launcher, num_ranks, argv, parts, hosts=hosts, saves=saves, follows_loss=follows_loss)
     env: dict[str, str] = {}
     overcommits = may_overcommit and len(parts) == 1 and (bool(hosts) or num_ranks > parts[0].num_tasks)
     if launcher.kind == "srun":
-        if len(parts) > 1:
-            if hosts and not may_overcommit:
-                raise LaunchError(
-                    f"cannot place ranks on hosts in a Slurm job of {len(parts)} components, which are placed already;"
-                    " leave out the endpoints: hpcps chooses the servers",
-                    op="launch",
-                )
-            return _for_components(
-                launcher, num_ranks, argv, parts, hosts=hosts, saves=saves, follows_loss=follows_loss
-            )
         cpus_per_task = parts[0].cpus_per_task if parts else 0
-        flags = [
-            *_srun_flags(launcher, saves=saves),
-            *_step_flags(launcher),
-            *_task_flags(num_ranks, hosts, cpus_per_task),
-        ]
+        flags = _srun_flags(launcher, saves=saves) + _step_flags(launcher)
+        flags += _task_flags(num_ranks, hosts, cpus_per_task)
         if overcommits:
             flags += _node_flags(hosts, cpus_per_task, follows_loss=follows_loss)
     elif launcher.kind == "mpich":

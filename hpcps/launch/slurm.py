@@ -19,8 +19,10 @@ __all__ = [
     "check_step",
     "component_of",
     "components",
+    "gpu_flag",
     "has_cpus_per_gpu",
     "has_private_shm",
+    "inherited_requests",
     "is_requeued",
     "job_hosts",
     "job_id",
@@ -28,6 +30,11 @@ __all__ = [
     "seconds_left",
     "settings_of",
 ]
+
+_REQUESTS = re.compile(
+    r"SLURM_(GPUS|GPUS_PER_(TASK|NODE|SOCKET)|(CPUS|MEM)_PER_GPU|NTASKS_PER_(NODE|GPU|SOCKET|CORE)|(GPU|TRES)_BIND"
+    r"|TRES_PER_TASK|NO_KILL)(_(HET|PACK)_GROUP_\d+)?"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,6 +115,19 @@ def check_step(environ: Mapping[str, str]) -> None:
             f" its {size} components, need one MPI world of all; write srun --het-group={groups} ..., or hpcps launch",
             op="launch",
         )
+
+
+def inherited_requests(environ: Mapping[str, str]) -> tuple[str, ...]:
+    """The variables of a job that srun would take as requests of its step.
+
+    A step inherits the job's requests per task, so a server beside one worker per GPU would ask for a GPU too many.
+    """
+    return tuple(sorted(filter(_REQUESTS.fullmatch, environ)))
+
+
+def gpu_flag(gpus: Sequence[int]) -> str:
+    """The flag of srun that asks for so many GPUs on each node, whatever the step's number of tasks."""
+    return f"--gpus-per-node={gpus[0]}" if len(set(gpus)) == 1 else f"--gpus={sum(gpus)}"
 
 
 def requeue(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> str:
