@@ -299,12 +299,8 @@ def _network(typed: Typed, measured: Measured | None, *, num_workers: int) -> Cl
 def _rates(typed: Typed, name: str, known: Sequence[HostRates], num_hosts: int) -> list[HostRates]:
     """Typed links, or the measured ones; for another number of hosts, the slowest of those."""
     if name not in typed.values and known:
-        slowest = min(known, key=lambda each: each.link_bytes_per_s)
-        return (
-            list(known)
-            if len(known) == num_hosts
-            else [HostRates(link_bytes_per_s=slowest.link_bytes_per_s)] * num_hosts
-        )
+        slowest = HostRates(link_bytes_per_s=min(each.link_bytes_per_s for each in known))
+        return list(known) if len(known) == num_hosts else [slowest] * num_hosts
     links: list[float] = typed.get(name, None)
     if len(links) not in (1, num_hosts):
         raise refusal(

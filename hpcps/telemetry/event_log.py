@@ -41,9 +41,7 @@ class EventLog(contextlib.AbstractContextManager["EventLog"]):
         self._num_steps = 0
         self._tables: StepTables | None = None
         self._encoder = msgspec.json.Encoder(enc_hook=_plain)
-        self._file = None
-        if folder is not None:
-            self._file = open_file(folder / f"events-r{rank:03d}.jsonl")
+        self._file = None if folder is None else open_file(folder / f"events-r{rank:03d}.jsonl")
 
     def write(self, event: Event) -> None:
         """Write an event immediately, so that it survives an abort. A full disk stops the log but not the job."""

@@ -160,19 +160,15 @@ class ExchangeCauses:
         plan = self._plan
         if plan is None or not plan.link_bytes_per_s or plan.predicted_s < BUSY_FRAC * group.exchange_s:
             return None
-        rates = {
-            rank: rate
-            for node, rate in zip(plan.hosts[: plan.num_nodes], plan.link_bytes_per_s, strict=False)
-            for rank in node
-        }
+        nodes = zip(plan.hosts[: plan.num_nodes], plan.link_bytes_per_s, strict=False)
+        rates = {rank: rate for node, rate in nodes for rank in node}
         advice = _COMPRESS
         if plan.reply_codec == "none":
             saved_s = min(group.exchange_s, (1 - INT8_FRAC) * plan.predicted_s)
             step_s = group.compute_s + group.exchange_s
             advice += f" (up to {step_s / (step_s - saved_s):.2f} times the throughput)"
-        return self._name_link(
-            rates, min(rates, key=rates.__getitem__), min(plan.predicted_s, group.exchange_s), advice
-        )
+        slowest = min(rates, key=rates.__getitem__)
+        return self._name_link(rates, slowest, min(plan.predicted_s, group.exchange_s), advice)
 
     def _link(self, group: GroupTimes, num_groups: int) -> _Cause | None:
         """Name a link by the idle bandwidths measured at startup, or else one that has slowed down since."""

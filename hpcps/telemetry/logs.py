@@ -109,11 +109,6 @@ def open_logs(folder: Path | None, *, rank: int, world_size: int, host: str, rol
         level: console level of rank 0.
     """
     place = f"r{rank:03d}/{world_size:03d} {host} {role}"
-
-    def mark(record: logging.LogRecord) -> bool:
-        record.place = place
-        return True
-
     logger = logging.getLogger("hpcps")
     for handler in list(logger.handlers):
         logger.removeHandler(handler)
@@ -124,8 +119,7 @@ def open_logs(folder: Path | None, *, rank: int, world_size: int, host: str, rol
     if folder is not None:
         handlers.append(logging.StreamHandler(open_file(folder / f"rank-{rank:03d}.log")))
     for handler in handlers:
-        handler.addFilter(mark)
-        handler.setFormatter(logging.Formatter(_FORMAT, "%H:%M:%S"))
+        handler.setFormatter(logging.Formatter(_FORMAT, "%H:%M:%S", defaults={"place": place}))
         logger.addHandler(handler)
     logger.setLevel(logging.DEBUG if level == "debug" else logging.INFO)
     logger.propagate = False

@@ -98,13 +98,12 @@ def _row(rank: RankProfile) -> tuple[str, ...]:
     cells = ("server", "", "", "")
     if speed is not None:
         sample = f"({format_number(1e3 * speed.per_sample_s)} ± {format_number(1e3 * speed.per_sample_error_s, 1)})"
+        limit = f"to about {speed.max_samples}" if speed.max_samples else "or more"
         cells = (
             f"{speed.samples_per_s:,.{0 if speed.samples_per_s >= 100 else 2}f} ± {speed.error_frac:.1%}",
             str(speed.share),
             f"{1e3 * speed.fixed_s:.1f} + {sample} n ms",
-            f"{speed.held_samples} to about {speed.max_samples}"
-            if speed.max_samples
-            else f"{speed.held_samples} or more",
+            f"{speed.held_samples} {limit}",
         )
     return str(rank.rank), rank.host, *cells, format_bytes(rank.peak_bytes), f"{format_bytes(rank.free_bytes)} free"
 
@@ -150,21 +149,14 @@ def make_profile(run: RunEvents) -> Profile:
             max_samples=found.caps[at],
         )
     hosts = {each.rank: each.host for each in run.runs}
-    return Profile(
-        s_star=found.s_star,
-        model_bytes=model_bytes_of(run),
-        ranks=tuple(
-            RankProfile(
-                rank=rank,
-                host=hosts[rank],
-                peak_bytes=end.peak_bytes,
-                free_bytes=end.free_bytes,
-                speed=speeds.get(rank),
-            )
-            for rank, end in sorted(ends.items())
-        ),
-        links=run.networks[0].links if run.networks else (),
+    ranks = tuple(
+        RankProfile(
+            rank=rank, host=hosts[rank], peak_bytes=end.peak_bytes, free_bytes=end.free_bytes, speed=speeds.get(rank)
+        )
+        for rank, end in sorted(ends.items())
     )
+    links = run.networks[0].links if run.networks else ()
+    return Profile(s_star=found.s_star, model_bytes=model_bytes_of(run), ranks=ranks, links=links)
 
 
 def model_bytes_of(run: RunEvents) -> int:
