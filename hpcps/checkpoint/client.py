@@ -245,12 +245,8 @@ class CheckpointClient(LoopHooks):
 
     def skips_epoch(self, loader: int) -> bool:
         self.resume()
-        if (
-            self._replay.is_waiting
-            or self._replay.expects_peek
-            or loader >= len(self._skips)
-            or not self._skips[loader]
-        ):
+        has_skips = loader < len(self._skips) and self._skips[loader]
+        if self._replay.is_waiting or self._replay.expects_peek or not has_skips:
             return False
         self._skips[loader] -= 1
         self._replay.skip_pass()
@@ -286,13 +282,12 @@ class CheckpointClient(LoopHooks):
         self.new_data.begin_pass(epoch.loader, resumes=resumes)
         self._replay.begin_pass()
         if resumes and self._is_first:
+            caveat = ". Without job.epochs, code at the top of the epoch takes effect twice"
             logger.warning(
                 "resuming in mid-epoch, after %d batches: enumerate(loader) counts from 0 again, so take the number of"
                 " a batch from loader.batch_index%s",
                 epoch.first_index,
-                ""
-                if self._replay.in_epoch
-                else ". Without job.epochs, code at the top of the epoch takes effect twice",
+                "" if self._replay.in_epoch else caveat,
             )
 
     def end_pass(self, *, peeked: bool) -> None:
@@ -384,13 +379,10 @@ class CheckpointClient(LoopHooks):
         compression = self._client.compression
         bodies: list[dict[str, Array]] = [{} for _ in client.roles.servers]
         for shard in client.route.shards:
-            residual = (
-                compression.peek_residual(shard)
-                if client.owns(shard.key) and compression.may_have_residual(shard)
-                else None
-            )
-            if residual is not None:
-                bodies[shard.server][f"shards/{shard.key}/owed"] = residual
+            if client.owns(shard.key) and compression.may_have_residual(shard):
+                residual = compression.peek_residual(shard)
+                if residual is not None:
+                    bodies[shard.server][f"shards/{shard.key}/owed"] = residual
         bodies[0][f"workers/{self._loop.worker.worker_index}"] = np.frombuffer(data or b"", np.uint8)
         for server, arrays in enumerate(bodies):
             message = WorkerPaused(

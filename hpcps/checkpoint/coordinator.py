@@ -232,12 +232,10 @@ class CheckpointCoordinator(CheckpointHook):
         reader = self.reader
         self.reader = None
         assert reader is not None
-        sys.stderr.write(
-            f"hpcps: resuming from {path}, after {counted(reader.metadata['num_batches'], 'global batch')}\n"
-        )
-        for rank, response in zip(
-            self._workers, resume_responses(path, reader, num_workers=len(self._workers)), strict=True
-        ):
+        trained = counted(reader.metadata["num_batches"], "global batch")
+        sys.stderr.write(f"hpcps: resuming from {path}, after {trained}\n")
+        responses = resume_responses(path, reader, num_workers=len(self._workers))
+        for rank, response in zip(self._workers, responses, strict=True):
             self._service.send_to_worker(rank, response)
         self._service.state.resume_from(reader.metadata)
 

@@ -317,16 +317,14 @@ def _is_checkpoint(path: Path) -> bool:
         names = os.listdir(path)
         if "server-0.h5" in names or (path.suffix == _PARTIAL and _is_own(path) and _INDEX not in names):
             return True
-        return _INDEX in names and _has_own_index(path)
+        if _INDEX not in names:
+            return False
+        with open(path / _INDEX, "rb") as file:
+            return _INDEX_HEAD.match(file.read(80)) is not None
     except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
         return False
     except OSError:
         return _is_own(path)  # it may be a checkpoint, and a job must not silently start from scratch
-
-
-def _has_own_index(path: Path) -> bool:
-    with open(path / _INDEX, "rb") as file:
-        return _INDEX_HEAD.match(file.read(80)) is not None
 
 
 def _is_own(path: Path) -> bool:

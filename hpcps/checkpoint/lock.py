@@ -166,7 +166,10 @@ class DirectoryLock:
                 self._path.unlink(missing_ok=True)
                 continue
             if now_s - began_s >= GRACE_S and is_alive:
-                raise self._in_use(lease)
+                raise ConfigError(
+                    f"cannot write checkpoints to {self._folder}: the directory is in use by another job"
+                    f" ({lease.holder}); give each job its own --checkpoint-dir, or stop the other job first"
+                )
             if now_s - renewed_s >= GRACE_S and not is_announced:
                 is_announced = True
                 logger.warning("waiting up to %.0f s for the lock of %s on %s", EXPIRY_S, lease.holder, self._folder)
@@ -180,12 +183,6 @@ class DirectoryLock:
             except PermissionError:
                 return _Lease(num_renewals=self._path.stat().st_mtime_ns)
         return _Lease()
-
-    def _in_use(self, lease: _Lease) -> ConfigError:
-        return ConfigError(
-            f"cannot write checkpoints to {self._folder}: the directory is in use by another job ({lease.holder});"
-            " give each job its own --checkpoint-dir, or stop the other job first"
-        )
 
     def _create(self) -> bool:
         """Create the lock file; False if it already exists."""

@@ -24,9 +24,7 @@ from hpcps.checkpoint.messages import CommitReplica, FileWritten, GatherReplicas
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
 from hpcps.files.hdf5_file import FileInfo
 from hpcps.protocol.messages import BulkKind
-from hpcps.server.bulk_messages import (
-    unreadable_header,
-)
+from hpcps.server.bulk_messages import unreadable_header
 
 __all__ = ["ReplicaStore", "find_holders", "last_written_s", "shortfall", "write_problem"]
 

@@ -7,7 +7,7 @@ neither the files nor the memory for a table.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -155,16 +155,10 @@ def _take_table(source: _Source, prefix: str, dim: int) -> SavedTable | None:
             ids = np.arange(begin, end) if keyed is None else keyed.ids[begin:end].numpy()
             yield ids, as_floats(rows[begin:end]), np.empty((ids.size, 0), np.float32)
 
+    table = SavedTable(num_rows=len(rows), dim=dim, num_stored=len(rows), chunks=chunks)
     if keyed is None:
-        return SavedTable(num_rows=len(rows), dim=dim, num_stored=len(rows), chunks=chunks)
-    return SavedTable(
-        num_rows=ANY_ID,
-        dim=dim,
-        num_stored=len(rows),
-        chunks=chunks,
-        initial=keyed.initial,
-        is_seeded=bool(keyed.initial),
-    )
+        return table
+    return replace(table, num_rows=ANY_ID, initial=keyed.initial, is_seeded=bool(keyed.initial))
 
 
 def _has_value(source: _Source, name: str, shape: str) -> bool:
