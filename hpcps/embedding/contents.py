@@ -15,8 +15,8 @@ from hpcps.checkpoint.keyed_rows import KeyedRows
 from hpcps.comm.channel import Array
 from hpcps.core.units import MiB, format_bytes
 from hpcps.embedding.cache import CachedRows
-from hpcps.embedding.messages import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.modules import ANY_ID
+from hpcps.embedding.protocol import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.specs import TrainedTable
 from hpcps.embedding.state import TableState
 from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
@@ -32,20 +32,8 @@ logger = logging.getLogger(__name__)
 _LOGGED_READ_BYTES = 256 * MiB
 
 
-class _InitialRows(StepHooks):
-    """Frees the initial rows of tables at the first gradient, after which no further optimizer resets the servers."""
-
-    def __init__(self, modules: Iterable[TableState], steps: Steps) -> None:
-        self._modules = list(modules)
-        self._steps = steps
-
-    def check_step(self, optimizer_index: int) -> None:
-        while self._modules and self._steps.num_gradients:
-            self._modules.pop().release_first_values()
-
-
 class TableContents(StepHooks, ABC):
-    """The part of `Tables` that no step uses; that class documents the arguments."""
+    """The part of `Tables` that handles whole tables; that class documents the arguments."""
 
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
         frozen = [number for number, table in enumerate(tables) if not table.is_trained]
@@ -57,6 +45,7 @@ class TableContents(StepHooks, ABC):
         self.is_over = False
         self._is_excluded = False
         self._warned: set[str] = set()
+        self._with_first_values = [table.module for table in tables]
 
     def load(self) -> None:
         """Send the first worker's initial rows to the servers. Collective over the workers."""
@@ -75,7 +64,11 @@ class TableContents(StepHooks, ABC):
         self._rows.barrier()
         for table in self._tables if not is_first else ():
             table.module.first_values = None
-        self._steps.hooks.append(_InitialRows((table.module for table in self._tables), self._steps))
+
+    def check_step(self, optimizer_index: int) -> None:
+        """Free the initial rows at the first gradient, after which no further optimizer resets the servers."""
+        while self._with_first_values and self._steps.num_gradients:
+            self._with_first_values.pop().release_first_values()
 
     def placeholders(self) -> list[torch.Tensor]:
         """Return the weight of each table."""

@@ -13,8 +13,7 @@ from hpcps.checkpoint.saved_table import SavedTable
 from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.names import plain_name
 from hpcps.core.pacing import REAL_DEVICE
-from hpcps.embedding.messages import BeginTableLoad, EndTableLoad, TableLoadAck
-from hpcps.embedding.protocol import is_row_message
+from hpcps.embedding.protocol import BeginTableLoad, EndTableLoad, TableLoadAck, is_row_message
 from hpcps.embedding.server import RowServer
 from hpcps.embedding.snapshot import RowSnapshot
 from hpcps.protocol.control_wire import encode_control

@@ -16,16 +16,20 @@ from typing import Any, TypeAlias
 import msgspec
 
 from hpcps.errors import ProtocolError
+from hpcps.protocol.control_base import ControlMessage, Sender
 from hpcps.protocol.messages import BulkKind
 
 __all__ = [
     "NUM_PARTS",
+    "BeginTableLoad",
+    "EndTableLoad",
     "Repartition",
     "RowResponse",
     "RowGradients",
     "RowProtocol",
     "RowRequest",
     "RowValues",
+    "TableLoadAck",
     "is_row_message",
     "pack_rows",
     "unpack_rows",
@@ -142,6 +146,40 @@ class Repartition:
     number: int
     ends: list[int]
     parts: list[int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BeginTableLoad(ControlMessage):
+    """First worker to every server: the rows of an export that follow replace all stored rows of a table.
+
+    Args:
+        rank: world rank of the worker.
+        table: the number of the table.
+        seed: the new seed of all other rows, as text because it may be any int64; empty: they stay as they are.
+        scale: their new standard deviation.
+    """
+
+    rank: int
+    table: int
+    seed: str
+    scale: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndTableLoad(ControlMessage):
+    """First worker to every server: all rows since `BeginTableLoad` have arrived."""
+
+    rank: int
+    table: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TableLoadAck(ControlMessage):
+    """Server to first worker: the response to either message, which rows might otherwise overtake."""
+
+    sender = Sender.SERVER
+
+    server: int
 
 
 _KINDS = {

@@ -47,11 +47,8 @@ class Tables(TableContents):
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
         super().__init__(tables, steps, loop)
         self._any_trained = self.needs_none_grads = any(table.is_trained for table in tables)
-        self.gradients = RowGradients(
-            steps.gradients,
-            tables,
-            self._rows.share_needed_rows if self._any_trained else None,
-        )
+        exchange_ids = self._rows.share_needed_rows if self._any_trained else None
+        self.gradients = RowGradients(steps.gradients, tables, exchange_ids)
         modules = [table.module for table in tables]
         self._lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
         self._stagings: dict[torch.device, RowStaging] = {}
@@ -156,6 +153,7 @@ class Tables(TableContents):
                 f"cannot make this step at rank {steps.worker.rank}: its gradient was added to that of the last step,"
                 " whose part for embedding tables is gone; call optimizer.zero_grad() before backward"
             )
+        super().check_step(optimizer_index)
 
     def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
         check_optimizer_state(module, state)
