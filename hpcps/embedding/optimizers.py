@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeAlias
 
 import numpy as np
@@ -121,16 +122,10 @@ def state_dim(spec: TableSpec) -> int:
 def make_table(spec: TableSpec, memory: kernels.RowMemory | None) -> kernels.RowTable:
     """Allocate a server's store for the rows of a table and their optimizer state."""
     optimizer = ROW_OPTIMIZERS[spec.rule]
-    num_rows = spec.num_rows
-    dim = spec.dim
-    seed = spec.seed
-    scale = spec.scale
+    make = partial(kernels.RowTable, spec.num_rows, spec.dim, seed=spec.seed, scale=spec.scale, memory=memory)
     if optimizer.step is None:
-        return kernels.RowTable(
-            num_rows, dim, seed=seed, scale=scale, rule=optimizer.kernel or spec.rule, memory=memory
-        )
-    num_slots = len(optimizer.state)  # the sgd rule has none of its own
-    return kernels.RowTable(num_rows, dim, seed=seed, scale=scale, rule="sgd", memory=memory, extra_slots=num_slots)
+        return make(rule=optimizer.kernel or spec.rule)
+    return make(rule="sgd", extra_slots=len(optimizer.state))  # the sgd rule has no slots of its own
 
 
 def update_rows(

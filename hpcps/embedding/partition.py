@@ -99,11 +99,8 @@ class PartitionRows:
             samples: the load under that partition, oldest first.
         """
         newest = samples[-_NUM_SAMPLES:]
-        if (
-            not self._config.migrate
-            or len(newest) < _NUM_SAMPLES
-            or not all(min(sample.num_rows) > 0 for sample in newest)
-        ):
+        has_samples = len(newest) == _NUM_SAMPLES and all(min(sample.num_rows) > 0 for sample in newest)
+        if not (self._config.migrate and has_samples):
             return None, "too few load samples"
         rates = [
             statistics.median(frac / sample.busy_s[server] for sample in newest)
@@ -122,13 +119,8 @@ class PartitionRows:
             return None, f"{summary}, which is no bottleneck"
         if any(gain_s < min_gain_frac * longest_s for gain_s, longest_s in zip(gains, longest, strict=True)):
             return None, f"{summary}, which is balanced enough"
-        cost_s = (
-            _MOVE_COST
-            * _migrated_frac(partition, better)
-            * newest[-1].num_stored
-            * longest[-1]
-            / min(newest[-1].num_rows)
-        )
+        migrated_frac = _migrated_frac(partition, better)
+        cost_s = _MOVE_COST * migrated_frac * newest[-1].num_stored * longest[-1] / min(newest[-1].num_rows)
         if statistics.median(gains) * self._config.horizon_steps < cost_s:
             return None, f"{summary}; migrating rows costs {format_seconds(cost_s)}, more than it would save"
         return better, f"{summary}; the new split is {', '.join(f'{frac:.0%}' for frac in better.fractions)}"
@@ -136,13 +128,7 @@ class PartitionRows:
 
 def _migrated_frac(before: RowPartition, after: RowPartition) -> float:
     """The fraction of the hash space that changes its owner."""
-    stays = sum(
-        max(0, min(end, new_end) - max(begin, new_begin))
-        for (begin, end), (new_begin, new_end) in zip(
-            itertools.pairwise((0, *before.ends)), itertools.pairwise((0, *after.ends)), strict=True
-        )
-    )
-    return 1 - stays / _HASH_SIZE
+    return int(np.count_nonzero(before._owners != after._owners)) / _HASH_SIZE
 
 
 def initial_partition(rates: Sequence[float]) -> RowPartition:

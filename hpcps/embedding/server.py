@@ -128,7 +128,7 @@ class RowServer(TableStore):
             (worker, number) = self._repartition
             self._repartition = None
             self._num_senders = 0
-            self._send(worker, RowResponse(number=number, changed=[]), [])
+            self._channel.bulk_parts(worker, pack_rows(RowResponse(number=number, changed=[])), [])
         self._device.pace(max(self._num_steps, default=0), num_bytes, began_s=began_s)
         self._busy_s += self._clock() - began_s
 
@@ -229,7 +229,8 @@ class RowServer(TableStore):
             for table, spec, ids in zip(self._tables, self._specs, leaving, strict=True):
                 sent += read_rows(table, spec, ids)
                 table.forget(ids)
-            self._send(rank, RowValues(counts=[ids.size for ids in leaving], is_migration=True), sent)
+            header = RowValues(counts=[ids.size for ids in leaving], is_migration=True)
+            self._channel.bulk_parts(rank, pack_rows(header), sent)
 
     def close(self) -> None:
         """Release the pending messages, whose buffers are in the workers' memory."""
@@ -278,9 +279,6 @@ class RowServer(TableStore):
         if codec is not Codec.NONE:
             out[:] = encode_rows(codec, rows, dim)
         self._num_rows += ids.ids.size
-
-    def _send(self, rank: int, header: RowResponse | RowValues, arrays: Sequence[Array]) -> None:
-        self._channel.bulk_parts(rank, pack_rows(header), arrays)
 
 
 def _by_table(ids: BankIds, payload: Bytes) -> list[tuple[Array, Array]]:

@@ -87,16 +87,8 @@ def find_tables(
         if id(table.weight) not in owners and table.weight.requires_grad:
             continue  # an optimizer that is created later may have it
         part, kind, group = owners.get(id(table.weight), (0, "", {}))
-        codec = codecs.get(id(table.weight), Codec.NONE)
-        found.append(
-            TrainedTable(
-                table,
-                _describe(name, table, kind, group, codec=codec),
-                part,
-                group,
-                bool(group) and table.weight.requires_grad,
-            )
-        )
+        spec = _describe(name, table, kind, group, codec=codecs.get(id(table.weight), Codec.NONE))
+        found.append(TrainedTable(table, spec, part, group, is_trained=bool(group) and table.weight.requires_grad))
     return found
 
 
