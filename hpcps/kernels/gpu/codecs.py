@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcps.kernels.gpu.arrays import ArrayModule, DeviceArray, address_of, to_host
 from hpcps.kernels.gpu.module import KernelModule, Launcher, num_tiles
-from hpcps.kernels.gpu.topk import DeviceTopk, PayloadScan
+from hpcps.kernels.gpu.topk import DeviceTopk
 from hpcps.kernels.reference.codecs import NAMES, TOPK_MAX_ELEMS, payload_bytes
 
 __all__ = ["DeviceCodecs", "Encoding"]
@@ -138,17 +138,13 @@ class DeviceCodecs:
         with np.errstate(over="ignore"):
             factors = [np.float32(weight) for weight in weights]
         for sparse, group in groupby(range(len(payloads)), lambda index: index in scans):
-            indices = list(group)
             if sparse:
-                self._add_sparse(acc, [(scans[index], factors[index]) for index in indices], assign)
+                for index in group:
+                    self._topk.add(acc, scans[index], factors[index], assign=assign)
+                    assign = False
             else:
-                self._add_dense(acc, [(payloads[i], codecs[i], factors[i]) for i in indices], assign)
-            assign = False
-
-    def _add_sparse(self, acc: DeviceArray, terms: list[tuple[PayloadScan, np.float32]], assign: bool) -> None:
-        for scan, weight in terms:
-            self._topk.add(acc, scan, weight, assign=assign)
-            assign = False
+                self._add_dense(acc, [(payloads[i], codecs[i], factors[i]) for i in group], assign)
+                assign = False
 
     def _add_dense(self, acc: DeviceArray, terms: list[tuple[DeviceArray, int, np.float32]], assign: bool) -> None:
         words = np.empty(2 * len(terms), np.uint64)

@@ -13,16 +13,7 @@ import numpy.typing as npt
 
 from hpcps.kernels.reference.arrays import Bytes, Floats, RealArray
 
-__all__ = [
-    "BLOCK",
-    "ENCODERS",
-    "half_bits",
-    "int8_scales",
-    "num_blocks",
-    "of_half",
-    "read_int8",
-    "read_term",
-]
+__all__ = ["BLOCK", "ENCODERS", "half_bits", "int8_scales", "num_blocks", "of_half", "read_int8", "read_term"]
 
 Bits: TypeAlias = npt.NDArray[np.uint32]
 

@@ -11,25 +11,13 @@ import numpy.typing as npt
 
 from hpcps.kernels.reference.arrays import Floats, check_no_overlap, check_typed, check_writable
 
-__all__ = [
-    "mix_bits",
-    "Ids",
-    "OPTIONS_OF",
-    "RowMemory",
-    "RowTable",
-    "apply_rule_",
-    "check_options",
-    "find_ids",
-    "state_dim_of",
-    "sum_rows",
-    "unique_ids",
-]
+__all__ = ["Ids", "RowMemory", "RowTable", "find_ids", "mix_bits", "state_dim_of", "sum_rows", "unique_ids"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
 
 _MAX_EXTRA_SLOTS = 16
 _STEP = 0x9E3779B97F4A7C15  # the increment of SplitMix64
-OPTIONS_OF = {
+_OPTIONS_OF = {
     "sgd": ["lr"],
     "adagrad": ["lr", "lr_decay", "eps", "initial_accumulator_value", "step"],
     "sparse_adam": ["lr", "beta1", "beta2", "eps", "step"],
@@ -91,7 +79,7 @@ class RowTable:
         memory: RowMemory | None = None,
         extra_slots: int = 0,
     ) -> None:
-        if not (1 <= num_rows <= 1 << 63 and 1 <= dim <= 65536 and 0 <= scale < math.inf and rule in OPTIONS_OF):
+        if not (1 <= num_rows <= 1 << 63 and 1 <= dim <= 65536 and 0 <= scale < math.inf and rule in _OPTIONS_OF):
             raise ValueError(
                 f"cannot make a RowTable: num_rows {num_rows}, dim {dim}, scale {float(scale)}, rule {rule}; need at"
                 " most 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and"
@@ -130,7 +118,7 @@ class RowTable:
             ids: one array per worker; ids may repeat and need not be sorted.
             grads: the gradients for each array of ids, ``dim`` values per id.
             factor: scales the sums, for example 1 / number of workers.
-            numbers: the options of the rule (`row_rules.OPTIONS_OF`). ``step`` counts the steps of the whole table,
+            numbers: the options of the rule (`_OPTIONS_OF`). ``step`` counts the steps of the whole table,
                 from 1. Two more are optional, and act on the rows whose sum is not all zeros: ``weight_decay`` times
                 the row is added to the sum, and the row shrinks by ``lr * decoupled_decay``, as in AdamW.
         """
@@ -138,7 +126,7 @@ class RowTable:
             raise ValueError(f"cannot step grads: {len(grads)} arrays, ids has {len(ids)}; pass one for each")
         if not math.isfinite(factor):
             raise ValueError("cannot step rows: the factor is not finite; pass a finite one")
-        check_options(self._rule, numbers)
+        _check_options(self._rule, numbers)
         for at, (some, values) in enumerate(zip(ids, grads, strict=True)):
             if not isinstance(some, np.ndarray) or not isinstance(values, np.ndarray):
                 raise TypeError(f"cannot step ids[{at}]: ids or gradients are not arrays; pass arrays")
@@ -153,7 +141,7 @@ class RowTable:
         rows[:, : self._dim] = self._initial_values(touched)
         for row, each in zip(rows, touched.tolist(), strict=True):
             row[:] = self._rows.get(each, row)
-        apply_rule_(self._rule, rows, sums=sums, factor=factor, numbers=numbers)
+        _apply_rule_(self._rule, rows, sums=sums, factor=factor, numbers=numbers)
         self._rows.update(zip(touched.tolist(), rows.copy(), strict=True))
 
     def forget(self, ids: Ids) -> None:
@@ -367,9 +355,9 @@ def state_dim_of(rule: str, dim: int) -> int:
     return {"sgd": 0, "rowwise_adagrad": 1, "adagrad": dim}.get(rule, 2 * dim)
 
 
-def check_options(rule: str, numbers: Mapping[str, float]) -> None:
+def _check_options(rule: str, numbers: Mapping[str, float]) -> None:
     """Raise a ValueError unless these are valid options of the rule."""
-    names = OPTIONS_OF[rule]
+    names = _OPTIONS_OF[rule]
     if set(numbers) - _OPTIONAL != set(names) or not all(
         int(name == "step") <= value < (1 if name in ("beta1", "beta2") else math.inf)
         for name, value in numbers.items()
@@ -380,7 +368,7 @@ def check_options(rule: str, numbers: Mapping[str, float]) -> None:
         )
 
 
-def apply_rule_(rule: str, rows: Floats, *, sums: Floats, factor: float, numbers: Mapping[str, float]) -> None:
+def _apply_rule_(rule: str, rows: Floats, *, sums: Floats, factor: float, numbers: Mapping[str, float]) -> None:
     """Update rows, each followed by its state, with their summed gradients, which are overwritten."""
     dim = sums.shape[1]
     values, first, second = (rows[:, at * dim : (at + 1) * dim] for at in range(3))
