@@ -51,7 +51,6 @@ _RETURN_TIMEOUTS = 10
 """A job that has too few hosts, and cannot be requeued, waits this many heartbeat timeouts for one to return."""
 _PEER_DIED = 14
 """Exit code of Open MPI's ranks after another rank has died."""
-
 _MAX_LOSSES = 10
 """Requeues after a loss, where no new checkpoint of hpcps shows that the job gets any further."""
 _REQUEUE_S = 60.0

@@ -182,7 +182,6 @@ def _per_host(text: str, request: Request, environ: Mapping[str, str], hosts: Se
 
 
 def _gpus_of(hosts: Sequence[str], request: Request, environ: Mapping[str, str]) -> list[int]:
-
     known = {node.name: node.num_gpus for node in request.nodes}
     if any(known.get(host) for host in hosts):
         return [known.get(host, 0) for host in hosts]
