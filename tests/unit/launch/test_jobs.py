@@ -487,3 +487,12 @@ def test_the_first_component_serves_unless_it_has_gpus(
     line = capsys.readouterr().out
     assert f" --default=server_num={num_servers} " in line
     assert sum(map(int, re.findall(r"--ntasks=(\d+)", line))) == num_ranks
+
+
+def test_the_help_of_sbatch_has_the_defaults_of_the_job(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["sbatch", "--help-all"])
+    text = "".join(capsys.readouterr().out.split())  # lines wrap at hyphens too
+    for default in re.findall(r"dir=(\S+)", SAVED):
+        assert f"default:{default.replace('77', 'JOBID')}" in text
+    assert "default:thesite's,or4" in text
