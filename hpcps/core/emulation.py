@@ -67,8 +67,6 @@ class EmulatedDevice(Device):
             before the first entry, mean the real speed.
     """
 
-    is_paced = True
-
     def __init__(self, changes: Sequence[tuple[int, float]]) -> None:
         self._steps = [step for step, _ in changes]
         self._unit_s = [unit_s for _, unit_s in changes]
@@ -76,6 +74,9 @@ class EmulatedDevice(Device):
 
     def pace(self, step: int, work: float, *, began_s: float) -> None:
         self._pacer.sleep_until_done(began_s, self.seconds(step, work))
+
+    def after_all_reduce(self, barrier: Callable[[], None]) -> None:
+        barrier()
 
     def seconds(self, step: int, work: float) -> float:
         index = bisect.bisect_right(self._steps, step) - 1

@@ -1,15 +1,18 @@
 """How long work takes on a rank's device. Workers and servers call it whether the device is real or emulated."""
 
+from collections.abc import Callable
+
 __all__ = ["REAL_DEVICE", "Device"]
 
 
 class Device:
-    """A real device, which needs no delay. A subclass that sets the speed itself ``is_paced``."""
-
-    is_paced = False
+    """A real device, which needs no delay."""
 
     def pace(self, step: int, work: float, *, began_s: float) -> None:
         """Sleep until the device would have finished the work that it began at this monotonic time."""
+
+    def after_all_reduce(self, barrier: Callable[[], None]) -> None:
+        """Call ``barrier`` if an all-reduce that began before `pace` has not waited for the device's whole time."""
 
     def seconds(self, step: int, work: float) -> float:
         """Seconds that this amount of work takes at a step; 0: the real time."""

@@ -86,7 +86,7 @@ class GroupExchange:
         self._num_regroupings = client.num_regroupings
         codecs = {codec for _, codec in config.compression.parsed_rules()} - {AUTO}
         is_lossy = not all(CodecSpec.parse(each).lossless for each in codecs)
-        wants_links = self._transport.link.emulated_bytes_per_s > 0 or is_lossy or config.comm.mode == "rma"
+        wants_links = self._transport.link.effective_rate(0.0) > 0 or is_lossy or config.comm.mode == "rma"
         wants_links &= not self.use.is_followed_by_pushes(client)  # the pushes show these effects
         memory_of = self._transport.memory_of
         if wants_links and not client.spans_hosts(self._members):

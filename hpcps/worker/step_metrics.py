@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from hpcps.core.events import StepEvent
-from hpcps.core.pacing import Device
+from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.telemetry.diagnosis import STEP_FIELDS
 from hpcps.telemetry.event_log import EventLog
@@ -45,14 +45,14 @@ class StepMetrics:
         self.num_samples = 0
         self.micro_batch = 0
         self.cuts_by_length = False
-        self.emulates = device.is_paced
+        self.emulates = device is not REAL_DEVICE
         workers = client.roles.workers
         self.loader_use = LoaderUse(batch, warns=len(workers) > 1 and client.rank == workers[0])
         self._client = client
         self._events = events
         self._batch = batch
         self._timeline = client.channel.timeline
-        self._device = device
+        self.device = device
         self._observer = Observer(client.channel, num_servers=num_servers)
         self._times = BatchTimes()
         self._timed = TimedBatch()
@@ -151,7 +151,7 @@ class StepMetrics:
 
     def add_inputs(self, num_elems: int) -> None:
         """Count the input elements of a further micro-batch of the current batch."""
-        self._timed.num_elems += self._device.timed_elems(num_elems)
+        self._timed.num_elems += self.device.timed_elems(num_elems)
 
     def agree_on_width(self, num_samples: int, num_elems: int) -> None:
         """Pool the size of the first step's inputs, as the unit of work. Collective over the workers."""
@@ -391,7 +391,7 @@ class StepMetrics:
         return report
 
     def _pace(self, cost: float) -> None:
-        self._device.pace(self.num_steps + 1, cost, began_s=self._batch_began_s)
+        self.device.pace(self.num_steps + 1, cost, began_s=self._batch_began_s)
 
     def _read_times(self) -> None:
         if not self._busy.is_behind:

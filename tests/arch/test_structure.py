@@ -19,12 +19,10 @@ USERS = {
     "probe": "",
     "compare_batches": "",
     "compare_even": "",
-    # Decisions that must know: an emulated device ignores padding and does not delay DDP's all-reduce,
-    # and an emulated link delays only hpcps's own streams. Do not let these lists grow.
-    "is_paced": "worker/step_metrics.py",
-    "emulates": "ddp/balancing/timing.py ddp/data/padding.py worker/control_flow.py worker/step_metrics.py",
-    "emulated_bytes_per_s": "runtime/assembly.py transport/link.py worker/exchange.py"
-    " worker/link_survey.py worker/path_trials.py",
+    # A warning names the setting that has no effect, and an emulated link delays only hpcps's own streams, so no
+    # speed test holds for it. Do not let these lists grow.
+    "emulates": "worker/control_flow.py worker/step_metrics.py",
+    "emulated_bytes_per_s": "runtime/assembly.py transport/link.py worker/link_survey.py worker/path_trials.py",
 }
 """The files of a job that use an attribute or import a module."""
 

@@ -122,8 +122,8 @@ class Timing:
 
     def wait_for_emulated(self) -> None:
         """Wait for slower emulated devices, whose time DDP's all-reduce has not seen. Collective over the workers."""
-        if self._metrics.emulates:
-            self._worker.client.wait_for_workers("the other workers' gradients")
+        client = self._worker.client
+        self._metrics.device.after_all_reduce(lambda: client.wait_for_workers("the other workers' gradients"))
 
     def end_step(self) -> int:
         """Run after DDP's own end of backward, and return the step's local samples. The first call is collective."""

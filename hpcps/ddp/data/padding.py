@@ -76,10 +76,10 @@ def agree_on_padding(
 
 
 def _is_wanted(worker: WorkerContext) -> bool:
-    """An emulated device takes its time per sample, and a probe or a reference run needs the sizes that it asks for."""
+    """Padding must cost the device time, and a probe or a reference run needs the sizes that it asks for."""
     purpose = worker.config.capacity.purpose
     is_measured = purpose.is_reference or purpose.alternates_sizes
-    return not (worker.metrics.emulates or is_measured or worker.config.partition.multiple > 1)
+    return worker.metrics.device.timed_elems(1) > 0 and not (is_measured or worker.config.partition.multiple > 1)
 
 
 def _judge(loader: ScriptLoader, multiple: int) -> tuple[str, bool, float]:
