@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from hpcps.checkpoint.coordinator import resume_hint
 from hpcps.checkpoint.replicas import shortfall
@@ -39,11 +38,9 @@ from hpcps.runtime.shutdown import RankShutdown, Supervisor
 from hpcps.server.loop import ServerLoop
 from hpcps.telemetry.event_log import EventLog
 from hpcps.transport.loopback import single_process_pair
+from hpcps.transport.world import World
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.training_loop import TrainingLoop
-
-if TYPE_CHECKING:
-    from hpcps.transport.world import World
 
 __all__ = ["RankContext", "build_single_process", "build_worker", "layout_of", "run_server"]
 

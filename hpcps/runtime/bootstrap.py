@@ -16,7 +16,6 @@ import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from hpcps import kernels
 from hpcps.checkpoint.replicas import last_written_s
@@ -58,9 +57,15 @@ from hpcps.runtime.start_settings import SCRIPT, follow_hosts, with_absolute_pat
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir
-
-if TYPE_CHECKING:
-    from hpcps.transport.world import World
+from hpcps.transport.script_world import show_workers
+from hpcps.transport.world import (
+    World,
+    gather_texts,
+    open_world,
+    show_all_ranks,
+    shrink_to_survivors,
+    synchronize_finalize,
+)
 
 __all__ = ["begin_attempt", "place_roles", "return_to_script", "start"]
 
@@ -140,15 +145,11 @@ def begin_attempt(process: ProcessState) -> None:
         process.channel.abandon()
     process.detector = process.channel = process.job = None
     gc.collect()
-    from hpcps.transport.world import shrink_to_survivors
-
     shrink_to_survivors()
 
 
 def return_to_script() -> None:
     """After a job whose servers stay alive, let the script see all ranks again."""
-    from hpcps.transport.world import show_all_ranks
-
     show_all_ranks()
 
 
@@ -157,8 +158,6 @@ def place_roles(world: World, config: RunConfig, *, holders: Sequence[str] = ())
 
     Collective: all ranks.
     """
-    from hpcps.transport.world import gather_texts
-
     hosts: dict[str, Host] = {}
     for facts in world.ranks:
         host = hosts.get(facts.host) or Host(
@@ -199,8 +198,6 @@ def _num_servers(config: RunConfig, world: World, source: str) -> int:
 
 def _replica_holders(world: World) -> list[str]:
     """The hosts that have in-memory checkpoints, the one with the newest first. Collective: all ranks."""
-    from hpcps.transport.world import gather_texts
-
     times_s = map(float, gather_texts(world.control, repr(last_written_s())))
     found = sorted((-time_s, facts.host) for time_s, facts in zip(times_s, world.ranks, strict=True) if time_s)
     return list(dict.fromkeys(host for _, host in found))
@@ -221,7 +218,6 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
     exceed = local_size(os.environ, hint.size) > usable_cores()
     os.environ.update(mpi_defaults(os.environ, has_fabric=has_fabric(), ranks_exceed_cores=exceed))
     raise_limit(2 * hint.size)  # MPI's start-up may already connect ranks
-    from hpcps.transport.world import open_world, synchronize_finalize
 
     with warn_of_silent_peers(hint.rank or 0, after_s=_CONNECT_WARNING_S):
         world = open_world(versions=versions, gpus=gpus, settings=settings, component=component_of(os.environ))
@@ -236,8 +232,6 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
 def _connect(process: ProcessState, world: World, config: RunConfig) -> RankContext:
     """Find this rank's role, and open its logs and its channel. Collective: all ranks."""
     from hpcps.comm.start import open_channel
-    from hpcps.transport.script_world import show_workers
-    from hpcps.transport.world import gather_texts
 
     decision = place_roles(world, config, holders=_replica_holders(world) if config.checkpoint.replicas else ())
     roles = decision.roles
@@ -296,8 +290,6 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
 
 def _check_descriptors(world: World, *, first_server: int) -> None:
     """Refuse the job on all ranks if one cannot open enough files. Collective: all ranks."""
-    from hpcps.transport.world import gather_texts
-
     needed = descriptors_needed(
         world_size=world.size,
         num_local=len(world.local_ranks),

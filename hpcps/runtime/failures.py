@@ -28,6 +28,7 @@ from hpcps.runtime.interpreter import exit_code, finish_script, flush_files
 from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.runtime.shutdown import call_after
 from hpcps.transport.script_world import finalize, finalize_if_manual, is_loaded, is_manual
+from hpcps.transport.world import abort_world, leave_launcher, load_library
 
 __all__ = [
     "abort_on_error",
@@ -178,8 +179,6 @@ def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
     """
     if not is_fault_tolerant(os.environ) or not is_loaded():
         return
-    from hpcps.transport.world import leave_launcher
-
     if isinstance(error, SystemExit):
         if not isinstance(error.code, int | None):
             sys.stderr.write(f"{error.code}\n")
@@ -309,8 +308,6 @@ def _abort_startup(aborter: Aborter, error: HpcpsError) -> None:
     if not rank:
         os.write(2, f"hpcps: {error}\n".encode())
     if hint is not None and hint.launcher == "srun":
-        from hpcps.transport.world import load_library
-
         with contextlib.suppress(LaunchError):
             load_library()  # srun ends the other ranks only with --kill-on-bad-exit; an MPI abort always does
     if rank:
@@ -326,8 +323,6 @@ def _abort_outside_job(code: int) -> None:
     """
     hint = launcher_hint(os.environ)
     if hint is not None and hint.launcher == "srun":
-        from hpcps.transport.world import abort_world
-
         abort_world(code)
     _exit_now(code)
 
