@@ -153,8 +153,7 @@ class BatchSizer:
             return
         batch = loader.global_batch
         progress = self.progress
-        groups = [group.workers for group in grouping.groups] if not (self.config.overlap or grouping.period) else []
-        fits = self.speeds.fits_in(groups)
+        fits = self.speeds.fits_in(() if self.config.overlap or grouping.period else grouping.ranks)
         caps = self.limits.caps(loader)
         equal = equal_batch_sizes(batch, len(self._workers))
         current = loader.batch_sizes or loader.early_sizes or equal

@@ -20,7 +20,7 @@ from hpcps.coordinator.speeds import Report
 from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import RunConfig
 from hpcps.core.events import GroupingEvent, GroupingFixedEvent, GroupingKeptEvent, RowsEvent
-from hpcps.core.layout import Group, Grouping
+from hpcps.core.layout import Grouping
 from hpcps.core.units import counted
 from hpcps.errors import DataError
 from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
@@ -143,16 +143,14 @@ class Regrouping:
             self._is_measured = False
             self._by_speed = None
             if self.grouping.period and not self._config.ddp:  # the policy for gradients needs its speed classes
-                classes = tuple(group.workers for group in self.grouping.groups)
-                self._decision = dataclasses.replace(self._decision, classes=classes)
+                self._decision = dataclasses.replace(self._decision, classes=self.grouping.ranks)
 
     def resume(self, groups: Sequence[Sequence[int]], period: int) -> None:
         """Continue with the groups of local steps that a checkpoint has, unless the settings ask for others."""
         fits = not self._has_given_groups or self._given_size in map(len, groups)
         if self._local is not None and fits and not self._is_formed and not any(self._given.values()):
-            members = tuple(Group(index=index, workers=tuple(ranks)) for index, ranks in enumerate(groups))
             period = self._config.fixed_period or period
-            grouping = Grouping(generation=self.grouping.generation + 1, groups=members, period=period)
+            grouping = Grouping.of(groups, generation=self.grouping.generation + 1, period=period)
             self._is_formed = True
             self._is_timed = True
             self._is_measured = True
@@ -275,7 +273,7 @@ class Regrouping:
             self._next_check = num_steps + min(num_steps, self._check_steps)
             decision = self._local_groups(found)
             self._is_measured = measured
-            if not keeps_members or _members(decision.grouping) == _members(self.grouping):
+            if not keeps_members or set(decision.grouping.ranks) == set(self.grouping.ranks):
                 self._is_timed = measured or len(decision.grouping.groups) > 1
                 self._adopt(decision)
 
@@ -325,7 +323,7 @@ class Regrouping:
             return by_speed
         if not is_first and self.grouping.generation and num_steps < self._config.grouping.hold_steps:
             return self._decision if self._by_speed else by_speed
-        chosen = tuple(group.workers for group in self.grouping.groups) if self._by_speed else None
+        chosen = self.grouping.ranks if self._by_speed else None
         cluster = dataclasses.replace(self.cluster, stalls_s=self.stalls.recent())
         decision = self._count.decide(by_speed, facts, cluster, present=chosen, is_first=is_first)
         self._by_speed = None if decision is by_speed else by_speed
@@ -348,7 +346,7 @@ class Regrouping:
     def _adopt(self, decision: GroupingDecision) -> None:
         self._are_together = self._want_together
         self._speeds_changed = False
-        if _members(decision.grouping) == _members(self.grouping):
+        if set(decision.grouping.ranks) == set(self.grouping.ranks):
             grouping = self.grouping
             if decision.grouping.period not in (0, grouping.period):  # that needs no merge, so no new generation
                 grouping = dataclasses.replace(grouping, period=decision.grouping.period)
@@ -364,13 +362,9 @@ class Regrouping:
         self._report(
             GroupingEvent(
                 generation=decision.grouping.generation,
-                groups=tuple(group.workers for group in decision.grouping.groups),
+                groups=decision.grouping.ranks,
                 before_samples_per_s=decision.before_samples_per_s,
                 samples_per_s=decision.samples_per_s,
                 reason=decision.reason,
             )
         )
-
-
-def _members(grouping: Grouping) -> set[tuple[int, ...]]:
-    return {group.workers for group in grouping.groups}

@@ -14,6 +14,7 @@ import dataclasses
 import hashlib
 import json
 import warnings
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -192,6 +193,17 @@ class Grouping:
     generation: int
     groups: tuple[Group, ...]
     period: int = 0
+
+    @classmethod
+    def of(cls, ranks: Iterable[Iterable[int]], *, generation: int, period: int = 0) -> Grouping:
+        """Number groups of world ranks in the given order."""
+        groups = tuple(Group(index=index, workers=tuple(workers)) for index, workers in enumerate(ranks))
+        return cls(generation=generation, groups=groups, period=period)
+
+    @property
+    def ranks(self) -> tuple[tuple[int, ...], ...]:
+        """The workers of each group."""
+        return tuple(group.workers for group in self.groups)
 
     def group_of(self, rank: int) -> Group:
         """The group of a worker.

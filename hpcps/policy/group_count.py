@@ -12,7 +12,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 
 from hpcps.core.config import StalenessConfig
-from hpcps.core.layout import Group, Grouping
+from hpcps.core.layout import Grouping
 from hpcps.core.units import counted, format_seconds
 from hpcps.policy.cost_model import ClusterFacts, CostModel, Ranks, WorkerFacts
 from hpcps.policy.grouping import GroupingDecision
@@ -57,7 +57,7 @@ class ChooseGroups:
             is_first: there are no groups yet, so keeping them is not favored.
         """
         model = CostModel(workers, cluster, self._staleness)
-        speed_groups = tuple(group.workers for group in by_speed.grouping.groups)
+        speed_groups = by_speed.grouping.ranks
         racks = _by_rack(model, workers)
         if self._group_size:
             runs = present or _cut(racks, self._group_size, workers)
@@ -116,8 +116,10 @@ class ChooseLocalGroups:
         """
         model = CostModel(workers, cluster)
         together = (tuple(sorted(workers)),)
-        held = tuple(group.workers for group in present.groups)
-        candidates = self._candidates(model, by_speed, workers, held=held, has_stalls=bool(cluster.stalls_s))
+        held = present.ranks
+        candidates = self._candidates(
+            model, by_speed.grouping.ranks, workers, held=held, has_stalls=bool(cluster.stalls_s)
+        )
         periods = [each for each in self._periods if each >= least_period] or self._periods
         found = {
             (groups, period): model.predict(groups, period=period)
@@ -150,31 +152,18 @@ class ChooseLocalGroups:
         )
 
     def _candidates(
-        self,
-        model: CostModel,
-        by_speed: GroupingDecision,
-        workers: Mapping[int, WorkerFacts],
-        *,
-        held: Ranks,
-        has_stalls: bool,
+        self, model: CostModel, by_speed: Ranks, workers: Mapping[int, WorkerFacts], *, held: Ranks, has_stalls: bool
     ) -> list[Ranks]:
         racks = _by_rack(model, workers)
-        speed_groups = tuple(group.workers for group in by_speed.grouping.groups)
         if self._group_size and len(held) > 1:  # balanced batch sizes make a change of members pointless
             return [held]
         if self._group_size:
-            return [speed_groups if len(racks) == 1 else _cut(racks, self._group_size, workers)]
+            return [by_speed if len(racks) == 1 else _cut(racks, self._group_size, workers)]
         hosts: dict[int, list[int]] = {}
         for rank in sorted(workers):
             hosts.setdefault(model.host_of(rank), []).append(rank)
         by_host = _cut(list(hosts.values()), len(workers), workers)
-        others = [
-            held,
-            (tuple(sorted(workers)),),
-            *_candidates(racks, workers, halves=has_stalls),
-            by_host,
-            speed_groups,
-        ]
+        others = [held, (tuple(sorted(workers)),), *_candidates(racks, workers, halves=has_stalls), by_host, by_speed]
         return list({frozenset(groups): groups for groups in reversed(others)}.values())[::-1]
 
 
@@ -200,8 +189,5 @@ def _cut(racks: list[list[int]], size: int, workers: Mapping[int, WorkerFacts]) 
 
 
 def _replace_groups(by_speed: GroupingDecision, groups: Ranks, how: str) -> GroupingDecision:
-    grouping = Grouping(
-        generation=by_speed.grouping.generation,
-        groups=tuple(Group(index=index, workers=group) for index, group in enumerate(groups)),
-    )
+    grouping = Grouping.of(groups, generation=by_speed.grouping.generation)
     return GroupingDecision(grouping=grouping, reason=f"hybrid: {how}; sizes {'+'.join(str(len(g)) for g in groups)}")

@@ -86,7 +86,7 @@ class Regroup:
         if not self._group_size:
             runs = join_singletons(classes, facts.workers, present=facts.present.grouping, margin=self._margin)
         groups = ranks_of(runs)
-        if set(groups) == {group.workers for group in facts.present.grouping.groups}:
+        if set(groups) == set(facts.present.grouping.ranks):
             return self._keep(facts, "the groups match the speeds", classes=ranks_of(classes))
         known = facts.present.proposal
         proposal = known if known and known.groups == groups else Proposal(groups=groups, since_step=facts.num_steps)
@@ -100,12 +100,13 @@ class Regroup:
             )
         how = f"groups of {self._group_size} by speed" if self._group_size else how_found(runs)
         sizes = "+".join(str(len(run)) for run in runs)
+        model = CostModel(facts.workers)
         return GroupingDecision(
             grouping=grouping_of(runs, facts.present.grouping.generation + 1),
             reason=f"hybrid: {'; '.join([*notes, how])}; sizes {sizes}",
             classes=ranks_of(classes),
-            samples_per_s=CostModel(facts.workers).samples_per_s(groups),
-            before_samples_per_s=_present_samples_per_s(facts),
+            samples_per_s=model.samples_per_s(groups),
+            before_samples_per_s=model.samples_per_s(facts.present.grouping.ranks),
         )
 
     def _keep(
@@ -117,7 +118,7 @@ class Regroup:
         proposal: Proposal | None = None,
         ask_step: int | None = None,
     ) -> GroupingDecision:
-        rate = _present_samples_per_s(facts)
+        rate = CostModel(facts.workers).samples_per_s(facts.present.grouping.ranks)
         return GroupingDecision(
             grouping=facts.present.grouping,
             reason=reason,
@@ -194,7 +195,3 @@ class Regroup:
         ordered = sorted(near, key=lambda rank: (-near[rank], place[rank], rank))
         runs = cut_by_size([(facts.workers[rank].speed, rank) for rank in ordered], self._group_size)
         return runs, []
-
-
-def _present_samples_per_s(facts: RegroupFacts) -> float:
-    return CostModel(facts.workers).samples_per_s(tuple(group.workers for group in facts.present.grouping.groups))

@@ -7,7 +7,7 @@ import math
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from hpcps.core.layout import Group, Grouping
+from hpcps.core.layout import Grouping
 from hpcps.errors import PlanError
 from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 
@@ -73,8 +73,7 @@ def ranks_of(runs: Sequence[Members]) -> Ranks:
 
 def grouping_of(runs: Sequence[Members], generation: int) -> Grouping:
     """A grouping of these runs; group 0 is the first."""
-    groups = tuple(Group(index=index, workers=workers) for index, workers in enumerate(ranks_of(runs)))
-    return Grouping(generation=generation, groups=groups)
+    return Grouping.of(ranks_of(runs), generation=generation)
 
 
 def how_found(groups: Sequence[Members]) -> str:
