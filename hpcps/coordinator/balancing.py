@@ -17,9 +17,7 @@ from hpcps.errors import version_error
 from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.partition import smallest_cap
 from hpcps.policy.policies import Policies
-from hpcps.protocol.batch_messages import (
-    AssignmentRequest,
-)
+from hpcps.protocol.batch_messages import AssignmentRequest
 
 __all__ = ["Balancing", "Links"]
 

@@ -205,8 +205,7 @@ class BatchSizer:
             # A prior gives the ratios of the speeds, and no seconds.
             by_prior = f"by the given speeds, {sizes.speedup:.2f} times as fast as equal batch sizes"
             reason = sizes.reason if self.speeds.measured else by_prior
-            event = SharesEvent(step=step, workers=tuple(self._workers), counts=sizes.counts, reason=reason)
-            self.report(event)
+            self.report(SharesEvent(step=step, workers=self._workers, counts=sizes.counts, reason=reason))
 
     def _dead_band_frac(self, loader: Loader, step: int) -> float:
         """The gain that a change of the sizes needs.
@@ -283,8 +282,7 @@ class BatchSizer:
                 " them in rank order, with 0 for a worker without a cap",
                 rank=message.rank,
             )
-        own = partition.caps or (0,) * num_workers
-        high = [smallest_cap(partition.max_batch_size, each) or batch for each in own]
+        high = [smallest_cap(partition.max_batch_size, each) or batch for each in self.limits.given_caps]
         if sum(high) < batch:
             max_size = f"{high[0]}" if len(set(high)) == 1 else ", ".join(map(str, high))
             raise PlanError(

@@ -12,12 +12,7 @@ from collections.abc import Sequence
 
 from hpcps.coordinator.batches import Loader, Pass
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import (
-    AssignmentRequest,
-    ControlFlowCheck,
-    LoaderOpen,
-    PositionReport,
-)
+from hpcps.protocol.batch_messages import AssignmentRequest, ControlFlowCheck, LoaderOpen, PositionReport
 
 __all__ = ["ControlFlow", "check_early_exit", "check_same_data"]
 

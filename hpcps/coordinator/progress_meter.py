@@ -138,13 +138,11 @@ class ProgressMeter:
     def _diagnose(self, *, is_last: bool) -> Diagnosis | None:
         self._num_reuses -= 1
         if self._num_reuses <= 0 or is_last or self._diagnosis is None:
-            self._diagnosis = self._diagnose_now()
+            rows = {rank: np.frombuffer(b"".join(steps)) for rank, steps in sorted(self._steps.items())}
+            tables = {rank: own.reshape(-1, len(STEP_FIELDS)) for rank, own in rows.items()}
+            self._diagnosis = self.evidence.diagnose(tables)
             self._num_reuses = min(_MAX_REUSES, len(self._steps) // _WORKERS_PER_LINE)
         return self._diagnosis
-
-    def _diagnose_now(self) -> Diagnosis | None:
-        rows = {rank: np.frombuffer(b"".join(steps)) for rank, steps in sorted(self._steps.items())}
-        return self.evidence.diagnose({rank: own.reshape(-1, len(STEP_FIELDS)) for rank, own in rows.items()})
 
 
 def _rate(first: tuple[float, int], last: tuple[float, int]) -> float:

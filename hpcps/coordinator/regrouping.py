@@ -87,6 +87,7 @@ class Regrouping:
         self._config = config
         self._report = report
         self._groups = group
+        self._given_size = 1 if config.sync_mode == "async" else config.sync_group_size
         self._together = GroupWorkers("sync", 0)
         self._policy = regroup
         self._decision = self._together.decide(dict.fromkeys(workers, 1.0), generation=0)
@@ -128,7 +129,7 @@ class Regrouping:
             return
         if self._local is not None:
             untimed = {rank: WorkerFacts(speed=worker.speed) for rank, worker in facts().items()}
-            if self._has_given_groups:
+            if self._given_size:
                 self._adopt(self._local_groups(untimed))
         else:
             # Unmeasured speeds predict no meaningful throughput.
@@ -147,7 +148,7 @@ class Regrouping:
 
     def resume(self, groups: Sequence[Sequence[int]], period: int) -> None:
         """Continue with the groups of local steps that a checkpoint has, unless the settings ask for others."""
-        fits = not self._has_given_groups or self._given_size in map(len, groups)
+        fits = not self._given_size or self._given_size in map(len, groups)
         if self._local is not None and fits and not self._is_formed and not any(self._given.values()):
             period = self._config.fixed_period or period
             grouping = Grouping.of(groups, generation=self.grouping.generation + 1, period=period)
@@ -246,14 +247,6 @@ class Regrouping:
             self._restart()
         self._restart_reason = ""
         return self.grouping.generation != before.generation
-
-    @property
-    def _given_size(self) -> int:
-        return 1 if self._config.sync_mode == "async" else self._config.sync_group_size
-
-    @property
-    def _has_given_groups(self) -> bool:
-        return self._given_size > 0
 
     def _consider_local(self, facts: Callable[[], Facts | None] | None, num_steps: int, *, measured: bool) -> None:
         if not self._config.fixed_period and self.merge_waits.is_due(self.grouping, step=num_steps):

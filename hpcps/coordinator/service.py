@@ -146,13 +146,13 @@ class CoordinatorService:
         """Start managing the route; ``min_batch_size`` is the smallest local batch size that the model supports."""
         self.state.require_batch_size(min_batch_size)
         self._route = route
-        rates = [self._facts[server].bytes_per_s for server in sorted(self._facts)]
+        announced = [self._facts[server] for server in sorted(self._facts)]
+        rates = [each.bytes_per_s for each in announced]
         self.state.update_facts(
             lambda facts: with_route(facts, route, self._config, servers=self.roles.servers, rates=rates)
         )
         if route.num_servers > 1:
-            facts = [self._facts[server] for server in sorted(self._facts)]
-            self._router = Router(self._config, route, facts=facts, rebalance=self._rebalance, report=self._report)
+            self._router = Router(self._config, route, facts=announced, rebalance=self._rebalance, report=self._report)
 
     def take_own_moves(self) -> list[Move]:
         """Take the migrations whose source is this server."""
@@ -260,6 +260,7 @@ class CoordinatorService:
                 self._channel.send(self.roles.servers[server], encode_control(move))
 
     def _on_batch_message(self, message: ControlMessage) -> None:
+        responses: list[Response] = []
         if isinstance(message, AssignmentRequest):
             self._samples.on_request(message)
             responses = self.state.on_request(message)
@@ -274,21 +275,16 @@ class CoordinatorService:
                 responses += self._set_sync_level(level)
         elif isinstance(message, LoaderOpen):
             self.state.on_loader(message)
-            return
         elif isinstance(message, LocalStepsSupport):
             self.state.on_local_steps(message)
-            return
         elif isinstance(message, (OrderLength, OrderDigest)):
             self.state.on_order(message)
-            return
         elif isinstance(message, PositionReport):
             responses = self.state.on_position(message)
         elif isinstance(message, ControlFlowCheck):
             self.state.on_control_flow(message)
-            return
         elif isinstance(message, RowMigrationRequest):
             self.state.on_row_migration(message)
-            return
         elif isinstance(message, StepDropped):
             responses = self.state.on_dropped(message)
         elif isinstance(message, BarrierEnter):

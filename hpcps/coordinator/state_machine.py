@@ -428,12 +428,11 @@ class Coordinator:
         """A worker reached a barrier; the last one releases it. Workers at a barrier hold no other worker back."""
         arrived = self._barriers.setdefault(message.index, set())
         arrived.add(message.rank)
-        responses: list[Response] = []
         if len(arrived) == len(self._workers):
             del self._barriers[message.index]
             self._leads.reset_leads()
-            responses += [(rank, BarrierLeave(index=message.index)) for rank in self._workers]
-        return responses + self._respond_to_all()
+            self._responses += [(rank, BarrierLeave(index=message.index)) for rank in self._workers]
+        return self._respond_to_all()
 
     def _take_report(self, request: AssignmentRequest) -> None:
         progress = self.progress
