@@ -136,7 +136,6 @@ def _fit(sums: Floats, seconds: Floats, worker: npt.NDArray[np.int64]) -> _Model
     """Fit weights that sum to 1 and a fixed cost per step; None if the features explain nothing."""
     columns = np.column_stack([sums, np.ones(len(seconds))])
     scale = _scales(np.maximum(sums.sum(axis=1), TINY), seconds, worker)
-    weights = np.zeros(columns.shape[1])
     row_weights = np.ones(len(seconds))
     for _ in range(ROUNDS):
         relative = columns * (scale / seconds)[:, None]

@@ -141,7 +141,8 @@ class Partition:
 
         counts = rounded(_min_max(fits, total, low=low, high=high))
         best_s = finish_s(fits, counts)
-        equal_s = finish_s(fits, equal_batch_sizes(total, len(fits)))
+        equal = equal_batch_sizes(total, len(fits))
+        equal_s = finish_s(fits, equal)
         sizes = partial(BatchSizes, best_s=best_s, equal_s=equal_s)
         reason = f"predicted step {format_seconds(best_s)}, with equal batch sizes {format_seconds(equal_s)}{note}"
         if current is None:
@@ -153,7 +154,6 @@ class Partition:
             before_s = finish_s(fits, over, sigmas=-sigmas)
             return 1 - finish_s(fits, counts, sigmas=sigmas) / before_s if before_s > 0 else 0.0
 
-        equal = equal_batch_sizes(total, len(fits))
         even = rounded(equal, [_UNIFORM] * len(fits))
         current = even if tuple(current) == equal else tuple(current)
         part = 1.0 if current == even else 0.5  # hysteresis against returning to equal sizes
@@ -268,8 +268,6 @@ def warmup_batch_sizes(
     _check_request(total, num_workers)
     high = upper_bounds(total, num_workers, max_batch_size=max_batch_size, caps=caps)
     counts = list(even_within(total, high, multiples=multiples))
-    if num_workers == 1:
-        return tuple(counts)
     if total < 2 * num_workers:
         turn = step % num_workers
         turned = counts[turn:] + counts[:turn]
@@ -286,8 +284,6 @@ def warmup_batch_sizes(
             shift = max(0, units) * unit or (0 if multiples.is_strict else shift)
         counts[up] += shift
         counts[down] -= shift
-        if team == 3:
-            break
     return tuple(counts)
 
 

@@ -24,6 +24,5 @@ def choose_path(rates: dict[str, float], *, blocked_frac: float = 0.0) -> tuple[
         return other, f"{theirs / own - 1:.0%} faster than {PATH_NAMES[preferred]}"
     if blocked_frac > MAX_BLOCKED_FRAC:
         return other, f"the progress thread blocks in {PATH_NAMES[preferred]} {min(1.0, blocked_frac):.0%} of the time"
-    return preferred, ("faster than " if own >= theirs else f"at most {MARGIN_FRAC:.0%} slower than ") + PATH_NAMES[
-        other
-    ]
+    how = "faster" if own >= theirs else f"at most {MARGIN_FRAC:.0%} slower"
+    return preferred, f"{how} than {PATH_NAMES[other]}"

@@ -240,8 +240,9 @@ class Rebalance:
                 reason=f"servers {draft.allowed} have no memory for shards {list(stuck)}",
                 stuck=stuck,
             )
-        why_not = self._why_not(draft, facts)
-        return RebalanceDecision(moves=(), reason=why_not) if why_not else self._rebalance(draft, facts)
+        if facts.step_s <= 0:
+            return RebalanceDecision(moves=(), reason="no step has been timed yet")
+        return self._rebalance(draft, facts)
 
     def _drain(self, draft: _Draft, facts: RoutingFacts) -> tuple[int, ...]:
         """Draft the moves that drain disallowed servers, and return the keys of shards that fit nowhere."""
@@ -256,18 +257,12 @@ class Rebalance:
                 stuck.append(shard.key)
         return tuple(sorted(stuck))
 
-    def _why_not(self, draft: _Draft, facts: RoutingFacts) -> str:
-        """Return why no rebalancing is needed; empty: it may be needed."""
-        if facts.step_s <= 0:
-            return "no step has been timed yet"
-        longest_s = draft.seconds(draft.longest)
-        if longest_s < BUSY_FRAC * facts.step_s:
-            return f"servers take {longest_s / facts.step_s:.1%} of a step and are not a bottleneck"
-        return ""
-
     def _rebalance(self, draft: _Draft, facts: RoutingFacts) -> RebalanceDecision:
-        before_s = draft.seconds(draft.longest)
         source = draft.longest
+        before_s = draft.seconds(source)
+        if before_s < BUSY_FRAC * facts.step_s:
+            reason = f"servers take {before_s / facts.step_s:.1%} of a step and are not a bottleneck"
+            return RebalanceDecision(moves=(), reason=reason)
         gains, costs = self._draft_moves(draft, facts, before_s)
         if not gains:
             return RebalanceDecision(moves=(), reason=f"moving a shard off server {source} would gain nothing")

@@ -154,9 +154,10 @@ class PlaceShards:
         spaces = sorted({spec.space for spec in tensors})
         unplaced = [shard for space in spaces for shard in self._split(tensors, space)]
         unplaced.sort(key=lambda shard: (shard.pieces[0].tensor, shard.space, shard.begin))
-        bytes_of = [shard.numel * WIRE_DTYPES[shard.dtype] for shard in unplaced]
         names = [tensors[shard.pieces[0].tensor].name for shard in unplaced]
-        servers = self._assign(bytes_of, [shard.space.server for shard in unplaced], names)
+        servers = self._assign(
+            [shard.num_bytes for shard in unplaced], [shard.space.server for shard in unplaced], names
+        )
         shards = tuple(replace(shard, key=key, server=servers[key]) for key, shard in enumerate(unplaced))
         return Route(epoch=0, num_servers=self._num_servers, shards=shards)
 
@@ -220,18 +221,17 @@ class PlaceShards:
             names: the first tensor of each shard, for error messages.
         """
         loads = [0] * self._num_servers
-        held = [0] * self._num_servers
         servers = [0] * len(sizes)
 
-        def fits(server: int, need: int) -> bool:
-            return self._memory[server] == 0 or held[server] + need <= self._memory[server]
+        def free(server: int) -> int:
+            return self._memory[server] - loads[server] * self._held_copies
 
         for key in sorted(range(len(sizes)), key=lambda key: (chosen[key] < 0, -sizes[key], key)):
             need = sizes[key] * self._held_copies
             asked = self._servers if chosen[key] < 0 else [chosen[key]]
-            candidates = [server for server in asked if fits(server, need)]
+            candidates = [server for server in asked if self._memory[server] == 0 or need <= free(server)]
             if not candidates:
-                most, server = max((self._memory[server] - held[server], -server) for server in asked)
+                most, server = max((free(server), -server) for server in asked)
                 raise PlanError(
                     f"cannot place shard {key} (from tensor {names[key]!r}): needs {format_bytes(need)} for"
                     f" {format_bytes(sizes[key])} of values, most free is {format_bytes(most)} (server {-server});"
@@ -241,5 +241,4 @@ class PlaceShards:
             server = min(candidates, key=lambda server: ((loads[server] + sizes[key]) / self._rates[server], server))
             servers[key] = server
             loads[server] += sizes[key]
-            held[server] += need
         return servers
