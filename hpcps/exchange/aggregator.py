@@ -112,7 +112,6 @@ class Aggregator:
         self._slots: dict[int, Slot] = {}
         self._slot_cycle: Iterator[Slot] = iter(())
         self._next: Slot | None = None
-        self._feedback = True
         self._free: list[Bytes] = []
         self._buffer_bytes = 0
         self._total: Bytes = NO_BYTES
@@ -124,7 +123,6 @@ class Aggregator:
         for stream in (self.hop.push, self.hop.put):
             self._transport.cancel_reads(stream)
         self._plan = plan
-        self._feedback = plan.error_feedback
         self._slots = {number: self._make_slot(plan, number) for number in self._numbers(plan)}
         slots = list(self._slots.values())
         encoded = [slot for slot in slots if slot.response.spec.codec in DEVICE_CODECS and slot.dtype == np.float32]
@@ -183,7 +181,7 @@ class Aggregator:
     def _set_residual(self, slot: Slot, residual: Array | None) -> None:
         slot.residual = residual
         if self.engine is not None:
-            if slot.response.is_lossy and self._feedback:
+            if slot.response.is_lossy and self._plan.error_feedback:
                 slot.residual = slot.host_residual()
             self.engine.set_residual(slot.number, slot.residual)
 
@@ -264,7 +262,7 @@ class Aggregator:
     def _respond(self, slot: Slot) -> None:
         began_s = time.monotonic()
         buffer = self._borrow()
-        if slot.residual is None and slot.response.is_lossy and self._feedback:
+        if slot.residual is None and slot.response.is_lossy and self._plan.error_feedback:
             slot.residual = slot.host_residual()
         pending = None if slot.device is None else _start_on(slot.device, slot)
         payload = self._sum(slot, buffer) if pending is None else NO_BYTES

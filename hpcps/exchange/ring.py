@@ -36,10 +36,8 @@ class Ring:
         if rank not in leaders:
             return ()
         index = leaders.index(rank)
-        return (*leaders[index + 1 : index + 2], *self._local_peers(rank))
-
-    def _local_peers(self, rank: int) -> tuple[int, ...]:
-        return tuple(other for other in self._by_host[self._hosts[rank]] if other != rank)
+        local_peers = [other for other in self._by_host[self._hosts[rank]] if other != rank]
+        return (*leaders[index + 1 : index + 2], *local_peers)
 
     def _leaders(self, root: int) -> list[int]:
         """Return each host's leader for the root's shards, in ring order. Only leaders talk to other hosts.

@@ -191,10 +191,8 @@ class Messenger:
         return any_started
 
     def _may_start(self, message: _Outgoing, busy: Collection[int]) -> bool:
-        if (
-            message.tag in self.max_inflight
-            and self._num_held[message.rank, message.tag] >= self.max_inflight[message.tag]
-        ):
+        limit = self.max_inflight.get(message.tag)
+        if limit is not None and self._num_held[message.rank, message.tag] >= limit:
             return False
         return message.body.size < _LARGE_BYTES or (message.rank not in busy and len(busy) < _MAX_INFLIGHT)
 

@@ -118,13 +118,12 @@ class MpiTransport(Transport):
             self.link = EmulatedLink(link_bytes_per_s, self.progress.submit)
         if world.rank in workers:
             self.collectives.join(self._comms.group, sorted(workers))
-        windows = None
+        self.windows: Windows | None = None
         if slots is not None:
-            windows = Windows(
+            self.windows = Windows(
                 slots, world.data, requests=self.requests, local_peers=local_peers, call=self.progress.call
             )
-        self.windows: Windows | None = windows
-        self.streams: Streams = Streams(world.data, requests=self.requests, local_peers=local_peers, windows=windows)
+        self.streams = Streams(world.data, requests=self.requests, local_peers=local_peers, windows=self.windows)
         self.messenger: Messenger = Messenger(
             world.control,
             world.data,
@@ -135,7 +134,7 @@ class MpiTransport(Transport):
             kinds=self.kinds,
             deliver=lambda tag, message: self.handlers[tag](message),
             call=self.progress.call,
-            windows=windows,
+            windows=self.windows,
             wildcards=may_use_wildcards(world.library, fault_tolerant=fault_tolerant),
         )
 

@@ -280,10 +280,7 @@ def gather_texts(comm: MPI.Comm, text: str) -> list[str]:
     comm.Allgather(np.array([data.size], np.int32), sizes)
     everything = np.empty(int(sizes.sum()), np.uint8)
     comm.Allgatherv(data, (everything, sizes))
-    ends = np.cumsum(sizes)
-    return [
-        everything[end - size : end].tobytes().decode() for end, size in zip(ends.tolist(), sizes.tolist(), strict=True)
-    ]
+    return [part.tobytes().decode() for part in np.split(everything, np.cumsum(sizes)[:-1])]
 
 
 def _check_consistent(ranks: tuple[RankFacts, ...]) -> None:
