@@ -174,26 +174,18 @@ class Accumulator:
                 op="accumulate",
             )
         single = not self._has_sum and len(self._payloads) == 1 and self._weights[0] == total_weight
-        if single and self._codecs[0] is Codec.NONE and self._is_aligned(self._payloads[0]):
+        if single and self._codecs[0] is Codec.NONE and address_of(self._payloads[0]) % self._dtype.itemsize == 0:
             result: RealArray = self._payloads[0].view(self._dtype)
         else:
-            self._finish_mean(total_weight, single=single)
+            self._add_pending([1.0] if single else self._weights)
             assert self._sum is not None  # at least one payload was added
+            if not single:  # a single payload with the whole weight is only decoded
+                with np.errstate(all="ignore"):
+                    self._sum *= self._sum.dtype.type(1.0 / total_weight)
             result = self._sum
         self._clear_pending()
         self._has_sum = False
         return result
-
-    def _finish_mean(self, total_weight: float, *, single: bool) -> None:
-        """Sum and divide by the total weight; a single payload with the whole weight is only decoded."""
-        self._add_pending([1.0] if single else self._weights)
-        if not single:
-            assert self._sum is not None
-            with np.errstate(all="ignore"):
-                self._sum *= self._sum.dtype.type(1.0 / total_weight)
-
-    def _is_aligned(self, payload: Bytes) -> bool:
-        return address_of(payload) % self._dtype.itemsize == 0
 
     def _clear_pending(self) -> None:
         self._payloads = []
