@@ -8,14 +8,12 @@ below ``max_memory_allocated``, ``memory_stats`` and the other functions, so the
 from __future__ import annotations
 
 import contextlib
-import functools
 import math
 import os
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -272,7 +270,7 @@ _saved: dict[int, Any] = {}
 """By device index: the statistics that the script would have read at hpcps's last reset."""
 
 
-@contextmanager
+@contextlib.contextmanager
 def own_peaks() -> Iterator[None]:
     """Read the peaks since hpcps's last reset, and reset them unseen by the script."""
     _install()
@@ -284,11 +282,11 @@ def own_peaks() -> Iterator[None]:
         _thread.is_own = outer
 
 
-@functools.cache
+@cache
 def _install() -> None:
     for reader, resetter in _INTERFACES.items():
         if (read := getattr(torch._C, reader, None)) is not None:
-            patch(torch._C, resetter, functools.partial(_resetting, read))
+            patch(torch._C, resetter, partial(_resetting, read))
             patch(torch._C, reader, _reading)
 
 

@@ -134,6 +134,7 @@ class ChunkReducer(Reducer):
         row = [self._new_params_digest(), self._is_scaled or self._is_large()]
         digests, are_scaled = self._client.gather_group(row, "the other workers' first gradient").T
         self._check_shared(digests)
+        self.num_shared = len(self.params)
         if are_scaled.any():
             self.note_scaled()
         self._replan()
@@ -178,7 +179,7 @@ class ChunkReducer(Reducer):
     def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
         wants_plan = self._exchange.end_round(summed.facts["exchange"])
         digests = summed.facts["new_params"]
-        self._check_shared(digests, is_summed=False)
+        self._check_shared(digests)
         present = [*summed.present, *self._sum_new()] if digests[0] else summed.present
         self._divide(summed)
         if wants_plan or digests[0]:
@@ -296,14 +297,12 @@ class ChunkReducer(Reducer):
         """A fingerprint of the parameters that the other members may not know about yet; 0 if there are none."""
         return float(sum(place * (1 + param.numel()) for place, param in enumerate(self.params[self.num_shared :], 1)))
 
-    def _check_shared(self, digests: Array, *, is_summed: bool = True) -> None:
+    def _check_shared(self, digests: Array) -> None:
         if np.ptp(digests):
             raise DataError(
                 f"cannot sum gradients at rank {self._client.rank}: the workers train different parameters; unfreeze"
                 " parameters and add parameter groups on all workers before the same batch"
             )
-        if is_summed:
-            self.num_shared = len(self.params)
 
     def _sum_new(self) -> list[bool]:
         """Sum the segments that no plan covers yet. Returns, per parameter, whether any member had a gradient."""

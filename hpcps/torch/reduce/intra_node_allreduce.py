@@ -153,8 +153,17 @@ class IntraNodeAllReduce:
         return [0.0, 0.0, 0.0]
 
     def _obstacle(self, team: Sequence[int], *, across_hosts: bool = False) -> str:
+        """Return why these workers cannot use NCCL together, or "" if they can."""
         assert self._locations is not None  # ensured by `choose`
-        return _obstacle(self._locations[[self._client.group.workers.index(rank) for rank in team]], across_hosts)
+        places = self._locations[[self._client.group.workers.index(rank) for rank in team]]
+        hosts, kinds, gpus = places.T.tolist()
+        reasons = {
+            "a member has no NCCL": not places.all(),
+            "the group spans several hosts": len(set(hosts)) > 1 and not across_hosts,
+            "the group has different GPU models": len(set(kinds)) > 1 and not across_hosts,
+            "members share a GPU": len(set(zip(hosts, gpus, strict=True))) < len(places),
+        }
+        return next((reason for reason, holds in reasons.items() if holds), "")
 
     def _join(self, obstacle: str) -> str:
         """Create the NCCL communicator. Returns the reason for a failure, or "" if it works on all members.
@@ -231,15 +240,3 @@ def _binding_hint() -> str:
 def _hash(text: str) -> float:
     """Hash a string to a positive integer that a float represents exactly."""
     return 1.0 + int.from_bytes(hashlib.sha256(text.encode()).digest()[:6], "big")
-
-
-def _obstacle(places: Array, across_hosts: bool) -> str:
-    """Return why workers with these `_describe` rows cannot use NCCL together, or "" if they can."""
-    hosts, kinds, gpus = places.T.tolist()
-    reasons = {
-        "a member has no NCCL": not places.all(),
-        "the group spans several hosts": len(set(hosts)) > 1 and not across_hosts,
-        "the group has different GPU models": len(set(kinds)) > 1 and not across_hosts,
-        "members share a GPU": len(set(zip(hosts, gpus, strict=True))) < len(places),
-    }
-    return next((reason for reason, holds in reasons.items() if holds), "")

@@ -162,9 +162,8 @@ def _interfaces(client: WorkerClient) -> list[str]:
     host = client.channel.transport.host_of(client.rank)
     # The first server's host has measured no link of its own, but usually has the same interfaces as the others.
     links = sorted(client.channel.links, key=lambda link: link.host != host)
-    return [link.interface for link in links if link.interface and os.path.exists(f"/sys/class/net/{link.interface}")][
-        :1
-    ]
+    names = [link.interface for link in links if link.interface]
+    return [name for name in names if os.path.exists(f"/sys/class/net/{name}")][:1]
 
 
 def choose_native_reduction(client: WorkerClient, params: Sequence[torch.Tensor], *, place: str) -> None:
