@@ -92,9 +92,8 @@ class ChunkReducer(Reducer):
         self._is_scaled = False
         self._arrivals: Sequence[int] = ()
         self._present: Sequence[bool] = ()
-        self._restored = Residuals({}, {})
+        self._restored: Residuals | None = None
         """Residuals from a checkpoint or from a server-side optimizer, held until the first plan."""
-        self._has_restored = False
         self.add(params, codecs)
         self.num_shared = len(self.params)
         self._num_planned = len(self._segments)
@@ -213,7 +212,7 @@ class ChunkReducer(Reducer):
     def residuals(self) -> Residuals:
         """Copy this worker's residuals. The residuals of all workers add up to the total compression error."""
         if not self._is_planned:
-            return self._restored
+            return self._restored or Residuals({}, {})
         push: dict[int, Array] = {}
         response: dict[int, Array] = {}
         for number, segment in enumerate(self._segments[: self._num_planned]):
@@ -230,12 +229,10 @@ class ChunkReducer(Reducer):
     def restore_residuals(self, residuals: Residuals) -> None:
         """Set the initial residuals. Call it on all workers, before the first gradient."""
         self._restored = residuals
-        self._has_restored = True
 
     def drop_residuals(self) -> None:
         """Discard this worker's residuals."""
-        self._restored = Residuals({}, {})
-        self._has_restored = False
+        self._restored = None
         self._exchange.drop_residuals()
         if self._transfers is not None:
             self._transfers.drop_residuals()
@@ -332,10 +329,9 @@ class ChunkReducer(Reducer):
         for number in range(self._num_planned) if transfers is not None else ():
             if transfers is not None and (residual := exchange.residual(number)) is not None:
                 transfers.move_residuals_to(number, residual)
-        if self._has_restored:
+        if self._restored is not None:
             exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.response))
-            self._restored = Residuals({}, {})
-            self._has_restored = False
+            self._restored = None
         if not self._is_planned or self._num_planned < len(self._segments):
             self._libraries.open([None if each.flat.is_cpu else each.flat for each in self._segments])
         arrival_order = {index: place for place, index in enumerate(self._arrivals)}
