@@ -391,7 +391,7 @@ def _time_against_torch(
 
     The copies of ``staging`` count in full, as they may not overlap with the sums.
     """
-    copied_bytes = _one_host_trial_bytes(model_bytes)
+    copied_bytes = min(max(4, model_bytes), _MOST_TRIAL_BYTES) // 4 * 4
     num_bytes = _trial_bytes(client, model_bytes) if spans_hosts(client) else copied_bytes
     torch_rate = num_bytes / _best_s(client, trial(num_bytes), everyone=everyone)
     own_rate = own_rate or _time_exchanges(client, num_bytes, [path], everyone=everyone)[0][path]
@@ -400,10 +400,6 @@ def _time_against_torch(
     copy_s = _best_s(client, staging.trial(copied_bytes), everyone=everyone)
     widening = float(client.gather([staging.widening], _TRIAL, everyone=everyone).max())
     return torch_rate, 1 / (widening * (1 / own_rate + copy_s / copied_bytes))
-
-
-def _one_host_trial_bytes(model_bytes: int) -> int:
-    return min(max(4, model_bytes), _MOST_TRIAL_BYTES) // 4 * 4
 
 
 def _time_pushes(client: WorkerClient, server: int, senders: list[int]) -> tuple[dict[str, float], float]:
