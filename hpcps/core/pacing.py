@@ -12,7 +12,7 @@ class Device:
         """Sleep until the device would have finished the work that it began at this monotonic time."""
 
     def after_all_reduce(self, barrier: Callable[[], None]) -> None:
-        """Call ``barrier`` if an all-reduce that began before `pace` has not waited for the device's whole time."""
+        """Wait in ``barrier`` if the device needs it. An all-reduce has waited for a real one, but not for `pace`."""
 
     def seconds(self, step: int, work: float) -> float:
         """Seconds that this amount of work takes at a step; 0: the real time."""
