@@ -147,7 +147,13 @@ class _Assign(argparse.Action):
         super().__init__(option_strings, "assignments", help=others["help"], metavar=others["metavar"])
         self.setting = setting
 
-    def __call__(self, parser: object, namespace: argparse.Namespace, values: object, *_: object, **__: object) -> None:
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
         pair = (self.setting, str(values)) if self.setting else parse_assignment(str(values))
         namespace.assignments = [*(namespace.assignments or []), pair]
 
