@@ -41,8 +41,11 @@ class Emulation:
         self.has_slow_servers = any(own.server_bytes_per_s) or any(each.is_server for each in own.parsed_script())
         self.has_workers = bool(own.speeds or own.trace) or not all(each.is_server for each in own.parsed_script())
         self.check = partial(check_emulation, own)
-        self.worker_device = partial(worker_device, own)
         self.server_device = partial(server_device, own)
+
+    def worker_device(self, worker: int) -> EmulatedDevice | None:
+        """Return a worker's device. All workers get one or none, because emulated devices join further collectives."""
+        return worker_device(self._config, worker) or (EmulatedDevice([]) if self.has_workers else None)
 
     def renumbered(
         self, workers: list[int], servers: list[int], *, by_worker: Callable[[tuple[float, ...]], tuple[float, ...]]

@@ -77,6 +77,5 @@ def simulate_time(monkeypatch: pytest.MonkeyPatch, clock: Clock | None = None) -
             device._pacer = EmulatedPacer(clock=clock.monotonic, sleep=clock.sleep)
         return device
 
-    for module in ("ranks", "hpcps.core.emulation"):
-        monkeypatch.setattr(f"{module}.worker_device", simulated_device)
+    monkeypatch.setattr("hpcps.core.emulation.worker_device", simulated_device)
     return clock

@@ -25,7 +25,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpcps.comm.channel import Channel
 from hpcps.core.config import RunConfig
-from hpcps.core.emulation import server_device, worker_device
+from hpcps.core.emulation import Emulation
 from hpcps.core.events import Event
 from hpcps.core.layout import Roles
 from hpcps.runtime.features import make_features
@@ -195,7 +195,7 @@ def run_ranks(
                 make_rule=make_rule,
                 events=events,
                 make_features=make_features,
-                emulated=server_device(config.emulate, rank),
+                emulated=Emulation(config).server_device(rank),
                 measure=lambda rate: rate or _RATE,
             )
         )
@@ -253,7 +253,7 @@ def run_ranks(
 
 
 def _make_job(channel: Channel, config: RunConfig, roles: Roles, events: EventLog) -> Job:
-    emulated = worker_device(config.emulate, roles.workers.index(channel.rank))
+    emulated = Emulation(config).worker_device(roles.workers.index(channel.rank))
     client = WorkerClient(channel, config, roles=roles, events=events)
     return Job(
         TrainingLoop(client, config, roles=roles, events=events, emulated=emulated),

@@ -92,3 +92,8 @@ def test_quiet_passes_delay_a_relief_by_half_a_second_at_most(monkeypatch, pass_
         now_s[0] += pass_s
         quiet.agree(np.array([quiet.offer(limit=100), 100]), is_steady=True)
     assert quiet.num_left == expected
+
+
+def test_one_emulated_worker_beside_a_real_one_joins_the_same_collectives():
+    run = with_hpcps(training(6), emulate={"script": ["2:1=0.5"]}, comm={"reduce": "torch"})
+    torch.testing.assert_close(run.results, with_torch(training(6)), atol=1e-10, rtol=0)
