@@ -31,8 +31,13 @@ def watch_reads(watcher: Callable[[str], None] | None) -> None:
     _watchers.current = None if watcher is None else uncompiled(watcher)
     watch_exhaustion(None if watcher is None else _on_exhausted)
     if watcher is not None:
-        for name in _METHODS:
-            patch(torch.nn.Module, name, functools.partial(_watched, name=name))
+        _install()
+
+
+@functools.cache
+def _install() -> None:
+    for name in _METHODS:
+        patch(torch.nn.Module, name, functools.partial(_watched, name=name))
 
 
 def _on_exhausted() -> None:
