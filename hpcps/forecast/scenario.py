@@ -205,7 +205,7 @@ def forecast(scenario: Scenario) -> Forecast:
             decision = ChooseLocalGroups(0, 0).decide(decision, workers, cluster, present=together)
         elif mode == "hybrid":
             decision = ChooseGroups(staleness, 0).decide(decision, workers, cluster, present=None, is_first=True)
-        groups = tuple(group.workers for group in decision.grouping.groups)
+        groups = decision.grouping.ranks
         period = decision.grouping.period
         found = model.predict(groups, period=period)
         modes[mode] = Outlook(

@@ -18,7 +18,7 @@ from hpcps.compression.encoder import Encoded, plain
 from hpcps.compression.rules import codec_of_rows
 from hpcps.core.codecs import Codec
 from hpcps.core.config import RunConfig
-from hpcps.core.layout import Group, Grouping, Roles, Route, TensorSpec
+from hpcps.core.layout import Grouping, Roles, Route, TensorSpec
 from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
@@ -398,11 +398,7 @@ class WorkerClient(WorkerCollectives):
             self.wait_for_workers("the other workers to pull the newest values")
         if [list(group.workers) for group in self.grouping.groups] != list(map(list, assignment.groups)):
             self.num_regroupings += 1
-        self.grouping = Grouping(
-            generation=assignment.generation,
-            groups=tuple(Group(index=i, workers=tuple(ranks)) for i, ranks in enumerate(assignment.groups)),
-            period=assignment.period,
-        )
+        self.grouping = Grouping.of(assignment.groups, generation=assignment.generation, period=assignment.period)
         self.group = self.grouping.group_of(self.rank)
         if self.registered:
             if has_residuals:

@@ -257,7 +257,7 @@ class ExchangeControl:
         """Only servers that hold shards aggregate, so that ``job.use_servers`` frees the others."""
         client = self._client
         roles = client.roles
-        groups = [group.workers for group in client.grouping.groups]
+        groups = client.grouping.ranks
         servers = set(roles.servers)
         if client.registered:
             servers = {roles.servers[shard.server] for shard in client.route.shards}
