@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import pickle
+import threading
+import weakref
 from collections import defaultdict
 from functools import partial
 
@@ -168,3 +170,108 @@ def test_state_that_is_set_before_the_first_step_is_refused():
 
     with pytest.raises(DataError, match="changed 'exp_avg'"):
         check(habit=seed, before_step=True)
+
+
+def saved_entry(optimizer):
+    return optimizer.state_dict()["state"][0]
+
+
+def live_entry(optimizer):
+    return optimizer.state[weight_of(optimizer)]
+
+
+def entry_with_own_value(optimizer):
+    count(optimizer)
+    return live_entry(optimizer)
+
+
+def saved_entry_after_a_read(optimizer):
+    live_entry(optimizer)
+    return saved_entry(optimizer)
+
+
+ENTRY_EDITS = {
+    "in place": lambda entry: entry["exp_avg"].zero_(),
+    "data": lambda entry: entry["exp_avg"].data.zero_(),
+    "assign": lambda entry: entry.update(exp_avg=torch.zeros(6, 4)),
+}
+
+
+def edit_entry(optimizer, *, get, edit, delay):
+    """Get a parameter's state after the first step; edit and release it ``delay`` steps later."""
+    optimizer.num_calls = getattr(optimizer, "num_calls", 0) + 1
+    if optimizer.num_calls == 1:
+        optimizer.kept = get(optimizer)
+    if optimizer.num_calls == 1 + delay:
+        edit(optimizer.kept)
+        del optimizer.kept
+
+
+@pytest.mark.parametrize("get", [saved_entry, saved_entry_after_a_read, live_entry])
+@pytest.mark.parametrize("edit", ENTRY_EDITS)
+@pytest.mark.parametrize("delay", [0, 2])
+def test_an_edit_through_a_kept_dictionary_is_refused(get, edit, delay):
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        check(habit=partial(edit_entry, get=get, edit=ENTRY_EDITS[edit], delay=delay))
+
+
+def test_an_assignment_beside_an_own_value_is_refused():
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        check(habit=partial(edit_entry, get=entry_with_own_value, edit=ENTRY_EDITS["assign"], delay=2))
+
+
+@pytest.mark.parametrize("get", [saved_entry, saved_entry_after_a_read, live_entry, entry_with_own_value])
+def test_a_copy_that_the_script_has_released_is_freed(get):
+    def release(optimizer):
+        if not hasattr(optimizer, "reference"):
+            optimizer.reference = weakref.ref(get(optimizer)["exp_avg"])
+        is_freed[id(optimizer)] = optimizer.reference() is None
+
+    is_freed = {}
+    config = resolve([nested_layer("test", {"sync_mode": "sync", "optimizer_on": "servers"})]).config
+    run_ranks(partial(train, habit=release), num_workers=2, config=config)
+    assert list(is_freed.values()) == [True, True]
+
+
+def test_an_edited_state_dict_can_be_loaded():
+    def reset(optimizer):
+        saved = optimizer.state_dict()
+        saved["state"][0]["exp_avg"].zero_()
+        optimizer.load_state_dict(saved)
+
+    check(habit=reset)
+
+
+def test_the_final_state_has_the_steps_that_other_groups_made_after_a_read():
+    has_read = threading.Event()
+
+    def work(job):
+        model = copy.deepcopy(MODEL)
+        optimizer = ht.DistributedOptimizer(torch.optim.Adam(model.parameters()), model, job)
+        for x, y in ht.DistributedLoader(DATA, len(DATA), job):
+            nn.functional.mse_loss(model(x), y).backward()
+            assert job.is_first or has_read.wait(60)
+            optimizer.step()
+            live_entry(optimizer)
+            has_read.set()
+        job.finish()
+        return moments(optimizer.state_dict()["state"])
+
+    config = resolve([nested_layer("test", {"sync_mode": "async"})]).config
+    first, last = run_ranks(work, num_workers=2, config=config).results
+    torch.testing.assert_close(first, last, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("num_workers", [0, 1, 2], ids=["one process", "one worker", "two workers"])
+def test_a_script_may_keep_its_state_dicts(num_workers):
+    def keep(optimizer):
+        vars(optimizer).setdefault("kept", []).append(optimizer.state_dict())
+
+    work = partial(train, habit=keep)
+    config = resolve([nested_layer("test", {"sync_mode": "sync", "optimizer_on": "servers"})]).config
+    if num_workers:
+        result = run_ranks(work, num_workers=num_workers, config=config).results[0]
+    else:
+        with ht.init(optimizer_on="servers") as job:
+            result = work(job)
+    torch.testing.assert_close(result, work(None))

@@ -222,6 +222,8 @@ class ServerUpdate:
         self._client.wait_for_workers("the other workers to end")
         self.refresh()
         self._flat.wait_uploads()
+        for state in self.states:
+            state.drop_outdated()
 
     # --- gradient --------------------------------------------------------------------------------------
 

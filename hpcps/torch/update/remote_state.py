@@ -5,6 +5,7 @@ A step cannot upload the script's changes to that copy, because an upload needs 
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import functools
 import logging
@@ -14,11 +15,11 @@ from numbers import Number
 from typing import Any
 
 import torch
-from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
 from hpcps.torch.model.shard_parameters import TORCH_STATE
 from hpcps.torch.model.trained_model import State, TrainedModel
+from hpcps.torch.update.state_copy import StateCopy, check_equal
 
 __all__ = ["RemoteState"]
 
@@ -38,8 +39,10 @@ class RemoteState(MutableMapping[Any, Any]):
         """What the script sees; None unless this object is attached."""
         self._fetched: dict[torch.Tensor, dict[str, Any]] | None = None
         """The servers' values, if the script has used the state since the last step."""
-        self._earlier: list[tuple[str, TensorWeakRef, torch.Tensor]] = []
-        """The tensors of earlier copies that the script may still hold, with their names and values."""
+        self._earlier: list[StateCopy] = []
+        """The copies from earlier steps and from `state_dict` that the script may still hold."""
+        self._removed: dict[torch.Tensor, set[str]] = {}
+        """The servers' names that are missing from a dictionary in which the script keeps values of its own."""
         self._has_new_entries = False
         """The script had entries of its own before the last step, which may have given the servers the same names."""
         self._num_fetches = 0
@@ -50,6 +53,7 @@ class RemoteState(MutableMapping[Any, Any]):
         self._entries = defaultdict(dict)
         self._fetched = None
         self._earlier.clear()
+        self._removed.clear()
         self._optimizer.state = self
 
     def detach(self) -> None:
@@ -58,24 +62,26 @@ class RemoteState(MutableMapping[Any, Any]):
         if self._optimizer.state is self:
             self._optimizer.state = self._entries
         self._entries = None
+        self._removed.clear()
 
     def check_unchanged(self) -> None:
         """Raise `DataError` if the script has changed what the servers hold; otherwise drop the copy."""
-        self._earlier = [(name, kept, value) for name, kept, value in self._earlier if kept() is not None]
-        for name, kept, value in self._earlier:
-            if (tensor := kept()) is not None:
-                _check_equal(name, tensor, value)
+        for each in self._earlier:
+            each.check()
+        self._earlier = [each for each in self._earlier if each.is_held]
         is_used = self._is_used
         if self._entries is None or not (is_used or self._has_new_entries):
             return
         self._fetch()
         given = self._optimizer.state
-        for param, held in (self._fetched or {}).items():
+        fetched = self._fetched or {}
+        for param, held in fetched.items():
             for name, value in held.items():
-                own = given.get(param, {}).get(name)
-                _check_equal(name, own, value)
-                if torch.is_tensor(own):
-                    self._earlier.append((name, TensorWeakRef(own), value))
+                check_equal(name, given.get(param, {}).get(name), value)
+        for param, held in fetched.items():
+            entry = given.get(param, {})
+            stays = not entry.keys() <= held.keys()  # `_drop_copy` removes the servers' values from it
+            self._earlier.append(StateCopy(dict(entry) if stays else entry, held, is_saved=False))
         if given is not self:
             self._entries = defaultdict(dict, given)
             self._optimizer.state = self
@@ -87,15 +93,26 @@ class RemoteState(MutableMapping[Any, Any]):
                 " checkpoints and state_dict() may lack them; keep them in an object that job.checkpoint registers"
             )
 
+    def drop_outdated(self) -> None:
+        """Drop the copy, because other groups have stepped since. An edited one stays, for the script to load."""
+        if self._fetched is not None:
+            with contextlib.suppress(DataError):
+                self.check_unchanged()
+
     def state_dict(self) -> dict[str, Any]:
         """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
         given = self._optimizer.state
         entries = given if self._is_used or self._entries else self._download_by_param()
-        self._optimizer.state = defaultdict(dict, {key: _loadable(each) for key, each in entries.items()})
+        copies = {key: _loadable(each) for key, each in entries.items()}
+        self._optimizer.state = defaultdict(dict, copies)
         try:
-            return self._model.optimizer.state_dict()
+            saved = self._model.optimizer.state_dict()
         finally:
             self._optimizer.state = given
+        on_servers = (self._fetched or {}) if entries is given else entries
+        for param, held in on_servers.items():
+            self._earlier.append(StateCopy(copies.get(param, {}), filter(self._may_be_updated, held), is_saved=True))
+        return saved
 
     def __getitem__(self, key: Any) -> Any:
         return self._fetch()[key]
@@ -138,7 +155,12 @@ class RemoteState(MutableMapping[Any, Any]):
     @property
     def _is_used(self) -> bool:
         is_replaced = self._entries is not None and self._optimizer.state is not self
-        return is_replaced or self._fetched is not None
+        is_assigned = any(not names.isdisjoint(self._entries.get(key, ())) for key, names in self._removed.items())
+        return is_replaced or is_assigned or self._fetched is not None
+
+    def _may_be_updated(self, name: str) -> bool:
+        """False for the script's own entry, which came to the servers with a loaded state."""
+        return self._model.has_custom_optimizer or name in TORCH_STATE
 
     def _download_by_param(self) -> dict[torch.Tensor, dict[str, Any]]:
         params = self._model.all_params
@@ -156,15 +178,17 @@ class RemoteState(MutableMapping[Any, Any]):
                 for param, held in self._fetched.items():
                     for name in list(held):
                         self._entries[param].setdefault(name, copy.deepcopy(held[name]))
-                        if not (self._model.has_custom_optimizer or name in TORCH_STATE):
-                            del held[name]  # the script's own entry, which came to the servers with a loaded state
+                        if not self._may_be_updated(name):
+                            del held[name]
         return self._entries
 
     def _drop_copy(self) -> None:
+        self._removed.clear()
         for param, held in (self._fetched or {}).items():
             if self._entries.get(param, {}).keys() <= held.keys():
                 self._entries.pop(param, None)  # left whole, because a state_dict of the script may share it
                 continue
+            self._removed[param] = set(held)
             for name in held:
                 self._entries[param].pop(name, None)
         self._fetched = None
@@ -175,17 +199,3 @@ def _loadable(entry: Any) -> Any:
     if not isinstance(entry, dict):
         return entry
     return {name: value for name, value in entry.items() if isinstance(value, torch.Tensor | Number)}
-
-
-def _check_equal(name: str, given: Any, held: Any) -> None:
-    """Compare values alone, because scripts move loaded state to their device."""
-    if given is not None:
-        own = torch.as_tensor(given).cpu()
-        other = torch.as_tensor(held).cpu()
-        if own.shape == other.shape and ((own == other) | (own.isnan() & other.isnan())).all():
-            return
-    raise DataError(
-        f"cannot step: the script has changed {name!r} of optimizer.state, but the servers run the optimizer, and each"
-        " step has only a copy of its state; get the value from optimizer.state, change it, and call"
-        " optimizer.load_state_dict(optimizer.state_dict()) on the DistributedOptimizer of all workers"
-    )
