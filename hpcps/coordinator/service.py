@@ -345,10 +345,12 @@ class CoordinatorService:
         self._events.write(event)
         self._progress.evidence.note(event)
         again = False
+        hint = ""
         if isinstance(event, SharesEvent):
             again = event.is_early in self._logged_sizes
             self._logged_sizes.add(event.is_early)
+            hint = "" if again or event.is_early else "; later changes appear only in hpcps report"
         quiet = again or isinstance(event, CapacityEvent | ChangeEvent | LinksEvent | MovedEvent)
         quiet |= isinstance(event, TopologyEvent) and not event.uplink_bytes_per_s
         quiet |= isinstance(event, ScriptEvent) and bool(event.warning)  # the first worker has logged it
-        logger.log(logging.DEBUG if quiet else logging.INFO, "%s", event)
+        logger.log(logging.DEBUG if quiet else logging.INFO, "%s%s", event, hint)

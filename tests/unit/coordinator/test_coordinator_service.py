@@ -8,6 +8,7 @@ import pytest
 
 from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
+from hpcps.core.events import SharesEvent
 from hpcps.core.layout import Roles, Route, Shard
 from hpcps.errors import ProtocolError
 from hpcps.policy.policies import Policies
@@ -118,3 +119,12 @@ def test_messages_for_other_services_are_refused() -> None:
     message = Register(rank=3, digest="", route="", tensors="", rules=[])
     with pytest.raises(ProtocolError, match="cannot accept Register on a server"):
         Bench().coordination.on_message(message)
+
+
+def test_the_last_logged_batch_sizes_say_where_later_ones_are(caplog: pytest.LogCaptureFixture) -> None:
+    service = Bench().coordination
+    with caplog.at_level("INFO", "hpcps"):
+        for step, reason in enumerate(["warm-up: first", "warm-up: second", "measured", "slower"]):
+            service._report(SharesEvent(step=step, workers=(3, 4), counts=(8 + step, 8 - step), reason=reason))
+    reasons = [message.partition(": ")[2] for message in caplog.messages]
+    assert reasons == ["warm-up: first", "measured; later changes appear only in hpcps report"]
