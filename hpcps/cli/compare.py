@@ -42,6 +42,7 @@ _BASELINE_FLAGS = (
 )  # fmt: skip
 _POOLED_FLAGS = (*_BASELINE_FLAGS, "--set=comm.reduce=torch", "--heterogeneous=on", "--set=capacity.compare_even=on")
 _NOTICE = "each run stops the script early; the script writes its files as usual, and must not resume from them"
+_LOSS_NOTICE = "ignore the losses and metrics that the script prints; the runs undo different numbers of updates"
 
 
 class _RunFailed(Exception):
@@ -135,7 +136,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     name = "torch DDP" if is_ddp else "equal batches, MPI allreduce"
     baseline = [*_BASELINE_FLAGS, f"--set=comm.reduce={'torch' if is_ddp else 'mpi'}"]
     read_request(launch.make_parser(), flags, environ)  # refuse wrong flags before the baseline runs
-    print(f"hpcps compare: {_NOTICE}", file=sys.stderr)
+    print(f"hpcps compare: {_NOTICE}\nhpcps compare: {_LOSS_NOTICE}", file=sys.stderr)
     script = _Script(flags=flags, program=request.program, directory=directory, environ=environ)
     own = flags[: flags.index(_FORCED_FLAGS[0])]
     command = "" if config.loss == "auto" else shlex.join(["hpcps", "launch", *own, *request.program])
