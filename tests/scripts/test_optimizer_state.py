@@ -275,3 +275,47 @@ def test_a_script_may_keep_its_state_dicts(num_workers):
         with ht.init(optimizer_on="servers") as job:
             result = work(job)
     torch.testing.assert_close(result, work(None))
+
+
+def test_a_state_dict_that_would_lack_an_edit_is_refused():
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        check(habit=lambda optimizer: saved_entry(optimizer)["exp_avg"].zero_(), loads=True)
+
+
+def test_an_edit_can_be_loaded_after_a_save():
+    def save_and_halve(optimizer):
+        live_entry(optimizer)
+        optimizer.kept = optimizer.state_dict()
+        halve(optimizer)
+
+    check(habit=save_and_halve, loads=True)
+
+
+def test_saving_without_steps_keeps_only_the_last_copy():
+    def count_copies(optimizer):
+        references = [weakref.ref(saved_entry(optimizer)["exp_avg"]) for _ in range(3)]
+        return len({id(each()) for each in references if each() is not None})
+
+    check(habit=count_copies)
+
+
+def test_a_kept_state_dict_may_move_to_other_memory():
+    def move_first(optimizer):
+        if not hasattr(optimizer, "kept"):
+            entry = optimizer.kept = saved_entry(optimizer)
+            entry["step"].data = entry["step"].data.double()
+            optimizer.reference = weakref.ref(entry["exp_avg"])
+            entry["exp_avg"] = entry["exp_avg"].clone()
+            return None
+        return optimizer.reference() is None
+
+    check(habit=move_first)
+
+
+@pytest.mark.parametrize("get", [saved_entry, live_entry])
+def test_an_edit_of_a_tensor_that_is_then_freed_is_refused(get):
+    def get_tensor(optimizer):
+        return get(optimizer)["exp_avg"]
+
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        check(habit=partial(edit_entry, get=get_tensor, edit=lambda tensor: tensor.data.zero_(), delay=2))

@@ -222,7 +222,7 @@ class ServerUpdate:
         self._client.wait_for_workers("the other workers to end")
         self.refresh()
         self._flat.wait_uploads()
-        for state in self.states:
+        for state in self.states if len(self._client.grouping.groups) > 1 else ():
             state.drop_outdated()
 
     # --- gradient --------------------------------------------------------------------------------------

@@ -62,13 +62,12 @@ class RemoteState(MutableMapping[Any, Any]):
         if self._optimizer.state is self:
             self._optimizer.state = self._entries
         self._entries = None
+        self._earlier.clear()
         self._removed.clear()
 
     def check_unchanged(self) -> None:
         """Raise `DataError` if the script has changed what the servers hold; otherwise drop the copy."""
-        for each in self._earlier:
-            each.check()
-        self._earlier = [each for each in self._earlier if each.is_held]
+        self._check_earlier()
         is_used = self._is_used
         if self._entries is None or not (is_used or self._has_new_entries):
             return
@@ -101,6 +100,7 @@ class RemoteState(MutableMapping[Any, Any]):
 
     def state_dict(self) -> dict[str, Any]:
         """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
+        self._check_earlier()  # the result would lack their edits
         given = self._optimizer.state
         entries = given if self._is_used or self._entries else self._download_by_param()
         copies = {key: _loadable(each) for key, each in entries.items()}
@@ -109,9 +109,11 @@ class RemoteState(MutableMapping[Any, Any]):
             saved = self._model.optimizer.state_dict()
         finally:
             self._optimizer.state = given
-        on_servers = (self._fetched or {}) if entries is given else entries
+        is_shared = entries is given
+        on_servers = (self._fetched or {}) if is_shared else entries
         for param, held in on_servers.items():
-            self._earlier.append(StateCopy(copies.get(param, {}), filter(self._may_be_updated, held), is_saved=True))
+            names = filter(self._may_be_updated, held)
+            self._earlier.append(StateCopy(copies.get(param, {}), names, is_saved=True, is_shared=is_shared))
         return saved
 
     def __getitem__(self, key: Any) -> Any:
@@ -157,6 +159,11 @@ class RemoteState(MutableMapping[Any, Any]):
         is_replaced = self._entries is not None and self._optimizer.state is not self
         is_assigned = any(not names.isdisjoint(self._entries.get(key, ())) for key, names in self._removed.items())
         return is_replaced or is_assigned or self._fetched is not None
+
+    def _check_earlier(self) -> None:
+        for each in self._earlier:
+            each.check()
+        self._earlier = [each for each in self._earlier if each.is_held]
 
     def _may_be_updated(self, name: str) -> bool:
         """False for the script's own entry, which came to the servers with a loaded state."""
