@@ -137,7 +137,7 @@ class RowGradients(GradientHooks):
         taken = [each for each in self._carried if each.table in tables]
         if last.total_weight > 0:
             taken += [
-                _Reduced(each.table, each.ids, _times(each.values, 1 / last.divisor), self._dense.share.reduced_frac)
+                _Reduced(each.table, each.ids, _times(each.values, 1 / last.divisor), self._dense.share.base_frac)
                 for each in self._rows
                 if each.table in tables
             ]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.worker.batch_share import BatchShare
 from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.step_state import MicroBatch
@@ -25,7 +24,7 @@ class CurrentBatch:
         micro: the micro-batch, while the script loops over those of the training batch.
         has_untracked: the script may hold micro-batches outside such a loop, where their weight is unknown.
         open_epochs: the loader epochs that have begun and not ended.
-        unreduced: the group's share of the batches since it last reduced a gradient.
+        num_unreduced: the samples of all groups since this one last reduced a gradient.
     """
 
     def __init__(self) -> None:
@@ -35,7 +34,7 @@ class CurrentBatch:
         self.micro: MicroBatch | None = None
         self.has_untracked = False
         self.open_epochs: list[WorkerEpoch] = []
-        self.unreduced = BatchShare()
+        self.num_unreduced = 0
         self._outer: tuple[BatchAssignment | None, BatchWork | None, float, MicroBatch | None] | None = None
 
     @property
@@ -65,9 +64,7 @@ class CurrentBatch:
         self.work = work
         self.has_untracked = False
         self.set_micro(None)
-        self.unreduced = self.unreduced.followed_by(
-            BatchShare(frac=assignment.batch_frac, num_samples=assignment.batch_count, generation=assignment.generation)
-        )
+        self.num_unreduced += assignment.batch_count
 
     def set_micro(self, micro: MicroBatch | None) -> None:
         """Make a micro-batch of the training batch current; None: the whole batch again."""

@@ -1,68 +1,129 @@
 """How much a group's gradient counts among those of all groups.
 
 Servers move a shard by the weighted mean of a window's pushes, times the sum of their fractions of the global batch.
+
+A push has one fraction, but the batches that it accumulates may have several, as when the last one is short. So each
+batch's gradient is multiplied by its fraction over a *base*, which is the fraction of what it adds to. The reduction
+then converts the sum from that base to the push's fraction. With equal fractions, both factors are exactly 1.
 """
 
 from __future__ import annotations
 
-from hpcps.worker.batch_share import BatchShare
+from dataclasses import replace
+from typing import NamedTuple
+
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["StepShare"]
 
 
+class _Batches(NamedTuple):
+    """The batches in one member's gradient.
+
+    Attributes:
+        num_samples: the samples of all groups. Outside a loader, each worker counts as one.
+        frac: the group's fraction of them.
+        base_frac: the base; 0 until the group has a sample, and if the script sets the weights.
+        is_continued: the first of them were reduced earlier.
+    """
+
+    num_samples: float = 0.0
+    frac: float = 0.0
+    base_frac: float = 0.0
+    is_continued: float = False
+
+
 class StepShare:
-    """Describes the group's last reduced gradient, equally on all members.
+    """Follows the gradient in progress. The attributes describe the last reduced one, equally on all members.
 
     Attributes:
         frac: the group's fraction of all global batches that the gradient has accumulated.
-        reduced_frac: its fraction of those in the last reduction to which a member contributed.
-        weight: the gradient's weight among those of the same step.
+        base_frac: its base.
+        weight: its weight among the gradients of the same step.
         num_samples: the samples of all groups in that step.
     """
 
     def __init__(self, worker: WorkerContext) -> None:
         self.frac = 1.0
-        self.reduced_frac = 1.0
+        self.base_frac = 1.0
         self.weight = 0.0
         self.num_samples = 1
         self._worker = worker
-        self._batches = BatchShare()
+        self._own = _Batches()
+        self._reduced = _Batches()
+        """Those of the last reduction to which a member contributed."""
         self._members: tuple[int, ...] = ()
+        """The group of that reduction."""
         self._is_mean = False
 
-    def note_reduction(self, summed: GroupSum) -> None:
-        """Update the attributes."""
-        added = self._take_batches(summed)
-        if any(summed.computed):
-            self._batches = self._batches.followed_by(added) if summed.adds_to_reduced else added
+    def start(self, *, carries: bool) -> None:
+        """Begin a gradient; ``carries`` means that it adds to the last reduced one."""
+        self._own = self._kept() if carries else _Batches()
+
+    def factor(self, *, carries: bool = False) -> float:
+        """Return the factor for the current batch's gradient; with ``carries``, as after that call of `start`."""
+        base_frac = (self._kept() if carries else self._own).base_frac
+        return self._batch_frac / base_frac if base_frac else 1.0
+
+    def add_batch(self, *, is_custom: bool) -> None:
+        """Count the current batch. With the script's own weights, the gradient is their mean and needs no factor."""
+        own = self._own
+        total = own.num_samples + self._batch_samples
+        frac = self._batch_frac
+        self._own = own._replace(
+            num_samples=total,
+            frac=frac + (own.frac - frac) * (own.num_samples / max(1, total)),
+            base_frac=0.0 if is_custom else own.base_frac or frac,
+        )
+
+    def facts(self) -> list[float]:
+        """Return this member's numbers for the summary."""
+        return [*self._own]
+
+    def note_reduction(self, summed: GroupSum) -> GroupSum:
+        """Update the attributes, and return the summary with divisors that convert the sum to `frac`."""
+        num_new = self._worker.batch.num_unreduced
+        self._worker.batch.num_unreduced = 0
+        rows = [_Batches(*row) for row in summed.facts["batches"][list(summed.computed)].tolist()]
+        batches = max(rows, default=_Batches(frac=self._worker.batch_frac))  # some members may have skipped a batch
+        if rows:
+            self._reduced = batches
             self._members = self._worker.client.group.workers
-            self.reduced_frac = added.frac
+            # A script may step twice in one batch, or without any.
+            total = self.num_samples + num_new if batches.is_continued else num_new or self._batch_samples
+            self.num_samples = max(1, total)
         self.weight = summed.step_weight
         if not self.weight:  # the other groups' mean can stand in for this group's, but their sum cannot
-            self.frac = added.frac if self._is_mean else 0.0
-            return
+            self.frac = batches.frac if self._is_mean else 0.0
+            return summed
         self._is_mean = not summed.is_sum
-        self.frac = self._batches.frac
-        self.num_samples = max(1, self._batches.num_samples)
+        self.frac = batches.frac
+        self.base_frac = batches.base_frac or self.frac
         if summed.is_sum and 0 < self.frac < 1:  # it is divided by the fraction, even if some members have skipped
             self.weight = self.frac * self.num_samples
+        if self.frac == self.base_frac:
+            return summed
+        ratio = self.frac / self.base_frac
+        divisors = [(first, divisor * ratio) for first, divisor in summed.bucket_divisors]
+        return replace(summed, divisor=summed.divisor * ratio, bucket_divisors=divisors)
 
     def kept_weight(self, weight: float) -> float:
         """Return this group's part of the weight of an unapplied gradient, which another group may have reduced."""
-        if self._members == self._worker.client.group.workers or not self._batches.frac:
-            return weight
-        return weight * self._worker.batch_frac / self._batches.frac
+        return weight * (self._kept().frac / self._reduced.frac) if self._reduced.frac else weight
 
-    def _take_batches(self, summed: GroupSum) -> BatchShare:
-        """Return the share of the batches that this reduction adds to the gradient."""
+    def _kept(self) -> _Batches:
+        """After a regrouping, the members' reduced gradients stand for the new group's part of their batches."""
+        is_regrouped = self._members != self._worker.client.group.workers
+        frac = self._batch_frac if is_regrouped else self._reduced.frac
+        return self._reduced._replace(frac=frac, base_frac=frac, is_continued=True)
+
+    @property
+    def _batch_frac(self) -> float:
         worker = self._worker
-        assignment = worker.batch.assignment
-        new = worker.batch.unreduced
-        worker.batch.unreduced = BatchShare()
-        num_samples = new.num_samples
-        if not summed.adds_to_reduced:  # a script may step twice in one batch, or without any
-            num_samples = worker.num_workers if assignment is None else num_samples or assignment.batch_count
-        frac = new.frac if summed.accumulates and new.num_samples else worker.batch_frac
-        return BatchShare(frac=frac, num_samples=num_samples, generation=worker.client.grouping.generation)
+        return len(worker.client.group.workers) / worker.num_workers if worker.batch.is_stale else worker.batch_frac
+
+    @property
+    def _batch_samples(self) -> int:
+        assignment = self._worker.batch.assignment
+        return self._worker.num_workers if assignment is None else assignment.batch_count

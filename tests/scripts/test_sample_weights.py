@@ -31,6 +31,7 @@ MODES = {
     "hybrid": {"sync_mode": "hybrid", "sync_group_size": 2, "local_steps": "off"},
     "async": {"sync_mode": "async", "local_steps": "off"},
 }
+ALL_MODES = MODES | {"sync": {"sync_mode": "sync"}, "merged steps": MODES["local steps"] | {"local_steps": 1}}
 CLEAR = {
     "to None": lambda model: model.zero_grad(),
     "in place": lambda model: model.zero_grad(set_to_none=False),
@@ -48,12 +49,23 @@ class Stream(IterableDataset):
         return iter(self.samples)
 
 
-def train(job, *, num_samples, reduction, habit, clear=None):
-    """Return the weights of the samples, in the dense parameter and in the table."""
+def make_model(job, num_samples):
     model = nn.Module()
     kind = ht.ServerEmbedding if job else nn.Embedding
     model.table = kind.from_pretrained(torch.zeros(num_samples, 1), freeze=False, sparse=True)
     model.dense = nn.Embedding.from_pretrained(torch.zeros(num_samples, 1), freeze=False)
+    return model
+
+
+def weights_of(model, job):
+    """Return the weights of the samples, in the dense parameter and in the table."""
+    if job:
+        job.finish()
+    return torch.cat(list(model.state_dict().values()), dim=1)
+
+
+def train(job, *, num_samples, reduction, habit, clear=None):
+    model = make_model(job, num_samples)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     samples = torch.arange(num_samples)
     batches = DataLoader(samples, BATCH)
@@ -80,15 +92,13 @@ def train(job, *, num_samples, reduction, habit, clear=None):
             optimizer.zero_grad()
         elif clear:
             clear(model)
-    if job:
-        job.finish()
-    return torch.cat(list(model.state_dict().values()), dim=1)
+    return weights_of(model, job)
 
 
-def run(mode, **options):
+def run(mode, loop=train, **options):
     """Return the result of a job, and that of one process."""
-    worker = partial(train, **options)
-    config = resolve([nested_layer("test", SETTINGS | MODES.get(mode, {"sync_mode": mode}))]).config
+    worker = partial(loop, **options)
+    config = resolve([nested_layer("test", SETTINGS | ALL_MODES[mode])]).config
     return run_ranks(worker, num_workers=4, config=config).results[0], worker(None)
 
 
@@ -124,9 +134,8 @@ def test_a_sum_outside_the_loader_covers_all_groups(mode):
 @pytest.mark.parametrize("habit", ["no_sync", "accumulate"])
 def test_a_group_without_samples_in_the_last_batch_keeps_its_accumulated_gradient(mode, reduction, habit):
     got, expected = run(mode, num_samples=5 * BATCH + 1, reduction=reduction, habit=habit)
-    # A push has one weight, and the last sample changes a group's fraction of its step by at most (5/13) / (4/12).
-    torch.testing.assert_close(got[:-1], expected[:-1], rtol=0.16, atol=0)
-    assert (got[-1] > 0.38).all(), "the last sample counts by at least its group's fraction of the step"
+    # A period has one weight, and the last sample changes a group's fraction of its step by at most (5/13) / (4/12).
+    torch.testing.assert_close(got, expected, rtol=0.16 if mode == "local steps" else 1e-5, atol=0)
 
 
 @pytest.mark.full(ci=6)
@@ -136,3 +145,40 @@ def test_a_group_without_samples_in_the_last_batch_keeps_its_accumulated_gradien
 def test_zero_grad_of_a_module_discards_its_gradient_from_no_sync(mode, reduction, clear):
     options = {"reduction": reduction, "habit": "no_sync", "clear": CLEAR[clear]}
     torch.testing.assert_close(*run(mode, num_samples=6 * BATCH, **options))
+
+
+def accumulate(job, *, script, tail, reduction, no_sync):
+    """Epochs of two whole batches and a short one. A letter per batch: b backward, s also step, c clear, - skip."""
+    num_samples = 2 * BATCH + tail
+    model = make_model(job, 2 * num_samples)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    batches = DataLoader(torch.arange(num_samples), BATCH)
+    if job:
+        optimizer = ht.DistributedOptimizer(optimizer, model, job)
+        batches = ht.DistributedLoader(batches.dataset, BATCH, job, shuffle=False)
+    for epoch, letters in enumerate(script.split()):
+        for index, samples in enumerate(batches):
+            if letters[index] == "-":
+                continue
+            ids = samples + epoch * num_samples
+            is_local = job and letters[index] != "s" and index in no_sync
+            with optimizer.no_sync() if is_local else contextlib.nullcontext():
+                scores = model.dense(ids) + model.table(ids)
+                nn.functional.nll_loss(scores, torch.zeros_like(ids), reduction=reduction).backward()
+            if letters[index] == "s":
+                optimizer.step()
+            if letters[index] != "b":
+                optimizer.zero_grad()
+    if letters.endswith("b"):
+        optimizer.step()
+    return weights_of(model, job)
+
+
+@pytest.mark.full(ci=14)
+@pytest.mark.parametrize("mode", ["hybrid", "async", "merged steps"])
+@pytest.mark.parametrize("reduction", ["mean", "sum"])
+@pytest.mark.parametrize("no_sync", [(), (1,), (0, 1, 2)], ids=["reduced", "mixed", "no_sync"])
+@pytest.mark.parametrize("tail", [1, 7])
+@pytest.mark.parametrize("script", ["bbs bbs", "bsb sbs", "sbb bbs", "bsc bbs", "sb- bbs", "sbb"])
+def test_each_accumulated_batch_counts_by_its_own_fraction(mode, reduction, no_sync, tail, script):
+    torch.testing.assert_close(*run(mode, accumulate, script=script, tail=tail, reduction=reduction, no_sync=no_sync))

@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Protocol
 
 import torch
 
@@ -22,7 +21,7 @@ from hpcps.errors import DataError
 from hpcps.torch.device.precision import Precision
 from hpcps.torch.gradient.collector import Collector
 from hpcps.torch.gradient.exposed import Exposed, InflightGradient, SavedGradient
-from hpcps.torch.gradient.hooks import GradientHooks
+from hpcps.torch.gradient.hooks import GradientHooks, Trainer
 from hpcps.torch.gradient.local import LocalGradients, is_buffered
 from hpcps.torch.gradient.parameter_hooks import ParameterHooks, scaled_gradients
 from hpcps.torch.gradient.sparse import SparseGradients
@@ -30,25 +29,11 @@ from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled, will_
 from hpcps.torch.loss.weights import LossWeights
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
-from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_share import StepShare
 from hpcps.worker.step_state import Phase, StepState
 
 __all__ = ["GroupGradients", "Trainer"]
-
-
-class Trainer(Protocol):
-    """The owner of the parameters, as `GroupGradients` needs it."""
-
-    def find_parameters(self) -> None:
-        """Call `GroupGradients.add_parameters` for the parameters that the script has begun to train."""
-
-    def name_of(self, param: torch.Tensor) -> str:
-        """Return a parameter's name, for errors."""
-
-    def begin_reduce(self) -> Fields:
-        """Return this member's extra numbers for the summary."""
 
 
 class GroupGradients:
@@ -157,6 +142,7 @@ class GroupGradients:
         self.reducer.decisions.end(commits=False)
         self.reducer.reset(discarded=is_dropped and not kept)
         kept_weight = self.share.kept_weight(self.state.last.step_weight) if carries else 0.0
+        self.share.start(carries=carries)
         self.state.reset(kept_weight=kept_weight, is_lost=is_lost)
         self._readiness.reset(self.reducer.buckets)
         for hook in self.hooks:
@@ -288,7 +274,7 @@ class GroupGradients:
             self._before_adding(None)
             self._enter_backward()
             if (scale := self.state.gradient.scale) and self._worker.batch_frac:
-                add(scale / (self._precision.scale if self._by_job else 1.0))
+                add(scale * self.share.factor() / (self._precision.scale if self._by_job else 1.0))
 
     def backward_factors(self) -> tuple[float, float]:
         """Return the factor for the gradients of the running backward pass, and the job's loss scale in it."""
@@ -339,6 +325,8 @@ class GroupGradients:
         self.is_assigned = False
         if state.custom_weight is None and not state.sums_loss:
             self._worker.metrics.loader_use.check_samples_known()
+        if batch.micro is None or not batch.micro.shares_loop(state.gradient.micro):
+            self.share.add_batch(is_custom=state.custom_weight is not None)
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
 
     def _add_to_unapplied(self, kept: Collection[int]) -> None:
@@ -362,10 +350,22 @@ class GroupGradients:
         if self.local.is_exposed and will_accumulate():
             with self._lock:
                 self.local.take_back()
-        if gradient is None or self._worker.batch_frac or self._worker.batch.is_stale:
+        if gradient is None or not self._may_split:
             return None
+        if self._worker.batch_frac or self._worker.batch.is_stale:
+            factor = self._batch_factor()
+            return gradient * factor if factor != 1 and will_accumulate() else None
         may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight
         return gradient.clone().zero_() if may_keep else None  # the clone stays in the graph of ``create_graph``
+
+    def _batch_factor(self) -> float:
+        """Return `StepShare.factor` of the running backward pass, also before `_begin` has seen its first gradient."""
+        with self._lock:
+            if self.state.phase is Phase.APPLIED or self.state.custom_weight is not None:
+                return 1.0
+            if self.state.is_reduced or self.state.is_restored:
+                return self.share.factor(carries=True) if self._carries(bool(self._find_kept())) else 1.0
+            return self.share.factor()
 
     def _check_zeroed(self) -> None:
         """Look whether the script has zeroed an unapplied gradient."""
@@ -458,7 +458,7 @@ class GroupGradients:
         reducer.prepare(self._readiness.arrivals)
         if len(members) > 1 or not state.gradient.is_plain or self._sharded:
             self._start(reducer.buckets.count)
-        own = self._trainer.begin_reduce()
+        own = {**self._trainer.begin_reduce(), "batches": self.share.facts()}
         facts = {**own, "losses": self.losses.facts(), "has_sparse": self.sparse.has_any, **reducer.facts()}
         sizes = {"num_members": len(members), "num_shared": reducer.num_shared}
         summary = state.summary(facts, batch_id=batch_id, member=members.index(client.rank), **sizes)
@@ -468,7 +468,7 @@ class GroupGradients:
         was_sent = reducer.wait(handles)
         lag_s = self._worker.metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
-        summed = state.on_summary(summary, **sizes)
+        summed = self.share.note_reduction(state.on_summary(summary, **sizes))
         self.losses.on_summary(summed.facts["losses"])
         reducer.note_present(state.gradient.present)
         self.present = reducer.finish(summed, computed=state.gradient.computed)
@@ -477,7 +477,6 @@ class GroupGradients:
             self.collector.expose_means(self.present)
         if summed.facts["has_sparse"].any():
             self.collector.restore_sparse()
-        self.share.note_reduction(summed)
         if self._may_split:
             self._exposed.watch()
         for hook in self.hooks:

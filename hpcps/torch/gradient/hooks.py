@@ -6,14 +6,15 @@ A feature subclasses these and overrides what it needs; the defaults do nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
 from hpcps.torch.device.rng import WorkerRng
 from hpcps.worker.client import RequestHandle
+from hpcps.worker.columns import Fields
 
-__all__ = ["GradientHooks", "LoaderBatch", "StepHooks"]
+__all__ = ["GradientHooks", "LoaderBatch", "StepHooks", "Trainer"]
 
 
 class LoaderBatch(NamedTuple):
@@ -30,6 +31,19 @@ class LoaderBatch(NamedTuple):
     samples: object
     ids: Mapping[Any, torch.Tensor] | None = None
     next_ids: Mapping[Any, torch.Tensor] | None = None
+
+
+class Trainer(Protocol):
+    """The owner of the parameters, as `GroupGradients` needs it."""
+
+    def find_parameters(self) -> None:
+        """Call `GroupGradients.add_parameters` for the parameters that the script has begun to train."""
+
+    def name_of(self, param: torch.Tensor) -> str:
+        """Return a parameter's name, for errors."""
+
+    def begin_reduce(self) -> Fields:
+        """Return this member's extra numbers for the summary."""
 
 
 class GradientHooks:
