@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import weakref
 from functools import partial
 from typing import Any
 
@@ -10,15 +11,17 @@ import torch
 import torch.distributed as dist
 
 from hpcps.ddp.data.shadows import Shadows
+from hpcps.ddp.gradients.models import mark_sharded_outputs
 from hpcps.ddp.loss.gathers import equal_parts, fill_output
 from hpcps.ddp.micro import accelerate_loop, lightning_loop, trainer_loop
 from hpcps.ddp.session import Session
-from hpcps.ddp.startup import sharded
 from hpcps.torch.intercept import patches
 from hpcps.torch.intercept.imports import when_imported
-from hpcps.torch.sharded.model import is_hidden
+from hpcps.torch.sharded.deepspeed import watch_deepspeed
+from hpcps.torch.sharded.fsdp import watch_fsdp
+from hpcps.torch.sharded.model import ShardedModel, is_hidden
 
-__all__ = ["install", "watch_frameworks", "watch_training"]
+__all__ = ["ShardedModels", "install", "watch_frameworks", "watch_sharded", "watch_training"]
 
 _PATCHES = {
     "transformers.trainer": trainer_loop.patch,
@@ -33,7 +36,7 @@ def install(session: Session) -> None:
     patches.watch_batch_samplers(Shadows(session.loaders, num_workers=session.job.num_workers).of)
     patches.watch_streams(lambda dataset: session.streams.begin_pass(dataset).draw)
     watch_training(session)
-    sharded.install(session)
+    watch_sharded(session)
     watch_frameworks(session)
     # The script has not begun. Its collections and the search for its state can skip the objects of torch's import.
     gc.freeze()
@@ -65,3 +68,42 @@ def _gather(session: Session, name: str, output: Any, tensor: torch.Tensor, grou
     if parts is not None and (torch.is_tensor(output) or output):
         fill_output(output, parts, name=name)
     return parts is not None
+
+
+def watch_sharded(session: Session) -> None:
+    """Report the models that the script shards from now on, with FSDP2 or ZeRO stages 1 and 2. Call it once.
+
+    The library reduces the gradients as it does under torchrun. Its reduction is linear, so the loss weights of DDP
+    apply. It runs collectives in every pass, so only the sizes of batches may differ between workers, and never their
+    number.
+    """
+    models = ShardedModels(session)
+    watch_fsdp(models)
+    watch_deepspeed(models)
+
+
+class ShardedModels:
+    """The `ShardedWatcher` of a session. It adds a model at its first forward pass, when the sharding is complete."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._known: weakref.WeakSet[ShardedModel] = weakref.WeakSet()
+
+    def begin_forward(self, model: ShardedModel, inputs: object) -> None:
+        """Run before a forward pass."""
+        if model not in self._known:
+            self._known.add(model)
+            self._session.add_model(model)
+        if model.is_trained:
+            self._session.begin_forward(model, inputs)
+
+    def end_forward(self, model: ShardedModel, outputs: object) -> None:
+        """Run after it."""
+        if model.is_trained:
+            mark_sharded_outputs(outputs)
+            self._session.end_forward(model, outputs)
+
+    def on_backward(self, model: ShardedModel) -> None:
+        """Run inside a backward pass."""
+        if model.is_trained:
+            self._session.on_backward(model)

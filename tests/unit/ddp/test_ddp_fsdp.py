@@ -19,7 +19,7 @@ from torch.nn.functional import cross_entropy
 from torch.testing._internal.distributed import multi_threaded_pg
 from torch.utils.checkpoint import checkpoint
 
-from hpcps.ddp.startup.sharded import ShardedModels
+from hpcps.ddp.startup.unchanged import ShardedModels
 from hpcps.errors import DataError
 from hpcps.torch.sharded.fsdp import watch_fsdp
 
