@@ -285,6 +285,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _distribute(self, state: State) -> None:
         """Give the first worker's loaded state to the other workers or to the servers."""
+        self._model.state_copies.clear()
         steps = self._steps
         if not steps.is_closed:
             if distribute := steps.site.update.prepare_load(self._model, state):

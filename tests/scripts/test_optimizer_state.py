@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import pickle
 import threading
@@ -12,13 +13,16 @@ from functools import partial
 import pytest
 import torch
 from ranks import run_ranks
+from scripted_groups import cycle, follow
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
+from hpcps.torch.model import state_copies
 from hpcps.torch.update.on_servers import ServerUpdate
+from hpcps.torch.update.remote_state import RemoteState
 
 pytestmark = pytest.mark.slow
 
@@ -319,3 +323,50 @@ def test_an_edit_of_a_tensor_that_is_then_freed_is_refused(get):
 
     with pytest.raises(DataError, match="changed 'exp_avg'"):
         check(habit=partial(edit_entry, get=get_tensor, edit=lambda tensor: tensor.data.zero_(), delay=2))
+
+
+@pytest.mark.parametrize("view", [lambda tensor: tensor.data, torch.Tensor.numpy], ids=["data", "numpy"])
+def test_the_last_step_refuses_an_edit_of_one_element_of_an_old_state_dict(view):
+    def edit(entry):
+        still_held.append(entry)
+        view(entry["exp_avg"])[3, 1] = 7
+
+    still_held = []
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        check(habit=partial(edit_entry, get=saved_entry, edit=edit, delay=2))
+
+
+@pytest.mark.parametrize(("keep", "num_warnings"), [(copy.copy, 2), (copy.deepcopy, 0)])
+def test_the_cost_of_a_kept_state_dict_is_reported_once_per_worker(keep, num_warnings, monkeypatch, caplog):
+    monkeypatch.setattr(state_copies, "_SLOW_READ_BYTES", 100)
+    check(habit=lambda optimizer: setattr(optimizer, "kept", keep(optimizer.state_dict())))
+    assert caplog.text.count("every step must read") == num_warnings
+
+
+@pytest.mark.parametrize("get", [saved_entry, live_entry])
+@pytest.mark.parametrize("from_servers", [False, True])
+@pytest.mark.parametrize("edits", [False, True])
+def test_state_from_before_a_move_of_the_optimizer_can_be_kept_but_not_edited(get, from_servers, edits, monkeypatch):
+    def work(job):
+        model = copy.deepcopy(MODEL)
+        inner = torch.optim.Adam(model.parameters())
+        optimizer = ht.DistributedOptimizer(inner, model, job)
+        loader = ht.DistributedLoader(DATA, 8, job)
+        kept = None
+        has_moved = False
+        for _ in job.epochs(10):
+            for x, y in loader:
+                optimizer.zero_grad()
+                nn.functional.mse_loss(model(x), y).backward()
+                optimizer.step()
+                if isinstance(inner.state, RemoteState) == from_servers:
+                    kept = kept or get(optimizer)
+                elif kept:
+                    has_moved = True
+                    kept["exp_avg"].data.mul_(0 if edits else 1)
+        return has_moved
+
+    follow(monkeypatch, cycle([[[1], [2]], [[1, 2]]]))
+    config = resolve([nested_layer("test", {"sync_mode": "hybrid", "local_steps": "off"})]).config
+    with pytest.raises(DataError, match="changed 'exp_avg'") if edits else contextlib.nullcontext():
+        assert run_ranks(work, num_workers=2, config=config).results == [True, True]

@@ -17,9 +17,8 @@ from typing import Any
 import torch
 
 from hpcps.errors import DataError
-from hpcps.torch.model.shard_parameters import TORCH_STATE
+from hpcps.torch.model.state_copies import check_equal
 from hpcps.torch.model.trained_model import State, TrainedModel
-from hpcps.torch.update.state_copy import StateCopy, check_equal
 
 __all__ = ["RemoteState"]
 
@@ -39,9 +38,7 @@ class RemoteState(MutableMapping[Any, Any]):
         """What the script sees; None unless this object is attached."""
         self._fetched: dict[torch.Tensor, dict[str, Any]] | None = None
         """The servers' values, if the script has used the state since the last step."""
-        self._earlier: list[StateCopy] = []
-        """The copies from earlier steps and from `state_dict` that the script may still hold."""
-        self._removed: dict[torch.Tensor, set[str]] = {}
+        self._server_names: dict[torch.Tensor, set[str]] = {}
         """The servers' names that are missing from a dictionary in which the script keeps values of its own."""
         self._has_new_entries = False
         """The script had entries of its own before the last step, which may have given the servers the same names."""
@@ -52,8 +49,7 @@ class RemoteState(MutableMapping[Any, Any]):
         """Take the place of the optimizer's state, which the servers have received."""
         self._entries = defaultdict(dict)
         self._fetched = None
-        self._earlier.clear()
-        self._removed.clear()
+        self._server_names.clear()
         self._optimizer.state = self
 
     def detach(self) -> None:
@@ -62,25 +58,18 @@ class RemoteState(MutableMapping[Any, Any]):
         if self._optimizer.state is self:
             self._optimizer.state = self._entries
         self._entries = None
-        self._earlier.clear()
-        self._removed.clear()
+        self._server_names.clear()
 
     def check_unchanged(self) -> None:
         """Raise `DataError` if the script has changed what the servers hold; otherwise drop the copy."""
-        self._check_earlier()
         is_used = self._is_used
         if self._entries is None or not (is_used or self._has_new_entries):
             return
         self._fetch()
         given = self._optimizer.state
-        fetched = self._fetched or {}
-        for param, held in fetched.items():
+        for param, held in (self._fetched or {}).items():
             for name, value in held.items():
                 check_equal(name, given.get(param, {}).get(name), value)
-        for param, held in fetched.items():
-            entry = given.get(param, {})
-            stays = not entry.keys() <= held.keys()  # `_drop_copy` removes the servers' values from it
-            self._earlier.append(StateCopy(dict(entry) if stays else entry, held, is_saved=False))
         if given is not self:
             self._entries = defaultdict(dict, given)
             self._optimizer.state = self
@@ -100,7 +89,7 @@ class RemoteState(MutableMapping[Any, Any]):
 
     def state_dict(self) -> dict[str, Any]:
         """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
-        self._check_earlier()  # the result would lack their edits
+        self._model.state_copies.check()  # the result would lack their edits
         given = self._optimizer.state
         entries = given if self._is_used or self._entries else self._download_by_param()
         copies = {key: _loadable(each) for key, each in entries.items()}
@@ -112,8 +101,8 @@ class RemoteState(MutableMapping[Any, Any]):
         is_shared = entries is given
         on_servers = (self._fetched or {}) if is_shared else entries
         for param, held in on_servers.items():
-            names = filter(self._may_be_updated, held)
-            self._earlier.append(StateCopy(copies.get(param, {}), names, is_saved=True, is_shared=is_shared))
+            names = filter(self._model.may_update, held)
+            self._model.state_copies.watch(copies.get(param, {}), names, is_shared=is_shared)
         return saved
 
     def __getitem__(self, key: Any) -> Any:
@@ -157,17 +146,8 @@ class RemoteState(MutableMapping[Any, Any]):
     @property
     def _is_used(self) -> bool:
         is_replaced = self._entries is not None and self._optimizer.state is not self
-        is_assigned = any(not names.isdisjoint(self._entries.get(key, ())) for key, names in self._removed.items())
+        is_assigned = any(names.intersection(self._entries.get(key, ())) for key, names in self._server_names.items())
         return is_replaced or is_assigned or self._fetched is not None
-
-    def _check_earlier(self) -> None:
-        for each in self._earlier:
-            each.check()
-        self._earlier = [each for each in self._earlier if each.is_held]
-
-    def _may_be_updated(self, name: str) -> bool:
-        """False for the script's own entry, which came to the servers with a loaded state."""
-        return self._model.has_custom_optimizer or name in TORCH_STATE
 
     def _download_by_param(self) -> dict[torch.Tensor, dict[str, Any]]:
         params = self._model.all_params
@@ -185,19 +165,20 @@ class RemoteState(MutableMapping[Any, Any]):
                 for param, held in self._fetched.items():
                     for name in list(held):
                         self._entries[param].setdefault(name, copy.deepcopy(held[name]))
-                        if not self._may_be_updated(name):
+                        if not self._model.may_update(name):
                             del held[name]
         return self._entries
 
     def _drop_copy(self) -> None:
-        self._removed.clear()
+        self._server_names.clear()
         for param, held in (self._fetched or {}).items():
-            if self._entries.get(param, {}).keys() <= held.keys():
+            entry = self._entries.get(param, {})
+            if entry.keys() <= held.keys():
                 self._entries.pop(param, None)  # left whole, because a state_dict of the script may share it
-                continue
-            self._removed[param] = set(held)
-            for name in held:
-                self._entries[param].pop(name, None)
+            else:
+                self._server_names[param] = set(held)
+                entry = {name: entry.pop(name) for name in held if name in entry}
+            self._model.state_copies.watch(entry, held)
         self._fetched = None
 
 

@@ -58,7 +58,7 @@ class StateTransfer:
         states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards(None))
         upload_shards(self._client, states)
         for model in self._models:
-            model.optimizer.state.clear()
+            model.release_state()
         if self.reducer is None:
             return
         residuals = self.reducer.residuals()
