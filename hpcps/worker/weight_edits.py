@@ -1,7 +1,7 @@
 """Detects weights that the script modifies itself (clamping, loading, averaging), so the servers can be updated.
 
 Torch does not track writes such as ``p.data.clamp_()``, so this module compares checksums, which are cheaper than a
-copy. Most steps check only a sample of values from every tensor.
+copy. They cover all values in every step, because a clamp may change a single one, at any time.
 """
 
 from __future__ import annotations
@@ -16,46 +16,29 @@ from hpcps.worker.client import Array
 
 __all__ = ["EditComparison", "WeightEdits"]
 
-_FULL_CHECK_STEPS = 16
-"""Check all values in this many initial steps, then once per this many; after the first edit, in every step."""
-_NUM_SAMPLED, _MIN_SAMPLED = 256, 4
-"""Values sampled in the other steps: per shard, and at least per tensor."""
-
 
 class WeightEdits:
-    """Finds the shards whose values differ from those last pulled. ``shards`` and ``values`` are indexed by key."""
+    """Finds those of some shards whose values differ from the last pulled ones. ``values`` is indexed by key."""
 
     def __init__(self, shards: Sequence[Shard], values: Sequence[Array]) -> None:
-        self._values = values
-        self._offsets = [_sample_offsets(shard) for shard in shards]
+        self._bytes = {shard.key: values[shard.key].view(np.uint8) for shard in shards}
         self._sums: dict[int, int] = {}
         """Checksums of the pulled values, by key."""
-        self._num_notes = 0
-        self._is_full_check = True
-        """Whether the checksums cover all values instead of a sample."""
-        self._found = False
 
-    def note(self, keys: Iterable[int], *, whole: bool = False) -> None:
-        """Checksum these shards while the model matches the servers. ``whole`` forces a check of all values."""
-        self._is_full_check = (
-            whole or self._found or self._num_notes <= _FULL_CHECK_STEPS or self._num_notes % _FULL_CHECK_STEPS == 0
-        )
-        self._sums = {key: self._sum(key) for key in keys}
-        self._num_notes += 1
+    def note(self, keys: Iterable[int], *, whole: bool = True) -> None:
+        """Checksum these shards while the model matches the servers. ``whole`` is a released argument, and ignored."""
+        self._sums.clear()
+        for key in keys:
+            self.add(key)
 
     def add(self, key: int) -> None:
         """Checksum a shard whose values have arrived after the last `note`."""
-        self._sums[key] = self._sum(key)
+        if key in self._bytes:
+            self._sums[key] = checksum(self._bytes[key])
 
     def find(self) -> list[int]:
-        """Return the keys of the shards modified since ``note``; all keys if a sampled check finds any change."""
-        changed = [key for key, before in self._sums.items() if self._sum(key) != before]
-        self._found |= bool(changed)
-        return changed if self._is_full_check or not changed else list(self._sums)
-
-    def _sum(self, key: int) -> int:
-        values = self._values[key]
-        return checksum((values if self._is_full_check else values[self._offsets[key]]).view(np.uint8))
+        """Return the keys of the shards modified since ``note``."""
+        return [key for key, before in self._sums.items() if checksum(self._bytes[key]) != before]
 
 
 class EditComparison:
@@ -97,10 +80,3 @@ class EditComparison:
         sums = [checksum(each.view(np.uint8)) for each in self._values] if is_due else []
         self.facts = [float(1 + hash(tuple(sums)) % (1 << 52)) if is_due else 0.0, float(is_found)]
         self._is_first = False
-
-
-def _sample_offsets(shard: Shard) -> Array:
-    """Return evenly spaced offsets into each tensor of a shard, including its first and last element."""
-    most = max(_MIN_SAMPLED, _NUM_SAMPLED // len(shard.pieces))
-    ranges = [(piece.offset, piece.offset + piece.numel - 1, min(piece.numel, most)) for piece in shard.pieces]
-    return np.concatenate([np.linspace(first, last, num, dtype=np.int64) for first, last, num in ranges])

@@ -102,6 +102,7 @@ class FlatTensors:
 
     Attributes:
         gradients: the flat gradient of each space.
+        has_new_values: the last `collect` found other values, and not only writes, which may change nothing.
     """
 
     def __init__(
@@ -114,6 +115,7 @@ class FlatTensors:
     ) -> None:
         self.params = list(params)
         self.names = [spec.name for spec in specs]
+        self.has_new_values = False
         self._route = route
         watch_arrays(mark_exposed)
         sizes: dict[Space, int] = {}
@@ -271,12 +273,12 @@ class FlatTensors:
             for index in own:
                 self._release_former(index)
         with torch.no_grad():
-            local = [index for index in own if self.params[index].device == self.value_views[index].device]
-            pairs = [(self.params[index], self.value_views[index]) for index in local]
-            differs = _differ(pairs)
-            changed = {index for index in changed if index not in local}.union(itertools.compress(local, differs))
-            for index in changed.intersection(own):
+            pairs = [(self.params[index], self.value_views[index]) for index in own]
+            differing = list(itertools.compress(own, _differ(pairs)))
+            for index in differing:
                 self.value_views[index].copy_(self.params[index])
+        self.has_new_values = bool(differing or edited)
+        changed = changed.difference(own).union(differing)
         changed |= {index for index, space in enumerate(self._spaces) if space in edited}
         for space in {self._spaces[index] for index in changed}.intersection(self._bridges):
             self._bridges[space].fetch_values()
@@ -337,12 +339,12 @@ class FlatTensors:
 def _differ(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> list[bool]:
     """Whether each parameter differs from its flat values, with one synchronization per device."""
     found = {
-        index: not torch.equal(own, flat.to(own.dtype))
+        index: not torch.equal(own, flat.to(own))
         for index, (own, flat) in enumerate(pairs)
         if own.device.type == "cpu"
     }
     others = [index for index in range(len(pairs)) if index not in found]
-    flags = [(pairs[index][0] != pairs[index][1].to(pairs[index][0].dtype)).any() for index in others]
+    flags = [(pairs[index][0] != pairs[index][1].to(pairs[index][0])).any() for index in others]
     found |= zip(others, read_together(flags), strict=True)
     return [found[index] for index in range(len(pairs))]
 

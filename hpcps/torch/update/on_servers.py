@@ -80,7 +80,8 @@ class ServerUpdate:
         client.compression.use_device(
             choose_encoder(devices.pop(), where=where, numel=max(encoded)) if is_encodable else None
         )
-        self._edits = WeightEdits(client.route.shards, self._values)
+        on_host = [shard for shard in client.route.shards if self._flat.device_gradient(shard.key) is None]
+        self._edits = WeightEdits(on_host, self._values)  # a device has checksums of its own
         self._comparison = EditComparison(self._values)
         self._pull = PipelinedPull(worker, self._flat, self._edits)
         self._last = GroupSum()
@@ -209,14 +210,14 @@ class ServerUpdate:
     def settle(self) -> None:
         self.complete_pull()
         self._client.overwrite_and_wait(self._find_edits(), self._values, self._options())
-        self._edits.note(self._watched(), whole=True)
+        self._edits.note(self._watched())
 
     def refresh(self) -> None:
         """Pull the latest parameters, once all pushes are applied. Collective over the workers."""
         self.complete_pull()
         self._flat.wait_uploads()
         self._client.refresh(self._values)
-        self._install(whole=True)
+        self._install()
 
     def finish(self) -> None:
         self._client.wait_for_workers("the other workers to end")
@@ -310,10 +311,10 @@ class ServerUpdate:
         self._client.take(self._values, slack=slack, part=optimizer_index)
         self._install()
 
-    def _install(self, *, whole: bool = False) -> None:
-        """Install the pulled values, and record them for edit detection: in full with ``whole``, else as scheduled."""
+    def _install(self) -> None:
+        """Install the pulled values, and record them for edit detection."""
         self._flat.install()
-        self._edits.note(self._watched(), whole=whole)
+        self._edits.note(self._watched())
 
     def _watched(self) -> Iterator[int]:
         """Return the shards whose edits by the script this worker reports; none if server and model share memory.
@@ -334,7 +335,7 @@ class ServerUpdate:
         found = self._edits.find()
         changed = sorted({*found, *known.intersection(self._watched())})
         if before_push and len(self._client.group.workers) > 1:
-            self._compare_edits(is_written=bool(known), is_found=bool(found))
+            self._compare_edits(is_written=bool(known), is_found=bool(found) or self._flat.has_new_values)
         if changed and ((self._overlap > 0 and self._has_pushed) or len(self._client.grouping.groups) > 1):
             raise DataError(
                 f"cannot step at rank {self._worker.rank}: the script changed weights by itself, and the servers have"

@@ -1,0 +1,35 @@
+"""The servers get every edit of the weights, however small and late, and wherever the parameters are."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from ranks import run_ranks
+from torch import nn
+
+import hpcps.torch as ht
+from hpcps.core.config import RunConfig
+
+DEVICE = "cuda" if torch.cuda.is_available() else "standin"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("devices", [("cpu", "cpu"), (DEVICE, DEVICE), ("cpu", DEVICE)], ids="-".join)
+@pytest.mark.parametrize("num_workers", [1, 2])
+def test_a_late_edit_of_one_element_through_data_takes_effect(devices, num_workers, caplog):
+    def train(job):
+        model = nn.ParameterList(torch.zeros(5000, device=device) for device in devices)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        if job:
+            optimizer = ht.DistributedOptimizer(optimizer, model, job)
+        for step in range(24):
+            optimizer.zero_grad()
+            sum(param.sum().cpu() for param in model).backward()
+            optimizer.step()
+            if step == 20:
+                model[1].data[7:8].fill_(100)
+        return [param.detach().cpu() for param in model]
+
+    results = run_ranks(train, num_workers=num_workers, config=RunConfig(optimizer_on="servers")).results
+    torch.testing.assert_close(results, [train(None)] * num_workers)
+    assert "changes weights differently" not in caplog.text
