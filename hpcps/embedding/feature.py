@@ -12,7 +12,6 @@ from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.saved_table import SavedTable
 from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.names import plain_name
-from hpcps.core.pacing import REAL_DEVICE
 from hpcps.embedding.protocol import BeginTableLoad, EndTableLoad, TableLoadAck, is_row_message
 from hpcps.embedding.server import RowServer
 from hpcps.embedding.snapshot import RowSnapshot
@@ -53,7 +52,7 @@ class EmbeddingFeature(Feature, SnapshotHook):
             tables,
             memory=memory,
             folder=spill_dir,
-            device=context.emulated or REAL_DEVICE,
+            device=context.emulated,
         )
         self._sizes = [[table.name, table.num_rows, table.dim] for table in tables]
         self._rules = [table.rule for table in tables]

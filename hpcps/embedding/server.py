@@ -95,7 +95,7 @@ class RowServer(TableStore):
         *,
         memory: kernels.RowMemory | None = None,
         folder: str = "",
-        device: Device = REAL_DEVICE,
+        device: Device | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(server, tables, num_servers=len(channel.servers), memory=memory, folder=folder)
@@ -108,7 +108,7 @@ class RowServer(TableStore):
         """Worker rank and request number of a repartition that still waits for rows from other servers."""
         self._num_senders = 0
         """Servers whose rows for the newest partition have arrived."""
-        self._device = device
+        self._device = device or REAL_DEVICE
         self._clock = clock
         self._busy_s = 0.0
         self._num_rows = 0

@@ -10,7 +10,7 @@ from typing import TypeAlias
 from hpcps.comm.channel import Channel
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles, Route, Shard, TensorSpec
-from hpcps.core.pacing import REAL_DEVICE, Device
+from hpcps.core.pacing import Device
 from hpcps.policy.policies import Policies
 from hpcps.protocol.control import Register
 from hpcps.protocol.layout_wire import frame_shape, route_from_json, tensors_from_json
@@ -90,7 +90,7 @@ def make_parts(
         num_options=[len(spec.option_names) for spec in specs],
         stats=stats,
         meter=meter,
-        device=emulated or REAL_DEVICE,
+        device=emulated,
         responses=ResponseStreams(memory) if compresses else None,
         option_names=[spec.option_names for spec in specs] if config.staleness.lookahead else (),
         merge=config.merge,

@@ -94,7 +94,7 @@ class ShardStore:
     num_options: Sequence[int]
     stats: ServerStats
     meter: LoadMeter
-    device: Device = REAL_DEVICE
+    device: Device | None = None
     responses: ResponseStreams | None = None
     option_names: Sequence[Sequence[str]] = ()
     merge: MergeConfig | None = None
@@ -207,7 +207,7 @@ class ShardStore:
                 self._step(state, mean, step_frac=action.step_frac)
         else:
             self.stats.num_skipped += 1
-        self.device.pace(action.version, state.window_bytes, began_s=began_s)
+        (self.device or REAL_DEVICE).pace(action.version, state.window_bytes, began_s=began_s)
         self._free_pending(state)
         state.window_bytes = 0
         state.is_new = True

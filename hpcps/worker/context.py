@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles
-from hpcps.core.pacing import REAL_DEVICE, Device
+from hpcps.core.pacing import Device
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.control_flow import ControlFlow
@@ -28,7 +28,7 @@ class WorkerContext:
         self.worker_index = roles.workers.index(client.rank)
         self.batch = CurrentBatch()
         num_servers = 0 if roles.is_single_process else len(roles.servers)
-        self.metrics = StepMetrics(client, events, self.batch, num_servers=num_servers, device=emulated or REAL_DEVICE)
+        self.metrics = StepMetrics(client, events, self.batch, num_servers=num_servers, device=emulated)
         self.flow = ControlFlow(client, self.batch, self.metrics)
 
     @property

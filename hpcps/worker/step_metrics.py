@@ -38,21 +38,21 @@ class StepMetrics:
     """
 
     def __init__(
-        self, client: WorkerClient, events: EventLog, batch: CurrentBatch, *, num_servers: int, device: Device
+        self, client: WorkerClient, events: EventLog, batch: CurrentBatch, *, num_servers: int, device: Device | None
     ) -> None:
         self.epoch = 0
         self.num_steps = 0
         self.num_samples = 0
         self.micro_batch = 0
         self.cuts_by_length = False
-        self.emulates = device is not REAL_DEVICE
+        self.device = device or REAL_DEVICE
+        self.emulates = self.device is not REAL_DEVICE
         workers = client.roles.workers
         self.loader_use = LoaderUse(batch, warns=len(workers) > 1 and client.rank == workers[0])
         self._client = client
         self._events = events
         self._batch = batch
         self._timeline = client.channel.timeline
-        self.device = device
         self._observer = Observer(client.channel, num_servers=num_servers)
         self._times = BatchTimes()
         self._timed = TimedBatch()

@@ -339,9 +339,7 @@ class FlatTensors:
 def _differ(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> list[bool]:
     """Whether each parameter differs from its flat values, with one synchronization per device."""
     found = {
-        index: not torch.equal(own, flat.to(own))
-        for index, (own, flat) in enumerate(pairs)
-        if own.device.type == "cpu"
+        index: not torch.equal(own, flat.to(own)) for index, (own, flat) in enumerate(pairs) if own.device.type == "cpu"
     }
     others = [index for index in range(len(pairs)) if index not in found]
     flags = [(pairs[index][0] != pairs[index][1].to(pairs[index][0])).any() for index in others]
