@@ -9,6 +9,7 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
+from hpcps.torch.device.devices import accelerator
 
 DEVICE = "cuda" if torch.cuda.is_available() else "standin"
 
@@ -18,7 +19,9 @@ DEVICE = "cuda" if torch.cuda.is_available() else "standin"
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_a_late_edit_of_one_element_through_data_takes_effect(devices, num_workers, caplog):
     def train(job):
-        model = nn.ParameterList(torch.zeros(5000, device=device) for device in devices)
+        # Ranks are threads here. On one device they would share its autograd thread, and block each other.
+        index = job.worker_index % accelerator().device_count() if job else 0
+        model = nn.ParameterList(torch.zeros(5000, device=torch.device(kind, index)) for kind in devices)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         if job:
             optimizer = ht.DistributedOptimizer(optimizer, model, job)
