@@ -57,12 +57,12 @@ def make_tree(tree: Path, flags: str = "") -> None:
     subprocess.run(["git", "init", "-q"], cwd=tree, check=True)
 
 
-def run(tree: Path, fault: str = "", *, settings: str = "", verb: str = "toy") -> tuple[str, str]:
+def run(tree: Path, fault: str = "", *, settings: str = "", verb: str = "toy", flags=()) -> tuple[str, str]:
     """What ran, and the summary. The run must succeed exactly if it has no fault."""
     (tree / "build" / "ran").write_text("")
     support = ROOT / "tests" / "support"
     done = subprocess.run(
-        [sys.executable, support / "full_run.py", "--settings", settings, "first", verb, "last"],
+        [sys.executable, support / "full_run.py", "--settings", settings, *flags, "first", verb, "last"],
         cwd=tree,
         env={"PATH": os.environ["PATH"], "PYTHONPATH": support, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "FAULT": fault},
         capture_output=True,
@@ -117,6 +117,7 @@ def test_a_change_of_files_or_settings_starts_over(tmp_path: Path, change: str) 
     [
         ("README.md", "b first last"),
         ("tests/unit/core/test_new.py", "b first last"),
+        ("tests/release/0.3.0.json", "b first last"),
         ("tests/mpi_launch/test_new.py", EVERYTHING),
         ("tests/support/new.py", EVERYTHING),
         ("hpcps/new.py", EVERYTHING),
@@ -128,6 +129,22 @@ def test_a_long_suite_starts_over_only_for_files_that_it_reads(tmp_path: Path, p
     (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / path).touch()
     assert run(tmp_path, verb="chaos")[0] == again
+
+
+def test_another_checkout_resumes_from_tracked_records_only_on_request(tmp_path: Path) -> None:
+    first = tmp_path / "first"
+    first.mkdir()
+    make_tree(first)
+    run(first, "failure", flags=["--records=kept"])
+    second = shutil.copytree(first, tmp_path / "second")
+    (second / "Makefile").chmod(0o600)
+    assert run(second, flags=["--records=kept"])[0] == "b"
+    assert run(second)[0] == EVERYTHING
+
+
+def test_a_folder_with_other_files_cannot_hold_the_records(tmp_path: Path) -> None:
+    make_tree(tmp_path)
+    assert run(tmp_path, "refused", flags=["--records=."]) == ("", "")
 
 
 @pytest.mark.parametrize("verb", LONG_SUITES)

@@ -1,9 +1,10 @@
 """Runs the suites of ``make test-full``, and leaves out what has already passed on the same tree.
 
-    python tests/support/full_run.py [--settings TEXT] VERB...
+    python tests/support/full_run.py [--settings TEXT] [--records FOLDER] VERB...
 
-Each verb is one call of make, whose PASSED_DIR lets a suite resume in its middle (passed_tests.py). The records are in
-build/test-full. They hold for one content of the files that git does not ignore, and for one set of settings.
+Each verb is one call of make, whose PASSED_DIR lets a suite resume in its middle (passed_tests.py). The records hold
+for one content of the files that git does not ignore, and for one set of settings. They are not among those files, so
+they can be committed to continue on another machine.
 """
 
 from __future__ import annotations
@@ -15,13 +16,12 @@ import json
 import os
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import time
 from pathlib import Path
 
-RECORDS = Path("build/test-full").resolve()
-STATE = RECORDS / "state.json"
 LONG_SUITES = {
     "test-device": ("tests/device/",),
     "test-launch": ("tests/mpi_launch/", "tests/mpi/", "tests/device/"),
@@ -39,19 +39,19 @@ LONG_SUITES = {
     "chaos": ("tests/mpi_launch/",),
 }
 """The longest verbs, with the tests and pages that they read. Their records outlast other changes to `NOT_READ`."""
-NOT_READ = ("docs/*", "*.md", "tests/bench/results/*", "tests/*/test_*.py")
+NOT_READ = ("docs/*", "*.md", "tests/bench/results/*", "tests/release/*", "tests/*/test_*.py")
 
 
-def file_digests() -> dict[str, str]:
-    """The mode and content of each file, by its path. Empty outside a git checkout."""
+def file_digests(records: Path) -> dict[str, str]:
+    """The executable bit and the content of each file, by its path. Empty outside a git checkout."""
     if not shutil.which("git"):
         return {}
     words = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     paths = map(Path, os.fsdecode(subprocess.run(words, capture_output=True, check=False).stdout).split("\0"))
     return {
-        str(path): f"{path.stat().st_mode:o} {hashlib.sha256(path.read_bytes()).hexdigest()}"
+        str(path): f"{path.stat().st_mode & stat.S_IXUSR} {hashlib.sha256(path.read_bytes()).hexdigest()}"
         for path in paths
-        if path.is_file()
+        if path.is_file() and not path.absolute().is_relative_to(records)
     }
 
 
@@ -63,11 +63,13 @@ def is_input(path: str, verb: str) -> bool:
 
 
 class FullRun:
-    def __init__(self, settings: str, verbs: list[str]) -> None:
-        self._files = file_digests()
+    def __init__(self, settings: str, verbs: list[str], records: Path) -> None:
+        self._records = records
+        self._state = records / "state.json"
+        self._files = file_digests(records)
         # these choose tests, or give them data without which they skip
         variables = {name: text for name, text in os.environ.items() if name.startswith(("HPCPS_", "PYTEST_ADDOPTS"))}
-        self._suites = json.loads(STATE.read_text()) if self._files and STATE.exists() else {}
+        self._suites = json.loads(self._state.read_text()) if self._files and self._state.exists() else {}
         resumed = []
         for verb in verbs:
             files = {path: digest for path, digest in self._files.items() if is_input(path, verb)}
@@ -76,15 +78,15 @@ class FullRun:
             if self._suites.get(verb, {}).get("key") == key:
                 resumed.append(verb)
                 continue
-            if (RECORDS / verb).exists():
-                shutil.rmtree(RECORDS / verb)
+            if (self._records / verb).exists():
+                shutil.rmtree(self._records / verb)
             self._suites[verb] = {"key": key, "outcomes": [], "seconds": 0}
         if resumed:
-            print(f"test-full: resuming {', '.join(resumed)}; to start over, remove {RECORDS}")
+            print(f"test-full: resuming {', '.join(resumed)}; to start over, remove {self._records}")
         else:
             reason = "no earlier run had these files and settings" if self._files else "only a git checkout can resume"
             print(f"test-full: running everything: {reason}")
-        RECORDS.mkdir(parents=True, exist_ok=True)
+        self._records.mkdir(parents=True, exist_ok=True)
         self._save()
 
     def seconds(self, verb: str) -> int:
@@ -103,22 +105,22 @@ class FullRun:
             return "passed earlier"
         print(f"=== make {verb}", flush=True)
         began_s = time.monotonic()
-        outcome = make(verb, "" if changed else str(RECORDS / verb))
+        outcome = make(verb, "" if changed else str(self._records / verb))
         suite["seconds"] += round(time.monotonic() - began_s)
         if changed := changed or self._changed():
-            shutil.rmtree(RECORDS / verb, ignore_errors=True)
+            shutil.rmtree(self._records / verb, ignore_errors=True)
             outcome += f", but DOES NOT COUNT: {changed[0]} changed during the run"
         suite["outcomes"].append(outcome)
         self._save()
         return outcome
 
     def _changed(self) -> list[str]:
-        return sorted({name for name, _ in self._files.items() ^ file_digests().items()})
+        return sorted({name for name, _ in self._files.items() ^ file_digests(self._records).items()})
 
     def _save(self) -> None:
-        part = STATE.with_suffix(".part")
-        part.write_text(json.dumps(self._suites))
-        part.replace(STATE)
+        part = self._state.with_suffix(".part")
+        part.write_text(json.dumps(self._suites, indent=1) + "\n")
+        part.replace(self._state)
 
 
 def make(verb: str, passed_dir: str) -> str:
@@ -135,10 +137,14 @@ def make(verb: str, passed_dir: str) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run make verbs, except those that have passed on this tree.")
     parser.add_argument("--settings", default="", help="make's variables that change what the suites do")
+    parser.add_argument("--records", type=Path, default="build/test-full", help="where to record what has passed")
     parser.add_argument("verbs", nargs="+")
     args = parser.parse_args()
+    records = args.records.resolve()
+    if any(records.glob("*")) and not any(records.glob("state.*")):  # the run would ignore and delete files there
+        parser.error(f"cannot keep records in {records}: it holds other files; give a new folder")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    full_run = FullRun(args.settings, args.verbs)
+    full_run = FullRun(args.settings, args.verbs, records)
     outcomes = dict.fromkeys(args.verbs, "not run")
     for verb in args.verbs:
         outcomes[verb] = full_run.run(verb)

@@ -18,7 +18,8 @@ class PassedTests:
         if config.getoption("with_mpi", False) or config.getoption("cov_source", None):
             raise pytest.UsageError("cannot use --passed-dir with --with-mpi or --cov: these need all of their tests")
         # one record per command line, because a suite may run the same tests in several ways
-        self._path = folder / hashlib.sha256(repr(config.invocation_params.args).encode()).hexdigest()[:16]
+        words = [word for word in config.invocation_params.args if str(folder) not in word]
+        self._path = folder / hashlib.sha256(repr(words).encode()).hexdigest()[:16]
         self._is_worker = hasattr(config, "workerinput")
         self._not_passed: set[str] = set()
         if self._is_worker:
