@@ -1,4 +1,4 @@
-"""The servers get every edit of the weights, however small and late, and wherever the parameters are."""
+"""Every edit of what the servers hold is found, however small and late, and on whichever device."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
+from hpcps.errors import DataError
 from hpcps.torch.device.devices import accelerator
+from hpcps.torch.model.state_copies import StateCopies
 
 DEVICE = "cuda" if torch.cuda.is_available() else "standin"
 
@@ -36,3 +38,17 @@ def test_a_late_edit_of_one_element_through_data_takes_effect(devices, num_worke
     results = run_ranks(train, num_workers=num_workers, config=RunConfig(optimizer_on="servers")).results
     torch.testing.assert_close(results, [train(None)] * num_workers)
     assert "changes weights differently" not in caplog.text
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("shape", [(), (30, 40)])
+def test_optimizer_state_on_a_device_may_move_but_not_change(dtype, shape):
+    entry = {"exp_avg": torch.ones(shape, dtype=dtype), "empty": torch.ones(0, device=DEVICE)}
+    copies = StateCopies()
+    copies.watch(entry, entry)
+    entry["exp_avg"] = entry["exp_avg"].to(DEVICE)
+    copies.check()
+    copies.check()
+    entry["exp_avg"].data.view(-1)[:1].fill_(2)
+    with pytest.raises(DataError, match="changed 'exp_avg'"):
+        copies.check()

@@ -15,6 +15,7 @@ from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
 from hpcps.kernels import checksum
+from hpcps.torch.model.write_watch import signature
 
 __all__ = ["StateCopies", "check_equal"]
 
@@ -45,7 +46,7 @@ class StateCopies:
         if self._read_bytes < _SLOW_READ_BYTES <= self._read_bytes + held_bytes:
             logger.warning(
                 "the script keeps a copy of the optimizer's state, which every step must read to find edits; to save"
-                " that time, delete a state_dict() after saving it, or keep only a deepcopy of it"
+                " that time, delete a state_dict() after saving or loading it, or keep only a deepcopy of it"
             )
         self._read_bytes += held_bytes
 
@@ -73,7 +74,7 @@ class _WatchedEntry:
 
     def check(self) -> None:
         for name, watched in self.tensors.items():
-            if _checksum(_current(watched).to("cpu", watched.alias.dtype)) != watched.checksum:
+            if _checksum(_current(watched).to(watched.alias)) != watched.checksum:
                 raise _edit_error(name)
         for name in self.values:
             if self._entry.get(name) is not self.values[name]:  # the script may only have moved it
@@ -88,7 +89,7 @@ class _WatchedEntry:
 
     def _watch_tensor(self, name: str) -> None:
         if torch.is_tensor(value := self.values[name]):
-            self.tensors[name] = _WatchedTensor(TensorWeakRef(value), value.detach(), _checksum(value.cpu()))
+            self.tensors[name] = _WatchedTensor(TensorWeakRef(value), value.detach(), _checksum(value))
 
 
 def check_equal(name: str, given: Any, held: Any) -> None:
@@ -117,4 +118,6 @@ def _current(watched: _WatchedTensor) -> torch.Tensor:
 
 def _checksum(tensor: torch.Tensor) -> int:
     values = tensor.detach().to_dense().reshape(-1).contiguous()
+    if not values.is_cpu:
+        values = signature(values).cpu()  # a small fraction of the bytes
     return checksum(values.view(torch.uint8).numpy()) if values.numel() else 0
