@@ -5,6 +5,7 @@ Servers move a shard by the weighted mean of a window's pushes, times the sum of
 A push has one fraction, but the batches that it accumulates may have several, as when the last one is short. So each
 batch's gradient is multiplied by its fraction over a *base*, which is the fraction of what it adds to. The reduction
 then converts the sum from that base to the push's fraction. With equal fractions, both factors are exactly 1.
+All members need the same base, so it lasts until the reduction, even if one of them skips or discards a batch.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ class StepShare:
 
     Attributes:
         frac: the group's fraction of all global batches that the gradient has accumulated.
-        base_frac: its base.
+        base_frac: its base, to which the divisors of `StepState.last` refer.
         weight: its weight among the gradients of the same step.
         num_samples: the samples of all groups in that step.
     """
@@ -59,16 +60,29 @@ class StepShare:
 
     def start(self, *, carries: bool) -> None:
         """Begin a gradient; ``carries`` means that it adds to the last reduced one."""
-        self._own = self._kept() if carries else _Batches()
+        self._own = self._kept() if carries else _Batches(base_frac=self._own.base_frac)
+
+    def skip_batch(self) -> None:
+        """Take the base that the current batch gives the other members."""
+        self._own = self._own._replace(base_frac=self._own.base_frac or self._batch_frac)
+
+    def leave_group(self) -> None:
+        """Forget the old group's base."""
+        self._own = _Batches()
+
+    @property
+    def divisor(self) -> float:
+        """Converts the gradient in progress from its base to its fraction."""
+        return self._own.frac / self._own.base_frac if self._own.frac and self._own.base_frac else 1.0
 
     def factor(self, *, carries: bool = False) -> float:
         """Return the factor for the current batch's gradient; with ``carries``, as after that call of `start`."""
         base_frac = (self._kept() if carries else self._own).base_frac
         return self._batch_frac / base_frac if base_frac else 1.0
 
-    def add_batch(self, *, is_custom: bool) -> None:
-        """Count the current batch. With the script's own weights, the gradient is their mean and needs no factor."""
-        own = self._own
+    def add_batch(self, *, is_custom: bool, is_assigned: bool) -> None:
+        """Count the current batch. A mean by custom weights needs no `factor`, and an assigned gradient gets none."""
+        own = _Batches() if is_assigned and not self._own.num_samples else self._own
         total = own.num_samples + self._batch_samples
         frac = self._batch_frac
         self._own = own._replace(
@@ -83,10 +97,12 @@ class StepShare:
 
     def note_reduction(self, summed: GroupSum) -> GroupSum:
         """Update the attributes, and return the summary with divisors that convert the sum to `frac`."""
+        self._own = _Batches()
         num_new = self._worker.batch.num_unreduced
         self._worker.batch.num_unreduced = 0
         rows = [_Batches(*row) for row in summed.facts["batches"][list(summed.computed)].tolist()]
-        batches = max(rows, default=_Batches(frac=self._worker.batch_frac))  # some members may have skipped a batch
+        # Some members may have skipped a batch.
+        batches = max(rows, key=lambda each: each.num_samples, default=_Batches(frac=self._worker.batch_frac))
         if rows:
             self._reduced = batches
             self._members = self._worker.client.group.workers
@@ -116,7 +132,7 @@ class StepShare:
         """After a regrouping, the members' reduced gradients stand for the new group's part of their batches."""
         is_regrouped = self._members != self._worker.client.group.workers
         frac = self._batch_frac if is_regrouped else self._reduced.frac
-        return self._reduced._replace(frac=frac, base_frac=frac, is_continued=True)
+        return self._reduced._replace(frac=frac, base_frac=frac or self._own.base_frac, is_continued=True)
 
     @property
     def _batch_frac(self) -> float:

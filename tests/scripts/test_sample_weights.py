@@ -182,3 +182,39 @@ def accumulate(job, *, script, tail, reduction, no_sync):
 @pytest.mark.parametrize("script", ["bbs bbs", "bsb sbs", "sbb bbs", "bsc bbs", "sb- bbs", "sbb"])
 def test_each_accumulated_batch_counts_by_its_own_fraction(mode, reduction, no_sync, tail, script):
     torch.testing.assert_close(*run(mode, accumulate, script=script, tail=tail, reduction=reduction, no_sync=no_sync))
+
+
+@pytest.mark.full(ci=3)
+@pytest.mark.parametrize("mode", ["hybrid", "merged steps"])
+@pytest.mark.parametrize("tail", [1, 7])
+@pytest.mark.parametrize("letter", "-c")
+@pytest.mark.parametrize("worker", [0, 1])
+def test_a_batch_that_one_worker_drops_changes_no_other_batch(mode, tail, letter, worker):
+    def loop(job):
+        own = letter if job and job.worker_index == worker else "b"
+        return accumulate(job, script=f"bs{own} bbs", tail=tail, reduction="sum", no_sync=(0, 1, 2))
+
+    got, expected = run(mode, loop)
+    torch.testing.assert_close(got[2 * BATCH + tail :], expected[2 * BATCH + tail :])
+
+
+@pytest.mark.parametrize("mode", ["hybrid", "async"])
+def test_hooks_and_local_gradients_do_not_show_the_fraction_of_a_discarded_batch(mode):
+    def loop(job):
+        model = nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        batches = DataLoader(torch.ones(BATCH + 7, 1), BATCH)
+        if job:
+            optimizer = ht.DistributedOptimizer(optimizer, model, job)
+            batches = ht.DistributedLoader(batches.dataset, BATCH, job)
+        seen = []
+        model.weight.register_hook(lambda gradient: seen.append(gradient.item()))
+        for x in batches:
+            optimizer.zero_grad()
+            with optimizer.no_sync() if job else contextlib.nullcontext():
+                model(x).mean().backward()
+            seen.append(model.weight.grad.item())
+        optimizer.step()
+        return torch.tensor(seen)
+
+    torch.testing.assert_close(*run(mode, loop))

@@ -25,7 +25,7 @@ from hpcps.torch.gradient.hooks import GradientHooks, Trainer
 from hpcps.torch.gradient.local import LocalGradients, is_buffered
 from hpcps.torch.gradient.parameter_hooks import ParameterHooks, scaled_gradients
 from hpcps.torch.gradient.sparse import SparseGradients
-from hpcps.torch.intercept.autograd import at_end_of_backward, uncompiled, will_accumulate
+from hpcps.torch.intercept.autograd import at_end_of_backward, scale_after_hooks, uncompiled, will_accumulate
 from hpcps.torch.loss.weights import LossWeights
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Readiness
@@ -73,12 +73,12 @@ class GroupGradients:
         self.hooks: list[GradientHooks] = []
         self.sparse = SparseGradients(worker.client)
         self.collector = Collector(reducer, self.state, self.sparse, sharded)
-        self.local = LocalGradients(self.collector, self.hooks, self.start_step)
+        self.share = StepShare(worker)
+        self.local = LocalGradients(self.collector, self.hooks, self.start_step, self.share)
         self.losses = LossWeights(worker, self.state, lambda: self.reducer, self.local.take_changes, is_buffered)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False
-        self.share = StepShare(worker)
         self._worker = worker
         self._trainer = trainer
         self._precision = precision
@@ -170,8 +170,7 @@ class GroupGradients:
     def begin_assigned(self) -> None:
         """Begin a gradient that consists of the values in ``p.grad``, which the script has set without a backward."""
         self._check_zeroed()
-        self._begin()
-        self.is_assigned = True
+        self._begin(is_assigned=True)
         self._worker.metrics.end_compute()
 
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
@@ -287,7 +286,7 @@ class GroupGradients:
         if self._may_split:
             self._parameter_hooks.add_before(params, self._before_adding)
 
-    def _begin(self) -> None:
+    def _begin(self, *, is_assigned: bool = False) -> None:
         """Prepare for the first gradient of a batch: free the buffers and fix its weight."""
         if self._worker.batch.has_untracked and self._worker.batch.micro is None:
             raise DataError(
@@ -322,11 +321,11 @@ class GroupGradients:
         self._exposed.kept = kept
         self._exposed.closed = kept if closes else set()
         self._syncs = state.syncs and (batch.micro is None or batch.micro.is_last)
-        self.is_assigned = False
+        self.is_assigned = is_assigned
         if state.custom_weight is None and not state.sums_loss:
             self._worker.metrics.loader_use.check_samples_known()
         if batch.micro is None or not batch.micro.shares_loop(state.gradient.micro):
-            self.share.add_batch(is_custom=state.custom_weight is not None)
+            self.share.add_batch(is_custom=state.custom_weight is not None, is_assigned=is_assigned)
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
 
     def _add_to_unapplied(self, kept: Collection[int]) -> None:
@@ -354,18 +353,16 @@ class GroupGradients:
             return None
         if self._worker.batch_frac or self._worker.batch.is_stale:
             factor = self._batch_factor()
-            return gradient * factor if factor != 1 and will_accumulate() else None
+            return scale_after_hooks(gradient, factor) if factor != 1 and will_accumulate() else None
         may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight
         return gradient.clone().zero_() if may_keep else None  # the clone stays in the graph of ``create_graph``
 
     def _batch_factor(self) -> float:
         """Return `StepShare.factor` of the running backward pass, also before `_begin` has seen its first gradient."""
         with self._lock:
-            if self.state.phase is Phase.APPLIED or self.state.custom_weight is not None:
-                return 1.0
-            if self.state.is_reduced or self.state.is_restored:
-                return self.share.factor(carries=True) if self._carries(bool(self._find_kept())) else 1.0
-            return self.share.factor()
+            is_unapplied = self.state.phase is Phase.REDUCED or self.state.is_restored
+            carries = is_unapplied and self._carries(bool(self._find_kept()))
+            return self.share.factor(carries=carries) if self.state.custom_weight is None else 1.0
 
     def _check_zeroed(self) -> None:
         """Look whether the script has zeroed an unapplied gradient."""

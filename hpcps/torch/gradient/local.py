@@ -20,6 +20,7 @@ from hpcps.torch.gradient.exposed import GradientProxy
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.zeroing import is_in_place, operation_name, yields_zeros
 from hpcps.torch.intercept.autograd import add_weighted_, uncompiled
+from hpcps.worker.step_share import StepShare
 from hpcps.worker.step_state import Phase
 
 __all__ = ["LocalGradient", "LocalGradients", "is_buffered", "source_of"]
@@ -91,12 +92,15 @@ def is_buffered(gradient: torch.Tensor) -> bool:
 class LocalGradients:
     """The proxies of one worker. ``restart`` discards the gradient and its weight."""
 
-    def __init__(self, collector: Collector, hooks: Sequence[GradientHooks], restart: Callable[[], None]) -> None:
+    def __init__(
+        self, collector: Collector, hooks: Sequence[GradientHooks], restart: Callable[[], None], share: StepShare
+    ) -> None:
         self.is_exposed = False
         self._collector = collector
         self._state = collector.state
         self._hooks = hooks
         self._restart = restart
+        self._share = share
         self._proxies: dict[int, LocalGradient] = {}
         self._is_overwritten = False
         """The script has turned some gradient into zeros, by a call that need not clear them on every worker."""
@@ -164,6 +168,10 @@ class LocalGradients:
         self._collector.aliases.reset()
         self._has_stale_weight = False
 
+    @property
+    def _factor(self) -> float:
+        return self._state.local_factor * self._share.divisor
+
     def _empty(self) -> None:
         if not self.is_exposed:
             return
@@ -187,7 +195,7 @@ class LocalGradients:
         values = given.resolve() if isinstance(given, GradientProxy) else given.to_dense()
         before = self._read(index)
         if not torch.equal(values, before):  # reading alone must not round the buffer
-            add_weighted_(reducer.view(index), values, self._state.local_factor, is_first=True)
+            add_weighted_(reducer.view(index), values, self._factor, is_first=True)
             if not values.any() and before.isfinite().all():  # replacing NaN repairs a batch, which still counts
                 self._is_overwritten = True
         return (hasattr(values.untyped_storage(), _ZEROED) or _is_zeros(values)) and not values.any()
@@ -208,4 +216,4 @@ class LocalGradients:
         reducer = self._collector.reducer
         with torch.inference_mode(False):
             copy = torch.empty_like(reducer.params[index], requires_grad=False)
-            return copy.copy_(reducer.view(index) / (self._state.local_factor or 1.0))
+            return copy.copy_(reducer.view(index) / (self._factor or 1.0))

@@ -12,7 +12,15 @@ import torch
 
 from hpcps import kernels
 
-__all__ = ["graph_nodes", "add_weighted_", "at_end_of_backward", "operation", "uncompiled", "will_accumulate"]
+__all__ = [
+    "graph_nodes",
+    "add_weighted_",
+    "at_end_of_backward",
+    "operation",
+    "scale_after_hooks",
+    "uncompiled",
+    "will_accumulate",
+]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _MIN_KERNEL_ELEMS = 1 << 18
@@ -52,6 +60,20 @@ def will_accumulate() -> bool:
         return node is None or bool(torch._C._will_engine_execute_node(node))
     except RuntimeError:  # torch refuses the question for the inputs of torch.autograd.grad
         return False
+
+
+def scale_after_hooks(gradient: torch.Tensor, factor: float) -> torch.Tensor:
+    """In a parameter's hook, which returns the result, scale the gradient only after the script's hooks have run."""
+    node: Any = torch._C._current_autograd_node()
+    if node is None:  # compiled autograd
+        return gradient * factor
+
+    def scale(gradients: tuple[torch.Tensor]) -> tuple[torch.Tensor]:
+        hook.remove()
+        return (gradients[0] * factor,)
+
+    hook = node.register_prehook(scale)
+    return gradient
 
 
 def add_weighted_(total: torch.Tensor, gradient: torch.Tensor, scale: float, *, is_first: bool) -> None:

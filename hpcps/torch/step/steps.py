@@ -273,6 +273,7 @@ class Steps:
                 gradients.abandon_step(is_lost=True)
             gradients.discard_reduced()
             gradients.state.leave_group()
+            gradients.share.leave_group()
         self._settle()
         self.site.leave_group(num_groups, gradients, stays=stays)
 
@@ -338,6 +339,7 @@ class Steps:
         saved = SavedGradient()
         if not gradients.abort_failed_backward():
             if not gradients.state.awaits_sum:
+                gradients.share.skip_batch()
                 self._client.skip_batch(gradients.state.num_reduced, self.worker.batch.global_id)
                 return
             saved = gradients.save_unapplied()
