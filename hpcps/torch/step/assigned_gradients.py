@@ -12,8 +12,9 @@ from itertools import compress, count
 import torch
 
 from hpcps.errors import DataError
+from hpcps.torch.gradient.discarded import DiscardedGradient, is_discarded
 from hpcps.torch.gradient.group import GroupGradients
-from hpcps.torch.gradient.local import source_of
+from hpcps.torch.gradient.local import is_buffered, source_of
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.worker.step_state import Phase
@@ -53,6 +54,9 @@ class AssignedGradients:
                 " gradients='replicated'"
             )
         if is_assigned:
+            for param in model.all_params:
+                if isinstance(param.grad, DiscardedGradient):
+                    param.grad = param.grad.resolve()  # raises unless the script has overwritten it
             gradients.begin_assigned()
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -83,6 +87,24 @@ class AssignedGradients:
             )
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
+
+    def find_untaken(self) -> list[torch.nn.Parameter]:
+        """Return the parameters whose ``p.grad`` may hold values of the script that no reduction has taken."""
+        gradients = self._gradients
+        may_add_in_place = gradients.is_assigned and gradients.state.phase is Phase.APPLIED
+        return [
+            param
+            for index, param in enumerate(gradients.reducer.params)
+            if param.grad is not None and _has_gradient(param) and not is_buffered(param.grad)
+            if may_add_in_place or not gradients.collector.is_exposed(index)
+            if is_discarded(param.grad) or param.grad.any()
+        ]
+
+    def clear_discarded(self) -> None:
+        """Leave the code after training no `DiscardedGradient`, on which ``model.to()`` would raise."""
+        for param in self._gradients.reducer.params:
+            if isinstance(param.grad, DiscardedGradient):
+                param.grad = None
 
     def _is_complete(self) -> bool:
         """Whether a backward pass has given every parameter its part of the reduced gradient."""

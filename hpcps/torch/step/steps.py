@@ -18,6 +18,7 @@ import torch
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.device.devices import DeviceClock
 from hpcps.torch.device.precision import Precision
+from hpcps.torch.gradient.discarded import DiscardedGradient
 from hpcps.torch.gradient.exposed import SavedGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
@@ -304,6 +305,7 @@ class Steps:
 
     def finish(self) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""
+        self.assigned.clear_discarded()
         self._drop_gradients()
         if self.site.may_push_gradients:  # a merge waits for its responses, once no window waits for this group
             self._client.wait_responses()
@@ -319,6 +321,7 @@ class Steps:
         self.is_closed = True
         self.site.close()
         watch_clipping(None)
+        self.assigned.clear_discarded()
         self.gradients.detach()
         for hook in self.hooks:
             hook.close()
@@ -337,11 +340,13 @@ class Steps:
         """Take part in the group's step without samples."""
         gradients = self.gradients
         saved = SavedGradient()
+        untaken = []
         if not gradients.abort_failed_backward():
             if not gradients.state.awaits_sum:
                 gradients.share.skip_batch()
                 self._client.skip_batch(gradients.state.num_reduced, self.worker.batch.global_id)
                 return
+            untaken = self.assigned.find_untaken()
             saved = gradients.save_unapplied()
             self._drop_gradients()
         if self._finish_gradient():
@@ -353,6 +358,8 @@ class Steps:
             param.grad = None
         if not (any(gradients.state.last.computed) or saved.is_empty):
             gradients.restore(saved)
+        for param in () if any(gradients.state.last.computed) else untaken:
+            param.grad = DiscardedGradient(param)
 
     def _drop_gradients(self) -> None:
         """Drop the gradients that no step has applied, including accumulated ones."""
