@@ -54,9 +54,7 @@ class StateTransfer:
 
     def hand_over(self) -> None:
         """Upload everything for the servers' optimizer and clear the local state. Residuals go into the next pushes."""
-        _, state_of = self.split_state()
-        states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards(None))
-        upload_shards(self._client, states)
+        self._upload()
         for model in self._models:
             model.release_state()
         if self.reducer is None:
@@ -72,6 +70,12 @@ class StateTransfer:
             if self._client.owns(shard.key):
                 compression.set_residual(shard, total)
         self.reducer.drop_residuals()
+
+    def _upload(self) -> None:
+        """Its references to the state must end before `TrainedModel.release_state`, or that could not free it."""
+        _, state_of = self.split_state()
+        states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards(None))
+        upload_shards(self._client, states)
 
     def take_over(self) -> None:
         """Reverse `hand_over`: the first worker takes the state, and each worker the residuals of its pushes."""
