@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from launching import ROOT
+from launching import REFERENCE_RUN, ROOT
 
 SCRIPT = """
 import torch, torch.distributed as dist
@@ -31,7 +31,7 @@ dist.barrier()
 dist.destroy_process_group()
 """
 HPCPS = ["hpcps", "launch", "-n3", "--capacity-prior=3:1"]
-TORCHRUN = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
+TORCHRUN = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", REFERENCE_RUN]
 
 
 @pytest.mark.slow
