@@ -88,3 +88,13 @@ class StorageError(HpcpsError):
 def version_error(problem: str, *, rank: int = -1, key: int = -1, op: str = "") -> ProtocolError:
     """Return the error, with its remedy, for a message that no rank with the same version of hpcps would send."""
     return ProtocolError(f"{problem}; run the same hpcps on every rank", rank=rank, key=key, op=op)
+
+
+def early_exit_error(rank: int, *, leaver: int, num_batches: float) -> DataError:
+    """Return the error for a worker that stays in a loop which ``leaver`` has left after ``num_batches``."""
+    return DataError(
+        f"cannot continue the loop over training batches at rank {rank}: rank {leaver} left it after"
+        f" {num_batches:.0f} batches; break on all workers after the same batch, and use job.any(flag) if only one"
+        " worker knows the condition (in a DDP script, an all_reduce of the flag)",
+        rank=rank,
+    )

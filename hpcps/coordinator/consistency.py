@@ -11,7 +11,7 @@ import math
 from collections.abc import Sequence
 
 from hpcps.coordinator.batches import Loader, Pass
-from hpcps.errors import DataError
+from hpcps.errors import DataError, early_exit_error
 from hpcps.protocol.batch_messages import AssignmentRequest, ControlFlowCheck, LoaderOpen, PositionReport
 
 __all__ = ["ControlFlow", "check_early_exit", "check_same_data"]
@@ -59,12 +59,7 @@ def check_early_exit(request: AssignmentRequest | PositionReport, pass_: Pass) -
         return
     for other in others:
         if other not in pass_.left and pass_.requested.get(other, 0) > after:
-            raise DataError(
-                f"cannot continue the loop over training batches at rank {other}: rank {leaver} left it after"
-                f" {after} batches; break on all workers after the same batch, and use job.any(flag) if only one"
-                " worker knows the condition (in a DDP script, an all_reduce of the flag)",
-                rank=other,
-            )
+            raise early_exit_error(other, leaver=leaver, num_batches=after)
 
 
 class ControlFlow:

@@ -25,6 +25,7 @@ class CurrentBatch:
         has_untracked: the script may hold micro-batches outside such a loop, where their weight is unknown.
         open_epochs: the loader epochs that have begun and not ended.
         num_unreduced: the samples of all groups since this one last reduced a gradient.
+        left_after: the batches after which the script has left a training loop since then; 0 if it has left none.
     """
 
     def __init__(self) -> None:
@@ -35,6 +36,7 @@ class CurrentBatch:
         self.has_untracked = False
         self.open_epochs: list[WorkerEpoch] = []
         self.num_unreduced = 0
+        self.left_after = 0
         self._outer: tuple[BatchAssignment | None, BatchWork | None, float, MicroBatch | None] | None = None
 
     @property

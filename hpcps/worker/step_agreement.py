@@ -9,14 +9,32 @@ some steps late.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 
-from hpcps.errors import DataError
+from hpcps.errors import DataError, early_exit_error
 from hpcps.protocol.batch_messages import StepDropped
+from hpcps.worker.columns import Rows
 
-__all__ = ["StepAgreement"]
+__all__ = ["StepAgreement", "check_same_batch"]
 
 _HISTORY_STEPS = 1000
 """A `StepDropped` message is assumed to arrive within this many steps."""
+
+
+def check_same_batch(rows: Rows, rank: int, members: Sequence[int]) -> None:
+    """Raise `DataError` if the rows of a summary belong to different batches. ``members`` are their ranks, if known."""
+    if len(set(rows["batch_id"].tolist())) == 1:
+        return
+    # The coordinator reports an early exit too, but the leaver's next gradient may arrive first.
+    left_after = dict(zip(members, rows["left_after"].tolist(), strict=True)) if members else {}
+    leavers = [member for member, num_batches in left_after.items() if num_batches]
+    others = [member for member in members if member not in leavers]
+    if leavers and others:
+        raise early_exit_error(others[0], leaver=leavers[0], num_batches=left_after[leavers[0]])
+    raise DataError(
+        f"cannot reduce gradients at rank {rank}: workers are at different batches, because one skipped"
+        " the first or the last batch of a step; skip a batch on all workers with job.any(flag)"
+    )
 
 
 class StepAgreement:

@@ -24,6 +24,7 @@ import numpy.typing as npt
 
 from hpcps.errors import DataError
 from hpcps.worker.columns import Fields, RowFormat, Rows
+from hpcps.worker.step_agreement import check_same_batch
 
 __all__ = ["EMPTY_DENSITY", "Floats", "LocalBatch", "GroupSum", "MicroBatch", "Phase", "StepState"]
 
@@ -442,8 +443,10 @@ class StepState:
         summary[begin : begin + len(own)] = own
         return summary
 
-    def on_summary(self, summary: Floats, *, num_members: int, num_shared: int) -> GroupSum:
-        """Evaluate the all-reduced summary.
+    def on_summary(
+        self, summary: Floats, *, num_members: int, num_shared: int, members: Sequence[int] = ()
+    ) -> GroupSum:
+        """Evaluate the all-reduced summary. With the ranks of the ``members``, an error names one that left a loop.
 
         Raises:
             DataError: the members are at different batches, or only some of them set a batch weight.
@@ -454,7 +457,12 @@ class StepState:
         table = summary[len(totals) + num_shared :].reshape(num_members, -1)
         rows = self._format.unpack(table)
         shared = dict(zip(_SHARED_FIELDS, table[:, : len(_SHARED_FIELDS)].T.tolist(), strict=True))
-        self._check(rows["batch_id"].tolist(), num_custom=totals.num_custom, num_weights=totals.num_weighted)
+        check_same_batch(rows, self._rank, members)
+        if 0 < totals.num_custom < totals.num_weighted:
+            raise DataError(
+                f"cannot weight this step at rank {self._rank}: {totals.num_custom:g} of {totals.num_weighted:g}"
+                " workers called set_batch_weight; call it on all of them, in every step, or on none"
+            )
         # A member may have skipped batches; the mean is over the contributions.
         full_weight = 1.0 if totals.num_custom else max(shared["group_weight"])
 
@@ -485,15 +493,3 @@ class StepState:
         assert self.is_reduced
         self.phase = Phase.APPLIED
         self.gradient.applied.append(optimizer_index)
-
-    def _check(self, batch_ids: Sequence[float], *, num_custom: float, num_weights: float) -> None:
-        if min(batch_ids) != max(batch_ids):
-            raise DataError(
-                f"cannot reduce gradients at rank {self._rank}: workers are at different batches, because one skipped"
-                " the first or the last batch of a step; skip a batch on all workers with job.any(flag)"
-            )
-        if 0 < num_custom < num_weights:
-            raise DataError(
-                f"cannot weight this step at rank {self._rank}: {num_custom:g} of {num_weights:g} workers called"
-                " set_batch_weight; call it on all of them, in every step, or on none"
-            )

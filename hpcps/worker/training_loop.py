@@ -308,6 +308,7 @@ class TrainingLoop:
             self.stepper.leave_loop()
             if epoch.num_yielded > epoch.num_done:
                 self.stepper.end_batch(epoch.gradients_before)
+            self.batch.left_after = epoch.num_yielded
         self.request_assignment(epoch, leaves_after=0 if epoch.peeked else epoch.num_yielded)
         self.end_epoch(epoch)
 

@@ -450,12 +450,14 @@ class GroupGradients:
             hook.before_reduce()
         self._complete()
         self._readiness.end_backward()
-        batch_id = self._worker.batch.global_id
+        batch = self._worker.batch
+        batch_id = batch.global_id
         client.sum_after(batch_id)
         reducer.prepare(self._readiness.arrivals)
         if len(members) > 1 or not state.gradient.is_plain or self._sharded:
             self._start(reducer.buckets.count)
-        own = {**self._trainer.begin_reduce(), "batches": self.share.facts()}
+        own = {**self._trainer.begin_reduce(), "batches": self.share.facts(), "left_after": batch.left_after}
+        batch.left_after = 0
         facts = {**own, "losses": self.losses.facts(), "has_sparse": self.sparse.has_any, **reducer.facts()}
         sizes = {"num_members": len(members), "num_shared": reducer.num_shared}
         summary = state.summary(facts, batch_id=batch_id, member=members.index(client.rank), **sizes)
@@ -465,7 +467,7 @@ class GroupGradients:
         was_sent = reducer.wait(handles)
         lag_s = self._worker.metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
-        summed = self.share.note_reduction(state.on_summary(summary, **sizes))
+        summed = self.share.note_reduction(state.on_summary(summary, members=members, **sizes))
         self.losses.on_summary(summed.facts["losses"])
         reducer.note_present(state.gradient.present)
         self.present = reducer.finish(summed, computed=state.gradient.computed)

@@ -94,6 +94,18 @@ def test_a_worker_that_leaves_alone_is_named_although_the_others_do_not_ask() ->
         run_ranks(lambda job: train(job, stop=20 if job.is_first else None), num_workers=3, config=config_of(32))
 
 
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_worker_that_leaves_alone_is_named_if_its_next_gradient_arrives_before_the_coordinator_knows(
+    is_first: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("hpcps.coordinator.state_machine.check_early_exit", lambda request, pass_: None)
+    leaver, other = (1, 2) if is_first else (2, 1)
+    with pytest.raises(DataError, match=f"at rank {other}: rank {leaver} left it after 20 batches"):
+        run_ranks(
+            lambda job: train(job, stop=20 if job.is_first == is_first else None), num_workers=2, config=config_of(32)
+        )
+
+
 @pytest.mark.slow
 def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
     config = config_of(32, checkpoint=CheckpointConfig(dir=str(tmp_path), every="27", keep=9))
