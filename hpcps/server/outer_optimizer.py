@@ -110,18 +110,17 @@ class OuterOptimizer:
         """Return the momentum by ``<piece>/<name>``, without a copy."""
         if self._momentum is None:
             return {}
-        pieces = enumerate(self._shard.pieces)
-        return {f"{index}/{_NAME}": self._momentum[each.offset : each.offset + each.numel] for index, each in pieces}
+        return {f"{index}/{_NAME}": self._momentum[at] for index, at in enumerate(self._ranges)}
 
     def take_state(self, state: Mapping[str, Array]) -> dict[str, Array]:
         """Load the entries that `state` has made, if there are any, and return the others."""
         others = dict(state)
-        for index, piece in enumerate(self._shard.pieces):
+        for index, at in enumerate(self._ranges):
             saved = others.pop(f"{index}/{_NAME}", None)
             if saved is not None and self._config.outer_momentum:
                 if self._momentum is None:
                     self._momentum = np.zeros(self._shard.numel, self._shard.dtype)
-                self._momentum[piece.offset : piece.offset + piece.numel] = saved
+                self._momentum[at] = saved
         return others
 
     def _accelerate_(self, update: Array, at: slice, *, step_frac: float) -> None:

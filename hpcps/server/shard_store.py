@@ -113,11 +113,7 @@ class ShardStore:
 
     def add(self, shard: Shard, rule: Rule) -> None:
         """Add a shard, with the rule's current values."""
-        state = self._new_state(shard, rule)
-        if not self.channel.shares_memory:
-            self._allocate_values(state)
-        self._states[shard.key] = state
-        self._update_agreement_shards()
+        self._insert(self._new_state(shard, rule))
 
     @property
     def keys(self) -> Collection[int]:
@@ -374,15 +370,12 @@ class ShardStore:
             state.total.put_sum(total)
         rule.restore(state.outer.take_state({name[len(_RULE) :]: array for name, array in arrays.items()}))
         rule.load(values)
-        if not self.channel.shares_memory:
-            self._allocate_values(state)
         state.presence = bytearray(mark & 0xFF for mark in given.presence)
         state.options = tuple(given.options)
         state.options_clock = given.options_clock
         state.window_bytes = given.window_bytes
         state.outer.assigned_at = dict(given.assigned_at)
-        self._states[shard.key] = state
-        self._update_agreement_shards()
+        self._insert(state)
         self._set_version(state, version)
 
     # --- internals ---------------------------------------------------------------------------------
@@ -390,6 +383,12 @@ class ShardStore:
     def _new_state(self, shard: Shard, rule: Rule) -> _ShardData:
         outer = OuterOptimizer(shard, self._merge)
         return _ShardData(shard, rule, rule.accumulator(), outer, presence=bytearray(len(shard.pieces)))
+
+    def _insert(self, state: _ShardData) -> None:
+        if not self.channel.shares_memory:
+            self._allocate_values(state)
+        self._states[state.shard.key] = state
+        self._update_agreement_shards()
 
     def _step(self, state: _ShardData, gradient: Array, *, step_frac: float) -> None:
         width = self.num_options[state.shard.part]

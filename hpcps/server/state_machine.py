@@ -105,7 +105,8 @@ class ServerProtocol:
             return [Reject(key, token, f"{header.num_groups} groups of {self._num_workers} workers")]
         actions: list[Action] = []
         if header.generation > self.generation:
-            actions += self._regroup(header, now_s=now_s)
+            # This push may have overtaken the generation's first push.
+            actions += self._begin(header.generation, header.num_groups, since_clock=header.since_clock, now_s=now_s)
         self._num_groups = self._num_groups or header.num_groups
         if header.generation < self.generation or header.num_groups != self._num_groups:
             return [*actions, Reject(key, token, f"old grouping: generation {header.generation}")]
@@ -146,20 +147,17 @@ class ServerProtocol:
         for group in sorted(state.assignments):
             actions += self._receive(state, *state.assignments.pop(group), now_s=now_s)
         while state.window.groups:
-            actions += self._close(state)
-            actions += self._drain(state, now_s=now_s)
+            actions += self._close(state, now_s=now_s)
         return actions
 
     def _receive(self, state: ShardState, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
-        actions: list[Action] = []
         state.received[header.group] = header.clock
         self._update_finished(state, [header.group])
         state.paces.note_push(header.group, now_s=now_s)
         if header.group in state.window.groups:  # which every group with held pushes is
             state.held.append((header, token))
-        else:
-            actions += self._admit(state, header, token, now_s=now_s)
-        return actions
+            return []
+        return self._admit(state, header, token, now_s=now_s)
 
     def on_timer(self, *, now_s: float) -> list[Action]:
         """Close the windows that are due."""
@@ -264,10 +262,6 @@ class ServerProtocol:
             Response(header.key, state.version, ((header.sender, header.clock),), Kind.INIT),
         ]
 
-    def _regroup(self, header: PushHeader, *, now_s: float) -> list[Action]:
-        """Start the generation of this push, which may have overtaken the generation's first push."""
-        return self._begin(header.generation, header.num_groups, since_clock=header.since_clock, now_s=now_s)
-
     def _begin(self, generation: int, num_groups: int, *, since_clock: int, now_s: float) -> list[Action]:
         """Start a new generation, and close the windows that the old one left open.
 
@@ -287,8 +281,7 @@ class ServerProtocol:
         """Close a shard's windows from an older generation, and reset it to the current groups."""
         actions: list[Action] = []
         while state.window.groups:
-            actions += self._close(state)
-            actions += self._drain(state, now_s=now_s)
+            actions += self._close(state, now_s=now_s)
         state.received = dict.fromkeys(range(self._num_groups), self._since_clock - 1)
         self._update_finished(state, [*state.finished, *range(self._num_groups)])
         state.missed = (0.0, frozenset())
@@ -358,8 +351,7 @@ class ServerProtocol:
             state.window.deadline_s = decision.deadline_s
             if not decision.close:
                 break
-            actions += self._close(state)
-            actions += self._drain(state, now_s=now_s)
+            actions += self._close(state, now_s=now_s)
         if state.is_change and not state.window.groups and len(state.finished) == self._num_groups:
             self._expect_all(state)
         return actions
@@ -382,7 +374,8 @@ class ServerProtocol:
                 actions += self._admit(state, header, token, now_s=now_s, waited=True)
         return actions
 
-    def _close(self, state: ShardState) -> list[Action]:
+    def _close(self, state: ShardState, *, now_s: float) -> list[Action]:
+        """Close the window, and start the next one with the held pushes."""
         window = state.window
         fraction = window.step_frac
         total = window.weight
@@ -395,7 +388,7 @@ class ServerProtocol:
         state.window = Window()
         key = state.shard.key
         closed = Close(key, state.version, total, scale, len(window.groups), state.is_change)
-        return [closed, Response(key, state.version, tuple(window.groups.values()))]
+        return [closed, Response(key, state.version, tuple(window.groups.values())), *self._drain(state, now_s=now_s)]
 
     def _facts(self, state: ShardState, *, now_s: float) -> WindowFacts:
         """The live groups are those that are in the window or still expected to push."""
