@@ -34,11 +34,7 @@ class BatchWork:
 
 
 class SampleSelector:
-    """Selects a worker's samples from its group's batch. Every member applies the same rule.
-
-    Args:
-        config: has the minimum local batch size.
-    """
+    """Selects a worker's samples from its group's batch. Every member applies the same rule."""
 
     def __init__(self, config: PartitionConfig) -> None:
         self._policy = AssignSamples(config)
@@ -51,6 +47,5 @@ class SampleSelector:
             costs: the cost of each sample of that batch, shape [group_count].
         """
         chosen = self._policy.decide(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps)
-        return dataclasses.replace(
-            assignment, count=chosen.counts[assignment.member]
-        ), chosen.members == assignment.member
+        own = dataclasses.replace(assignment, count=chosen.counts[assignment.member])
+        return own, chosen.members == assignment.member

@@ -163,11 +163,11 @@ class ExchangeControl:
         self._remeasure.note_plan()
         self._wants_rates = self.wants_plan = False
         if not self._use.trial_of:
-            self._report(self._plan, placement.fractions, placement.seconds)
+            self._report(self._plan, placement)
         return self._plan
 
     def _make_plan(self, ready_at: Callable[[int, int, int], int]) -> tuple[ExchangePlan, Placement]:
-        segments = self._segments(self._auto)
+        segments = self._segments()
         comm = self._config.comm
         num_nodes = len(self._topology.nodes)
         shards = [
@@ -283,14 +283,13 @@ class ExchangeControl:
 
     # --- codecs ----------------------------------------------------------------------------------------
 
-    def _segments(self, auto: LinkCodecs | None) -> list[Segment]:
+    def _segments(self) -> list[Segment]:
         num_nodes = len(self._topology.nodes)
         segments = []
         for rule in self._rules:
             codec = "none" if rule.codec == AUTO or num_nodes == 1 else rule.codec
-            codecs = (
-                auto if auto is not None and _is_auto(rule) else LinkCodecs(push=(codec,) * num_nodes, response=codec)
-            )
+            fixed = LinkCodecs(push=(codec,) * num_nodes, response=codec)
+            codecs = self._auto if self._auto is not None and _is_auto(rule) else fixed
             segments.append(
                 Segment(
                     numel=rule.numel,
@@ -314,7 +313,7 @@ class ExchangeControl:
         return self._limits.decide(codec)
 
     def _apply_limits(self) -> None:
-        if self._plan is not None and self._segments(self._auto) != list(self._plan.segments):
+        if self._plan is not None and self._segments() != list(self._plan.segments):
             self.wants_plan = True
             self._reason = "a codec does not suit the script"
 
@@ -366,7 +365,7 @@ class ExchangeControl:
             found.append(Candidate(name=name, num_bytes=num_bytes, seconds=elem_s * numel, error=error))
         return found
 
-    def _report(self, plan: ExchangePlan, fractions: Sequence[float], seconds: float) -> None:
+    def _report(self, plan: ExchangePlan, placement: Placement) -> None:
         sizes = [(chunk.end - chunk.begin) * WIRE_DTYPES[plan.segments[chunk.segment].dtype] for chunk in plan.chunks]
         num_nodes = len(self._topology.nodes)
         self._client.report(
@@ -376,14 +375,14 @@ class ExchangeControl:
                 link_bytes_per_s=tuple(
                     each.link_bytes_per_s for each in self._rates if self._has_links and num_nodes > 1
                 ),
-                fractions=tuple(fractions),
+                fractions=tuple(placement.fractions),
                 num_chunks=len(sizes),
                 chunk_bytes=max(sizes, default=0),
                 push_codecs=tuple(
                     "+".join(sorted({each.push[node] for each in plan.segments})) for node in range(num_nodes)
                 ),
                 reply_codec="+".join(sorted({each.response for each in plan.segments})),
-                predicted_s=seconds,
+                predicted_s=placement.seconds,
                 reason=self._reason,
                 is_collective=plan.is_collective,
                 num_racks=len(plan.racks),
