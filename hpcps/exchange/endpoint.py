@@ -89,12 +89,7 @@ _DECODER = msgspec.msgpack.Decoder(tuple[int, Request | _Flood | _Response])
 
 
 class Endpoint:
-    """The exchange on one rank.
-
-    Args:
-        transport: this rank's transport.
-        timeline: records trace spans.
-    """
+    """The exchange on one rank."""
 
     def __init__(self, transport: Transport, *, timeline: Timeline) -> None:
         self._transport = transport
