@@ -262,9 +262,6 @@ class StopFile:
     """The file ``stop`` in a checkpoint directory, by which a user asks the job to save and exit.
 
     An empty stop file is deleted once it is seen. One with content is kept, and counts again when it is touched.
-
-    Args:
-        folder: the checkpoint directory.
     """
 
     def __init__(self, folder: Path) -> None:

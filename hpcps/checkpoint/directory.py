@@ -267,14 +267,14 @@ def find_checkpoints(path: Path) -> list[Path]:
         StorageError: there is none.
     """
     found = _listing(path)
-    if not found and path.is_dir() and ((path / _INDEX).exists() or _NAME.fullmatch(path.absolute().name)):
+    if found:
+        return found
+    if path.is_dir() and ((path / _INDEX).exists() or _NAME.fullmatch(path.absolute().name)):
         return [path]
-    if not found:
-        what = "it has none" if path.is_dir() else "there is no such directory"
-        raise StorageError(
-            f"cannot find checkpoints in {path}: {what}; pass the job's --checkpoint-dir, or one checkpoint in it"
-        )
-    return found
+    what = "it has none" if path.is_dir() else "there is no such directory"
+    raise StorageError(
+        f"cannot find checkpoints in {path}: {what}; pass the job's --checkpoint-dir, or one checkpoint in it"
+    )
 
 
 def newest_checkpoint(path: Path) -> Path:

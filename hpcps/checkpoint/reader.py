@@ -62,14 +62,12 @@ class CheckpointReader:
 
     def __init__(self, checkpoint: Checkpoint, *, route: Route, tensors: Sequence[TensorSpec]) -> None:
         self._checkpoint = checkpoint
+        self._route = route
         self._tensors = tensors
         self._files: dict[str, dict[str, Array]] = {}
         self._shards: dict[int, dict[str, Array]] = {}
-        self._keys: dict[int, list[int]] = {}
-        """The shards that each server held."""
         self._pieces: dict[tuple[int, str], list[tuple[Shard, int, Piece]]] = {}
         for shard in route.shards:
-            self._keys.setdefault(shard.server, []).append(shard.key)
             for index, piece in enumerate(shard.pieces):
                 spec = tensors[piece.tensor]
                 self._pieces.setdefault(_key(spec), []).append((shard, index, piece))
@@ -166,7 +164,7 @@ class CheckpointReader:
     def _saved_arrays(self, old: Shard) -> dict[str, Array]:
         """The arrays of a saved shard, by their names under ``shards/<key>/``."""
         if old.key not in self._shards:
-            self._shards |= {key: {} for key in self._keys[old.server]}
+            self._shards |= {shard.key: {} for shard in self._route.shards if shard.server == old.server}
             for name, array in self.arrays(old.server).items():
                 kind, _, rest = name.partition("/")
                 if kind == "shards":

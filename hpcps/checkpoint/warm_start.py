@@ -36,12 +36,7 @@ logger = logging.getLogger(__name__)
 
 
 class WarmStart:
-    """One warm start on one worker. Create and run it where state dicts omit the rows of tables.
-
-    Args:
-        steps: this worker's optimizer steps.
-        hooks: the features that keep tables on the servers.
-    """
+    """One warm start on one worker. Create and run it where state dicts omit the rows of tables."""
 
     def __init__(self, steps: Steps, hooks: Sequence[SnapshotHooks]) -> None:
         self._hooks = hooks
