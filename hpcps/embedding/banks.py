@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcps import kernels
 from hpcps.core.codecs import Codec
-from hpcps.embedding.row_codec import decode_ids, encode_ids, ids_bytes
+from hpcps.embedding.row_codec import decode_ids, encode_ids, gradient_codec, ids_bytes, rows_bytes
 from hpcps.kernels import Bytes
 from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.table_spec import TableSpec
@@ -38,6 +38,10 @@ class Bank:
         """Concatenate this bank's part of some ids by table."""
         parts = [ids.get(table, NO_IDS) for table in self.tables]
         return BankIds(self, np.concatenate(parts), _offsets([part.size for part in parts]))
+
+    def gradient_bytes(self, num_ids: int) -> int:
+        """The encoded size of the gradients of this many ids."""
+        return rows_bytes(gradient_codec(self.codec), num_ids, self.dim)
 
 
 @dataclass(frozen=True, slots=True)

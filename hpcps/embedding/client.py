@@ -68,12 +68,7 @@ class _Pending:
 
 
 class RowClient:
-    """A worker's client of the embedding tables.
-
-    Args:
-        client: the worker's client.
-        tables: all tables of the job.
-    """
+    """A worker's client of the embedding tables."""
 
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec]) -> None:
         self._client = client
@@ -326,7 +321,7 @@ class RowClient:
         chosen = list(map(BankIds.select, ids, places))
         encoded = [each.encode() for each in chosen]
         sizes = [sum(each.size for each in encoded)]
-        sizes += [rows_bytes(gradient_codec(each.bank.codec), each.ids.size, each.bank.dim) for each in chosen]
+        sizes += [each.bank.gradient_bytes(each.ids.size) for each in chosen]
         body, then = self._client.channel.borrow(rank, sum(sizes))
         ids_part, *parts = split_body(body, sizes)
         np.concatenate(encoded, out=ids_part)

@@ -33,7 +33,7 @@ _LOGGED_READ_BYTES = 256 * MiB
 
 
 class TableContents(StepHooks, ABC):
-    """The part of `Tables` that handles whole tables; that class documents the arguments."""
+    """The part of `Tables` that handles whole tables."""
 
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
         frozen = [number for number, table in enumerate(tables) if not table.is_trained]

@@ -25,11 +25,7 @@ __all__ = ["EmbeddingFeature"]
 
 
 class EmbeddingFeature(Feature, SnapshotHook):
-    """The embedding rows of one server.
-
-    Args:
-        context: the server.
-    """
+    """The embedding rows of one server."""
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context

@@ -17,14 +17,13 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.comm.channel import RequestHandle
-from hpcps.embedding.banks import Bank, BankIds
-from hpcps.embedding.row_codec import gradient_codec, rows_bytes
+from hpcps.embedding.banks import BankIds
+from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["Ids", "PushScheduler", "PushRounds"]
 
-Ids: TypeAlias = npt.NDArray[np.int64]
 _Prefetches: TypeAlias = Mapping[int, Sequence[BankIds]]
 """By prefetch request and bank: the sorted ids whose rows are needed after this step."""
 
@@ -62,12 +61,7 @@ class PushRounds:
 
 
 class PushScheduler:
-    """Splits a member's push into rounds, according to the rows that its group needs next.
-
-    Args:
-        client: the worker's client.
-        tables: all tables of the job.
-    """
+    """Splits a member's push into rounds, according to the rows that its group needs next."""
 
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec]) -> None:
         self._client = client
@@ -90,7 +84,7 @@ class PushScheduler:
         sizes = np.zeros((len(members), 2), np.int64)
         is_needed = np.zeros(8 * bitmap_bytes, np.bool_)
         for each in (each for request in prefetches.values() for each in request):
-            sizes[members.index(self._client.rank)] += each.ids.size, _bytes(each.bank, each.ids.size)
+            sizes[members.index(self._client.rank)] += each.ids.size, each.bank.gradient_bytes(each.ids.size)
             if bitmap_bytes:
                 is_needed[_hash(each, is_needed.size)] = True
         buffer = np.concatenate([sizes.reshape(-1).view(np.uint8), np.packbits(is_needed)])
@@ -115,7 +109,7 @@ class PushScheduler:
         for request in prefetches.values():
             for mask, needed, each in zip(is_needed, request, ids, strict=True):
                 mask |= needed.find(each) >= 0
-        num_bytes = sum(_bytes(each.bank, int(mask.sum())) for each, mask in zip(ids, is_needed, strict=True))
+        num_bytes = sum(each.bank.gradient_bytes(int(mask.sum())) for each, mask in zip(ids, is_needed, strict=True))
         return self._rounds(ids, is_needed, num_bytes, prefetches.keys())
 
     def _rounds(
@@ -134,10 +128,6 @@ class PushScheduler:
         size = 2 * int(self._sizes[:, 0].sum())
         num_bytes = self._sizes[:, 1].max()
         return size if num_bytes >= self._round_bytes and size <= _BITMAP_FRAC * num_bytes else 0
-
-
-def _bytes(bank: Bank, num_rows: int) -> int:
-    return rows_bytes(gradient_codec(bank.codec), num_rows, bank.dim)
 
 
 def _hash(ids: BankIds, size: int) -> Ids:

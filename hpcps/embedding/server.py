@@ -14,7 +14,6 @@ from hpcps import kernels
 from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
 from hpcps.core.codecs import Codec
 from hpcps.core.pacing import REAL_DEVICE, Device
-from hpcps.embedding.admission import Admission
 from hpcps.embedding.banks import NO_IDS, BankIds, make_banks, read_ids, split_body
 from hpcps.embedding.optimizers import state_dim, update_rows
 from hpcps.embedding.partition import RowPartition
@@ -156,7 +155,7 @@ class RowServer(TableStore):
         """Check the size of a message body, then split it into ids and gradients."""
         ids, rest = read_ids(self._banks, header.counts, bulk.body)
         pushed = ids if isinstance(header, RowGradients) else ()
-        sizes = [rows_bytes(gradient_codec(each.bank.codec), each.ids.size, each.bank.dim) for each in pushed]
+        sizes = [each.bank.gradient_bytes(each.ids.size) for each in pushed]
         return _Parsed(bulk, header, ids, split_body(rest, sizes))
 
     def _step(self, parts: Sequence[_Parsed]) -> None:
@@ -187,7 +186,7 @@ class RowServer(TableStore):
         gradients = [rows for _, rows in members]
         evicted = NO_IDS
         if spec.tracks_accesses:
-            admission = Admission(spec, self._tables[index + len(header.touched)], self._num_steps[index])
+            admission = self._admission(index)
             ids, gradients = admission.admit(ids, gradients)
             evicted = admission.evict(table)
         update_rows(

@@ -78,11 +78,7 @@ class _Slot:
 
 
 class RowStaging:
-    """Copies between the host and one device.
-
-    Args:
-        device: the model's device.
-    """
+    """Copies between the host and one device."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device

@@ -33,16 +33,7 @@ __all__ = ["Tables"]
 
 
 class Tables(TableContents):
-    """The tables of one worker.
-
-    Args:
-        tables: all tables of the job.
-        steps: the dense step.
-        loop: this worker's training loop.
-
-    Attributes:
-        gradients: the gradients of the rows.
-    """
+    """The tables of one worker."""
 
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
         super().__init__(tables, steps, loop)
