@@ -40,13 +40,7 @@ _REASON = re.compile(r"error message = '([^']*)'")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileInfo:
-    """The identity of a written file.
-
-    Args:
-        name: its name within its directory.
-        num_bytes: its size.
-        checksum: checksum of all its bytes.
-    """
+    """The identity of a written file: its name within its directory, its size, and the checksum of all its bytes."""
 
     name: str
     num_bytes: int
