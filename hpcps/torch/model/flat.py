@@ -120,9 +120,12 @@ class FlatTensors:
         watch_arrays(mark_exposed)
         sizes: dict[Space, int] = {}
         starts: dict[Space, list[int]] = {}
+        self._ranges: list[tuple[int, int]] = []
         for spec in specs:
-            starts.setdefault(spec.space, []).append(sizes.get(spec.space, 0))
-            sizes[spec.space] = sizes.get(spec.space, 0) + spec.numel
+            begin = sizes.get(spec.space, 0)
+            starts.setdefault(spec.space, []).append(begin)
+            sizes[spec.space] = begin + spec.numel
+            self._ranges.append((begin, sizes[spec.space]))
         kinds = {name: dtype for dtype, name in _NAMES.items()}
         space_devices = self._find_devices(specs)
         host = torch.device("cpu")
@@ -145,22 +148,15 @@ class FlatTensors:
             for space, flat in grads.items()
         }
         local_grads = {space: buffer.local for space, buffer in self.gradients.items()}
-        begins = dict.fromkeys(sizes, 0)
+        self._spaces = [spec.space for spec in specs]
         self.value_views: list[torch.Tensor] = []
         self.grad_views: list[torch.Tensor] = []
-        self._ranges: list[tuple[int, int]] = []
-        for param, spec in zip(self.params, specs, strict=True):
-            space = spec.space
-            begin = begins[space]
-            end = begins[space] + spec.numel
-            begins[space] = end
+        for param, space, (begin, end) in zip(self.params, self._spaces, self._ranges, strict=True):
             self.grad_views.append(shaped(local_grads.get(space), begin, end, param))
             self.value_views.append(self._view_values(space, begin, end, param))
-            self._ranges.append((begin, end))
             _adopt(param, self.value_views[-1])
         for bridge in self._bridges.values():
             bridge.fetch_values()
-        self._spaces = [spec.space for spec in specs]
         self._seen = [_state(param) for param in self.params]
         self.keys_of: list[list[int]] = [[] for _ in self.params]
         self.tensors_of: list[list[int]] = []
@@ -220,10 +216,9 @@ class FlatTensors:
 
     def device_gradient(self, key: int) -> torch.Tensor | None:
         """Return a shard's device gradient, or None if it exists only on the host."""
-        return self._local_gradient(key) if self._route.shards[key].space in self._bridges else None
-
-    def _local_gradient(self, key: int) -> torch.Tensor:
         shard = self._route.shards[key]
+        if shard.space not in self._bridges:
+            return None
         return self.gradients[shard.space].local[shard.begin : shard.begin + shard.numel]
 
     def fetch_gradients(self, keys: Collection[int]) -> None:
@@ -269,7 +264,8 @@ class FlatTensors:
         ]
         changed = {index for index, param in enumerate(self.params) if _state(param) != self._seen[index]}
         if any(address_of(self.params[index]) != self._seen[index][1] for index in changed):
-            self._check_not_tied()
+            if shared := describe_shared_memory(list(zip(self.names, self.params, strict=True))):
+                raise DataError(f"cannot train the model on servers: {shared}")
             for index in own:
                 self._release_former(index)
         with torch.no_grad():
@@ -309,17 +305,11 @@ class FlatTensors:
             )
         self.value_views[index] = unused
 
-    def _check_not_tied(self) -> None:
-        if shared := describe_shared_memory(list(zip(self.names, self.params, strict=True))):
-            raise DataError(f"cannot train the model on servers: {shared}")
-
     def _check_bridges(self) -> set[Space]:
         """Return the spaces whose device values the script changed, and mark changed gradients as stale."""
-        spaces = list(self._bridges)
+        changes = read_together([bridge.changed() for bridge in self._bridges.values()])
         edited = set()
-        for space, (values, grads) in zip(
-            spaces, read_together([self._bridges[space].changed() for space in spaces]), strict=True
-        ):
+        for space, (values, grads) in zip(self._bridges, changes, strict=True):
             self._bridges[space].is_host_current &= not grads
             if values:
                 edited.add(space)

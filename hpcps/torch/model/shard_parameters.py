@@ -57,11 +57,7 @@ _MAX_SCALE_FACTOR = 3.0
 
 
 class ParameterCopies:
-    """The copies that some optimizers keep.
-
-    Args:
-        optimizers: returns the optimizers.
-    """
+    """The copies that some optimizers keep."""
 
     def __init__(self, optimizers: Callable[[], Iterable[Optimizer]]) -> None:
         self._optimizers = optimizers
