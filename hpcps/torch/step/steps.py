@@ -405,9 +405,7 @@ class Steps:
         waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient
         for hook in self.hooks:
             waited_s += hook.end_step(fields)
-        if (
-            self.worker.roles.is_single_process
-        ):  # a single process never waits: report the optimizer's time for the diagnosis
+        if self.worker.roles.is_single_process:  # it never waits: report the optimizer's time for the diagnosis
             exchange_s = time.monotonic() - began_s
         self._metrics.end_step(
             index,

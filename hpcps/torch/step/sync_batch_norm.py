@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 import logging
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -65,7 +65,7 @@ class SyncBatchNorms(GradientHooks, StepHooks):
         self._loop = loop
         self._gradients = gradients
         self._num_sums = 1 + 2 * max(layer.num_features for layer in layers)
-        self._warnings: set[str] = set()
+        self._warn_once = cache(logger.warning)
         self._forwards = [_Forward(layer, partial(self._forward, index)) for index, layer in enumerate(layers)]
         for layer, forward in zip(layers, self._forwards, strict=True):
             vars(layer)["forward"] = forward
@@ -194,11 +194,6 @@ class SyncBatchNorms(GradientHooks, StepHooks):
                     rank=client.rank,
                 )
         return message[: len(sums)]
-
-    def _warn_once(self, message: str) -> None:
-        if message not in self._warnings:
-            self._warnings.add(message)
-            logger.warning(message)
 
 
 class _Forward:
