@@ -40,10 +40,6 @@ _MAX_SPAN_ELEMS = 8 * MiB
 class ChunkTransfers:
     """Moves the chunks of one worker's gradient between its device and the host. Implements `ResponseTarget`.
 
-    Args:
-        device: the device of the parameters.
-        rank: the worker's world rank.
-
     Attributes:
         buffers: the gradient of each segment on that device.
         encoder: encodes on the device; if None, the host encodes and decodes.
