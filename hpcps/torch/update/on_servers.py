@@ -175,7 +175,7 @@ class ServerUpdate:
         found = join_optimizer_state(
             request_optimizer_state(self._client, self._models.index(model)),
             self._client.route.shards,
-            {first + index: param for index, param in enumerate(model.params)},
+            dict(enumerate(model.params, first)),
         )
         if found:
             self._downloaded.add(model)
@@ -373,8 +373,7 @@ class ServerUpdate:
         """Split a model's optimizer state by shard."""
         first = self._first_tensor(model)
         by_tensor = {first + index: state.get(number, {}) for index, number in enumerate(model.numbers)}
-        params = {first + index: param for index, param in enumerate(model.params)}
-        return split_optimizer_state(by_tensor, self._client.route.shards, params)
+        return split_optimizer_state(by_tensor, self._client.route.shards, dict(enumerate(model.params, first)))
 
     def _group_options(self, optimizer_index: int) -> tuple[float, ...]:
         """Return the hyperparameters of `GroupSum.lead`. Collective over the group once a member has skipped a batch.

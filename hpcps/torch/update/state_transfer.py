@@ -27,16 +27,7 @@ __all__ = ["StateTransfer", "shard_range"]
 
 
 class StateTransfer:
-    """The transfers of one worker. Tensors are numbered as in the servers' route.
-
-    Args:
-        worker: this worker.
-        models: all models of the job.
-        reducer: their reducer.
-
-    Attributes:
-        values: their parameters.
-    """
+    """The transfers of one worker. Tensors are numbered as in the servers' route."""
 
     def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
         self._reducer = reducer
