@@ -190,7 +190,7 @@ class ExitWatch:
             connection.send(self._listener.greeting)
 
     def _read(self, rank: _Rank) -> None:
-        try:
+        with contextlib.suppress(OSError, ValueError):  # the network has failed, or this is no rank
             data = rank.connection.recv(MAX_LINE_BYTES)
             rank.has_exited = not data
             *lines, rank.unread = (rank.unread + data).split(b"\n")
@@ -198,8 +198,6 @@ class ExitWatch:
                 self._take(rank, line)
             if data and len(rank.unread) < MAX_LINE_BYTES:
                 return
-        except (OSError, ValueError):  # the network has failed, or this is no rank
-            pass
         self._selector.unregister(rank.connection)
         rank.connection.close()
 

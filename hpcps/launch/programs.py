@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
@@ -107,11 +108,9 @@ def _in_shell_text(text: str) -> LauncherCall | None:
     before = text[: found.start("launcher")]
     rest = text[found.start("launcher") :]
     if not _SHELL_SYNTAX.search(text.strip()):
-        try:
+        with contextlib.suppress(ValueError):  # a quote is not closed
             pairs = [word.partition("=")[::2] for word in shlex.split(found["variables"])]
             return LauncherCall(before=before, rest=rest, words=tuple(shlex.split(rest)), variables=tuple(pairs))
-        except ValueError:  # a quote is not closed
-            pass
     return LauncherCall(before=before, rest=rest, words=())
 
 

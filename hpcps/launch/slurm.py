@@ -1,6 +1,7 @@
 """Queries the enclosing Slurm job (components, tasks, remaining time), and requeues it.
 
 The facts come from the given environment and from Slurm's commands. An ordinary job has one component.
+A ``run`` argument runs a command and returns its output.
 """
 
 from __future__ import annotations
@@ -131,12 +132,7 @@ def gpu_flag(gpus: Sequence[int]) -> str:
 
 
 def requeue(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> str:
-    """Requeue this job unless it was cancelled. Returns the reason for a failure, or an empty string.
-
-    Args:
-        environ: the environment.
-        run: runs a command and returns its output.
-    """
+    """Requeue this job unless it was cancelled. Returns the reason for a failure, or an empty string."""
     job = job_id(environ)
     if not job:
         return "this is not a Slurm job"
@@ -151,10 +147,6 @@ def seconds_left(environ: Mapping[str, str], run: Callable[[Sequence[str]], str]
     """Seconds until Slurm's time limit; 0 outside Slurm or without a limit.
 
     squeue prints one line for each component of a heterogeneous job, and the earliest limit counts.
-
-    Args:
-        environ: the environment.
-        run: runs a command and returns its output.
     """
     job = job_id(environ)
     text = run(["squeue", "-h", "-j", job, "-o", "%L"]) if job else ""
@@ -165,11 +157,7 @@ def seconds_left(environ: Mapping[str, str], run: Callable[[Sequence[str]], str]
 
 
 def has_private_shm(run: Callable[[Sequence[str]], str] = output_of) -> bool:
-    """True if the site gives each job its own /dev/shm, which Slurm deletes when the job ends or is requeued.
-
-    Args:
-        run: runs a command and returns its output.
-    """
+    """True if the site gives each job its own /dev/shm, which Slurm deletes when the job ends or is requeued."""
     plugins = r"^(?:JobContainerType|NamespaceType) *= *(?:\w+/)?(?:tmpfs|linux)\b"
     return re.search(plugins, run(["scontrol", "show", "config"]), re.MULTILINE) is not None
 
