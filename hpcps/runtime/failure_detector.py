@@ -351,12 +351,9 @@ def _close_in_child(connection: socket.socket) -> None:
 def _keep_alive(connection: socket.socket, heartbeat_timeout_s: float) -> None:
     """Let the kernel close the connection to an unresponsive host, whether the connection is idle or not."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in (
-        (socket.TCP_USER_TIMEOUT, int(1000 * heartbeat_timeout_s)),
-        (socket.TCP_KEEPIDLE, 2),
-        (socket.TCP_KEEPINTVL, 2),
-    ):
-        connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * heartbeat_timeout_s))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 2)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2)
 
 
 def read_position(*, waits_for: str, is_server: bool) -> Position:
