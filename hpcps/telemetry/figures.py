@@ -108,7 +108,6 @@ def _lines(axes: Axes, judged: DiagnosedRun, lines: Mapping[str, Line], *, label
     lines = {name: _binned(*line) for name, line in lines.items() if len(line[0])}
     if not lines:
         return False
-    began_s = judged.began_s
     seconds = judged.run.last_s - judged.began_s
     first_s = min(line[0][0] for line in lines.values())
     last_s = max(line[0][-1] for line in lines.values())
@@ -116,13 +115,13 @@ def _lines(axes: Axes, judged: DiagnosedRun, lines: Mapping[str, Line], *, label
     unit_s, unit = next((each for each in units if seconds > 3 * each[0]), units[-1])
     if len(lines) <= MAX_LINES:
         for index, (name, (times, values)) in enumerate(lines.items()):
-            (line,) = axes.plot((times - began_s) / unit_s, values, label=name)
+            (line,) = axes.plot((times - judged.began_s) / unit_s, values, label=name)
             line.set(color=COLOURS[index], linestyle=DASHES[index], marker="o" if len(times) == 1 else "")
     else:
         grid = np.linspace(float(first_s), float(last_s), NUM_BINS)
         table = np.stack([np.interp(grid, *line) for line in lines.values()])
         low, quarter, middle, upper, high = np.percentile(table, (0, 25, 50, 75, 100), axis=0)
-        times = (grid - began_s) / unit_s
+        times = (grid - judged.began_s) / unit_s
         axes.fill_between(times, low, high, color=LIGHT, label=f"all {len(lines)}")
         axes.fill_between(times, quarter, upper, color=MIDDLE, label="interquartile range")
         axes.plot(times, middle, color="black", label="median")

@@ -29,13 +29,7 @@ class Clock:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trace:
-    """A timeline.
-
-    Args:
-        events: the events, in the Trace Event Format.
-        clocks: clock offsets of its ranks.
-        seconds: its duration.
-    """
+    """A timeline in the Trace Event Format, with the clock offsets of its ranks and its duration."""
 
     events: list[dict[str, object]]
     clocks: Mapping[int, Clock]
