@@ -286,7 +286,7 @@ class DistributedLoader(DataLoader[Any]):
             yield from self._splitter.iterate(read, lookahead=lookahead, rows=self._rows)
 
     def _collate(self) -> Callable[[Sequence[Any]], Any]:
-        collate = _Collate(self.collate_fn)
+        collate = partial(_collate_samples, self.collate_fn)
         return collate if self._micro is None else MicroCollate(collate, self._micro.cutter)
 
     def _collate_columns(self, table: Table) -> Any:
@@ -353,19 +353,15 @@ def _fetch(dataset: Dataset[Any], indices: SampleIndices, collate_fn: Callable[[
         return [tensor.index_select(0, chosen.to(tensor.device)) for tensor in dataset.tensors]
     get_many = getattr(dataset, "__getitems__", None)
     wanted = indices.tolist()
-    return _Collate(collate_fn)(get_many(wanted) if get_many is not None else [dataset[index] for index in wanted])
+    samples = get_many(wanted) if get_many is not None else [dataset[index] for index in wanted]
+    return _collate_samples(collate_fn, samples)
 
 
-class _Collate:
-    """Passes the samples as a list to the script's collate function, or else to torch's."""
-
-    def __init__(self, collate_fn: Callable[[list[Any]], Any] | None) -> None:
-        self._collate_fn = collate_fn
-
-    def __call__(self, samples: Sequence[Any]) -> Any:
-        if self._collate_fn is not None:
-            return self._collate_fn(list(samples))
-        return torch.utils.data.default_collate(list(samples))
+def _collate_samples(collate_fn: Callable[[list[Any]], Any] | None, samples: Sequence[Any]) -> Any:
+    """Pass the samples as a list to the script's collate function, or else to torch's."""
+    if collate_fn is not None:
+        return collate_fn(list(samples))
+    return torch.utils.data.default_collate(list(samples))
 
 
 def _num_samples(dataset: Any) -> int:

@@ -40,11 +40,7 @@ _MAX_WHOLE_SAMPLES = 2**26
 
 
 class EpochSampler(Sampler[int]):
-    """The default ``sampler`` of a ``DistributedLoader``. It yields the order of the loader's latest epoch.
-
-    Attributes:
-        seeds: the seeds of that epoch.
-    """
+    """The default ``sampler`` of a ``DistributedLoader``. It yields the order of the loader's latest epoch."""
 
     def __init__(self, num_samples: int, *, shuffle: bool) -> None:
         self.num_samples = num_samples

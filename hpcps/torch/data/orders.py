@@ -50,12 +50,7 @@ class Order(Protocol):
 
 
 class Permutation:
-    """An order that every worker computes from the job's seed.
-
-    Args:
-        indices: all samples.
-        num_used: how many of them the epoch uses.
-    """
+    """An order that every worker computes from the job's seed."""
 
     def __init__(self, indices: SampleIndices, num_used: int) -> None:
         self._indices = indices

@@ -65,10 +65,6 @@ class JobSplitter:
         seed: the seed of the script's ``generator``, if it passed one.
         costs: the costs of the dataset's samples, if they differ.
         digest_samples: hashes the dataset; an empty digest is not compared.
-
-    Attributes:
-        source: draws the order of each epoch.
-        runner: runs the epochs.
     """
 
     batches: Iterable[Sequence[int]]

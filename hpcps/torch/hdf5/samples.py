@@ -127,9 +127,6 @@ class SampleFile:
         path: the HDF5 file.
         keys: the names of its datasets, at least one.
 
-    Attributes:
-        dtypes: the element type of each dataset.
-
     Raises:
         StorageError: the file, or a file or filter that it needs, is missing or unreadable.
         DataError: a dataset is missing, has no rows, or differs from the others in its number of rows.

@@ -78,14 +78,7 @@ class ServerDevice:
 
 
 class DeviceRule(TorchRule):
-    """The optimizer of a shard on a GPU. The values are mirrored on the host.
-
-    Args:
-        shard: the shard to update.
-        spec: the worker's optimizer.
-        tensors: all tensors of the model.
-        place: the GPU.
-    """
+    """The optimizer of a shard on a GPU. The values are mirrored on the host."""
 
     def __init__(self, shard: Shard, spec: RuleSpec, *, tensors: Sequence[TensorSpec], place: ServerDevice) -> None:
         self._gpu = place

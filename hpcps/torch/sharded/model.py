@@ -21,12 +21,7 @@ __all__ = ["ShardedModel", "ShardedWatcher", "hide_methods", "is_hidden"]
 
 
 class ShardedModel(abc.ABC):
-    """A sharded model. The library's own object holds it, so both are freed together.
-
-    Attributes:
-        module: the script's model.
-        device: the device on which it computes.
-    """
+    """A sharded model. The library's own object holds it, so both are freed together."""
 
     def __init__(self, module: torch.nn.Module, device: torch.device) -> None:
         self.module = module
