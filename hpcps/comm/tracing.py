@@ -123,13 +123,7 @@ class _Traces:
 
 
 class WorkerTraces(_Traces):
-    """Traces a worker's steps.
-
-    Args:
-        channel: the worker's channel.
-        events: receives the traces.
-        at_steps: steps at which a trace starts.
-    """
+    """Traces a worker's steps, on request and from each of ``at_steps``."""
 
     def __init__(self, channel: Channel, events: EventLog, *, at_steps: Sequence[int]) -> None:
         super().__init__(channel, events)
