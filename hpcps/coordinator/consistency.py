@@ -63,11 +63,7 @@ def check_early_exit(request: AssignmentRequest | PositionReport, pass_: Pass) -
 
 
 class ControlFlow:
-    """Compares the workers' sequences of collective operations.
-
-    Args:
-        num_workers: number of workers.
-    """
+    """Compares the workers' sequences of collective operations."""
 
     def __init__(self, num_workers: int) -> None:
         self._num_workers = num_workers

@@ -30,11 +30,7 @@ class Beside:
 
 
 class LeadTracker:
-    """The progress of the workers.
-
-    Args:
-        workers: world ranks of the workers.
-    """
+    """The progress of the workers, by world rank."""
 
     def __init__(self, workers: Sequence[int]) -> None:
         self._done = dict.fromkeys(workers, 0)

@@ -32,11 +32,7 @@ SHORT_LEASE_STEPS = 8
 
 
 class Leases:
-    """The lease lengths of a job.
-
-    Args:
-        config: the run's settings.
-        workers: world ranks of the workers.
+    """The lease lengths of the workers, by world rank.
 
     Attributes:
         max_steps: the longest lease in batches; below 2, only DDP scripts get leases.

@@ -11,11 +11,7 @@ __all__ = ["Orders"]
 
 
 class Orders:
-    """What the workers have reported about their samplers.
-
-    Args:
-        num_workers: number of workers.
-    """
+    """What the workers have reported about their samplers."""
 
     def __init__(self, num_workers: int) -> None:
         self._num_workers = num_workers

@@ -168,12 +168,7 @@ class _Comparison:
 
 
 class SampleChecks:
-    """The sample comparisons of a job.
-
-    Args:
-        workers: world ranks of the workers.
-        warn: logs a warning.
-    """
+    """The sample comparisons of the workers, by world rank."""
 
     def __init__(self, workers: Sequence[int], *, warn: Callable[[str], None]) -> None:
         self._workers = workers

@@ -50,7 +50,6 @@ from hpcps.protocol.control import (
     DrainTo,
     Move,
     Moved,
-    RouteChange,
     ServerFacts,
     ServerLoad,
     StartTrace,
@@ -242,16 +241,15 @@ class CoordinatorService:
                 " yet",
                 rank=self._channel.rank,
             )
-        changes: list[RouteChange] = []
         if isinstance(message, Moved):
             self._num_migrations -= 1
             changes, moves = router.on_moved(message)
+            for change in changes:
+                self._send_to_workers(change)
         elif isinstance(message, ServerLoad):
             moves = router.on_load(message)
         else:
             moves = router.on_drain(message)
-        for change in changes:
-            self._send_to_workers(change)
         for server, move in moves if not self._done else ():
             self._num_migrations += 1
             if server == 0:

@@ -24,11 +24,7 @@ MIN_STALLS = 3
 
 
 class Stalls:
-    """The stalls of all workers. Workers count the same steps, so simultaneous stalls can be recognized.
-
-    Args:
-        workers: world ranks of the workers.
-    """
+    """The stalls by world rank. Workers count the same steps, so simultaneous stalls can be recognized."""
 
     def __init__(self, workers: Sequence[int]) -> None:
         self._last = {rank: deque[TimedStep](maxlen=3) for rank in workers}
