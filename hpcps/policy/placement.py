@@ -73,15 +73,10 @@ class PlaceRoles:
                 is not in the job or has no free rank.
         """
         if cluster.world_size == 1:
-            asks_for_more = self.server_num > 1 or self.worker_num > 1
-            asked = (
-                f" (requested: {counted(self.server_num, 'server')}, {counted(self.worker_num, 'worker')})"
-                if asks_for_more
-                else ""
-            )
-            return RolesDecision(
-                roles=Roles(servers=(0,), workers=(0,)), reason=f"one rank: server and worker in one process{asked}"
-            )
+            reason = "one rank: server and worker in one process"
+            if self.server_num > 1 or self.worker_num > 1:
+                reason += f" (requested: {counted(self.server_num, 'server')}, {counted(self.worker_num, 'worker')})"
+            return RolesDecision(roles=Roles(servers=(0,), workers=(0,)), reason=reason)
         self._check_sum(cluster.world_size)
         worker_hosts = Counter(_find_host(endpoint, cluster, "worker") for endpoint in self.worker_endpoints)
         if self.server_endpoints:

@@ -251,8 +251,7 @@ class Rebalance:
         for shard in sorted(leaving, key=lambda shard: (-shard.load, shard.key)):
             candidates = [server for server in draft.allowed if draft.fits(shard.num_bytes, server)]
             if candidates:
-                costs = {server: draft.after(shard, server)[1] for server in candidates}
-                draft.move(shard, min(candidates, key=lambda server: (costs[server], server)))
+                draft.move(shard, min(candidates, key=lambda server: (draft.after(shard, server)[1], server)))
             else:
                 stuck.append(shard.key)
         return tuple(sorted(stuck))

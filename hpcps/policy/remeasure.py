@@ -71,10 +71,9 @@ class RemeasureLinks:
         """Record a round and return True if the links should be remeasured."""
         self._rounds.append(times)
         now = self.median_times
-        before = self._before
         if now is None:
             return False
-        before = self._before = before or now
+        before = self._before = self._before or now
         elapsed = (now_s - self._measured_s) / max(self._cost_s, 1e-9)
         if elapsed >= LONGEST_INTERVAL and now.wait_s > WAIT_STEP_FRAC * now.step_s:
             return True

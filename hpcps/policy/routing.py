@@ -154,10 +154,7 @@ class PlaceShards:
         spaces = sorted({spec.space for spec in tensors})
         unplaced = [shard for space in spaces for shard in self._split(tensors, space)]
         unplaced.sort(key=lambda shard: (shard.pieces[0].tensor, shard.space, shard.begin))
-        names = [tensors[shard.pieces[0].tensor].name for shard in unplaced]
-        servers = self._assign(
-            [shard.num_bytes for shard in unplaced], [shard.space.server for shard in unplaced], names
-        )
+        servers = self._assign(unplaced, tensors)
         shards = tuple(replace(shard, key=key, server=servers[key]) for key, shard in enumerate(unplaced))
         return Route(epoch=0, num_servers=self._num_servers, shards=shards)
 
@@ -212,28 +209,24 @@ class PlaceShards:
             for shard, pieces in enumerate(cut)
         ]
 
-    def _assign(self, sizes: Sequence[int], chosen: Sequence[int], names: Sequence[str]) -> list[int]:
-        """Return the server of each shard: pinned shards first, then largest first; ties by key and by server.
-
-        Args:
-            sizes: bytes of each shard.
-            chosen: the pinned server of each shard, or -1.
-            names: the first tensor of each shard, for error messages.
-        """
+    def _assign(self, shards: Sequence[Shard], tensors: Sequence[TensorSpec]) -> list[int]:
+        """Return the server of each shard: pinned shards first, then largest first; ties by key and by server."""
+        sizes = [shard.num_bytes for shard in shards]
         loads = [0] * self._num_servers
         servers = [0] * len(sizes)
 
         def free(server: int) -> int:
             return self._memory[server] - loads[server] * self._held_copies
 
-        for key in sorted(range(len(sizes)), key=lambda key: (chosen[key] < 0, -sizes[key], key)):
+        for key in sorted(range(len(sizes)), key=lambda key: (not shards[key].pinned, -sizes[key], key)):
             need = sizes[key] * self._held_copies
-            asked = self._servers if chosen[key] < 0 else [chosen[key]]
+            asked = [shards[key].server] if shards[key].pinned else self._servers
             candidates = [server for server in asked if self._memory[server] == 0 or need <= free(server)]
             if not candidates:
                 most, server = max((free(server), -server) for server in asked)
+                name = tensors[shards[key].pieces[0].tensor].name
                 raise PlanError(
-                    f"cannot place shard {key} (from tensor {names[key]!r}): needs {format_bytes(need)} for"
+                    f"cannot place shard {key} (from tensor {name!r}): needs {format_bytes(need)} for"
                     f" {format_bytes(sizes[key])} of values, most free is {format_bytes(most)} (server {-server});"
                     " give the servers more memory, or raise server_num",
                     key=key,
