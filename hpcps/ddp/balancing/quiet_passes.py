@@ -20,11 +20,7 @@ _MAX_QUIET_S = 0.5
 
 
 class QuietPasses:
-    """One worker's count of the backward passes that need no agreement.
-
-    Attributes:
-        num_left: those that are still to come.
-    """
+    """One worker's count of the backward passes that need no agreement."""
 
     def __init__(self) -> None:
         self.num_left = 0

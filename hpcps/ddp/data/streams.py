@@ -128,11 +128,7 @@ class Streams:
 
 
 class RowPass:
-    """One iteration over a stream.
-
-    Attributes:
-        loader: the stream.
-    """
+    """One iteration over a stream."""
 
     def __init__(self, streams: Streams, loader: StreamLoader, *, is_followed: bool) -> None:
         self.loader = loader

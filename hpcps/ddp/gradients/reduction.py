@@ -169,7 +169,6 @@ class Reduction:
         Returns: a row for each member, with the fields ``batch_frac`` and ``num_arrived``.
         """
         reducer = self._reducer
-        client = self._client
         workers = self._client.group.workers
         self._take_rest()
         self._readiness.end_backward()
@@ -180,8 +179,8 @@ class Reduction:
         row_format = RowFormat.of(fields)
         summary = np.zeros(len(present) + len(workers) * row_format.width)
         summary[: len(present)], table = present, summary[len(present) :].reshape(len(workers), -1)
-        table[workers.index(client.rank)] = row_format.pack(fields)
-        reducer.wait([client.allreduce(summary)])
+        table[workers.index(self._client.rank)] = row_format.pack(fields)
+        reducer.wait([self._client.allreduce(summary)])
         rows = row_format.unpack(table)
         divisor = self._scale * len(workers) if is_divided else float(rows["batch_frac"].sum()) or 1.0
         is_used = (summary[: len(present)] > 0).tolist()

@@ -103,8 +103,6 @@ class LossWeighting:
         self._setting = worker.config.loss
         self.check = LossCheck(worker.num_workers, checks_terms=self._setting == "auto", discount=discount)
         self.late = LateChanges(self.check, notices)
-        self.prediction = Prediction()
-        self._matching = PartMatching()
         self._checked_loader: Callable[[], object] = lambda: None
         self._observed: ObservedBatch | None = None
         self._checked_weights = weights.describe([])
@@ -112,19 +110,17 @@ class LossWeighting:
         self._has_objected = False
         self._gather_name = ""
         self._backward_site = ""
-        self._own_multipliers: set[int] = set()
-        self._counted: set[int] = set()
-        """Sums whose divisor has turned out to be a local count; a trace does not show that of a Python number."""
-        self._verified = b""
-        """What the last predicted weights were checked against; a steady run repeats it in every step."""
+        self.note_new_model()
 
     def note_new_model(self) -> None:
         """Learn the weights again, because another model may have another loss."""
         self.prediction = Prediction()
         self._matching = PartMatching()
-        self._own_multipliers.clear()
-        self._counted.clear()
+        self._own_multipliers: set[int] = set()
+        self._counted: set[int] = set()
+        """Sums whose divisor has turned out to be a local count; a trace does not show that of a Python number."""
         self._verified = b""
+        """What the last predicted weights were checked against; a steady run repeats it in every step."""
 
     def begin_forward(self, inputs: object, batch: Match | None) -> None:
         """Run before a training forward pass; ``batch`` is None if its loss will not be read."""

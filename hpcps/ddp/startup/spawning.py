@@ -214,9 +214,9 @@ class _Watcher:
         words += launcher.before.split(" ") if launcher.before else []
         changes = self._takeover.changes(environ, keeps_ranks=True)
         words += [f"{name}={shlex.quote(value)}" for name, value in changes.items()]
-        count = "" if "-per-node" in launcher.rest.replace("_", "-") else f"--worker-num {self._takeover.num_workers}"
-        if "torch.distributed.launch" in launcher.rest:  # hpcps launch reads only torchrun's own flags
-            count = f"--worker-num {self._takeover.num_workers}"
+        # hpcps launch reads only torchrun's own flags
+        has_count = "-per-node" in launcher.rest.replace("_", "-") and "torch.distributed.launch" not in launcher.rest
+        count = "" if has_count else f"--worker-num {self._takeover.num_workers}"
         return " ".join(filter(None, [*words, "hpcps launch --ddp", count, launcher.rest]))
 
     def _check_counts(self, config: Any) -> None:
