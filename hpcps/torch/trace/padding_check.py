@@ -37,12 +37,8 @@ _MEAN = 1
 class ObservedBatch:
     """What the first forward pass on a batch, and its backward passes, show.
 
-    Args:
-        inputs: the inputs of the model.
-        indices: the dataset indices of its samples.
-
     Attributes:
-        indices: the dataset indices, as passed.
+        indices: the dataset indices of its samples, as passed.
         began_s: the time of that forward pass.
         row_elems: input elements per sample.
         width: the second dimension of the inputs; 0 unless they all have one row per sample and the same length.

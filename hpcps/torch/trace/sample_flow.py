@@ -269,16 +269,15 @@ class SampleFlow:
                 self.has_read_statistic |= bool(view.shape) or view.storage not in self._differentiable
 
     def _on_read(self, op: Op, operands: Sequence[Operand]) -> None:
-        value = op.value
         for _, view, label in operands:
             if _is_of_samples(label):
                 self.blind_spots.note_read(op, view)
-            self.read.add(value, label)
-            is_local = label.kind is not Kind.SHARED and not label.is_guess and not isinstance(value, bool)
+            self.read.add(op.value, label)
+            is_local = _is_of_samples(label) and not isinstance(op.value, bool)
             if is_local and view.storage not in self._differentiable:
                 self.has_read_statistic = True
                 if label.kind is not Kind.MIXED:
-                    self.totals.setdefault(self._num_totals, []).append(value)
+                    self.totals.setdefault(self._num_totals, []).append(op.value)
                     self.total_sites[self._num_totals] = op.site
                     self._num_totals += 1
                     self.reads_in_model |= self._depth > 0
