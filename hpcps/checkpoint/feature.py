@@ -36,7 +36,12 @@ _SAVING_SLEEP_S = 0.05
 
 
 class CheckpointFeature(Feature):
-    """One server's part in checkpoints; on the first server, also their coordination."""
+    """One server's part in checkpoints; on the first server, also their coordination.
+
+    Args:
+        context: the server.
+        hooks: other features whose state belongs in a checkpoint.
+    """
 
     def __init__(self, context: ServerContext, hooks: Sequence[SnapshotHook]) -> None:
         self._context = context

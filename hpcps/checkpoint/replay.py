@@ -47,6 +47,10 @@ class Script(Protocol):
 class Replay:
     """Records the sections of one worker's script, and replays them until it reaches the place of the checkpoint.
 
+    Args:
+        loop: this worker's training loop.
+        script: returns its state.
+
     Attributes:
         is_waiting: the checkpoint was saved in or after ``job.epochs``, and the script has not got there yet.
     """

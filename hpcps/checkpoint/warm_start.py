@@ -36,7 +36,12 @@ logger = logging.getLogger(__name__)
 
 
 class WarmStart:
-    """One warm start on one worker. Create and run it where state dicts omit the rows of tables."""
+    """One warm start on one worker. Create and run it where state dicts omit the rows of tables.
+
+    Args:
+        steps: this worker's optimizer steps.
+        hooks: the features that keep tables on the servers.
+    """
 
     def __init__(self, steps: Steps, hooks: Sequence[SnapshotHooks]) -> None:
         self._hooks = hooks

@@ -44,6 +44,10 @@ class Snapshot:
     """A copy-on-write snapshot: each shard is copied when the server is idle, or before it changes.
 
     The next snapshot reuses the shards' buffers.
+
+    Args:
+        store: the server's shards.
+        hooks: other features whose state belongs in the snapshot.
     """
 
     def __init__(self, store: ShardStore, hooks: Sequence[SnapshotHook]) -> None:

@@ -25,6 +25,8 @@ _HASH_MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 _SHIFT = np.uint64(48)
 _SIMILAR_RATIO = 1.25
 """Servers whose rates differ by less than this ratio get equal ranges: one short measurement is no more precise."""
+_NUM_SAMPLES = 3
+"""Consecutive load samples that must all show an imbalance."""
 _BUSY_FRAC = 0.05
 """A server that spends less than this fraction of a step on rows is no bottleneck."""
 _MIN_GAIN_FRAC = 0.2
@@ -78,10 +80,13 @@ class PartitionRows:
     must be busy for at least 5% of a step, and the new partition must cut that time by ``min_gain_frac`` and by at
     least 20%, because samples are noisy. The saving over ``horizon_steps`` must exceed the cost of the migration,
     which is estimated at 16 times the time to serve the migrating rows.
+
+    Args:
+        config: the gain that a migration must bring.
     """
 
-    num_samples = 3
-    """Consecutive load samples that must all show an imbalance."""
+    num_samples = _NUM_SAMPLES
+    """Load samples that a decision needs."""
 
     def __init__(self, config: RoutingConfig) -> None:
         self._config = config
@@ -93,8 +98,8 @@ class PartitionRows:
             partition: the current partition.
             samples: the load under that partition, oldest first.
         """
-        newest = samples[-self.num_samples :]
-        has_samples = len(newest) == self.num_samples and all(min(sample.num_rows) > 0 for sample in newest)
+        newest = samples[-_NUM_SAMPLES:]
+        has_samples = len(newest) == _NUM_SAMPLES and all(min(sample.num_rows) > 0 for sample in newest)
         if not (self._config.migrate and has_samples):
             return None, "too few load samples"
         rates = [
@@ -114,11 +119,16 @@ class PartitionRows:
             return None, f"{summary}, which is no bottleneck"
         if any(gain_s < min_gain_frac * longest_s for gain_s, longest_s in zip(gains, longest, strict=True)):
             return None, f"{summary}, which is balanced enough"
-        migrated_frac = int(np.count_nonzero(partition._owners != better._owners)) / _HASH_SIZE
+        migrated_frac = _migrated_frac(partition, better)
         cost_s = _MOVE_COST * migrated_frac * newest[-1].num_stored * longest[-1] / min(newest[-1].num_rows)
         if statistics.median(gains) * self._config.horizon_steps < cost_s:
             return None, f"{summary}; migrating rows costs {format_seconds(cost_s)}, more than it would save"
         return better, f"{summary}; the new split is {', '.join(f'{frac:.0%}' for frac in better.fractions)}"
+
+
+def _migrated_frac(before: RowPartition, after: RowPartition) -> float:
+    """The fraction of the hash space that changes its owner."""
+    return int(np.count_nonzero(before._owners != after._owners)) / _HASH_SIZE
 
 
 def initial_partition(rates: Sequence[float]) -> RowPartition:

@@ -264,8 +264,7 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
     if is_setter or (name in _LIKE and args[0] is not first):
         return function(*args, **kwargs)
     if name in _SIZES and first is first.weight():
-        like = args[0] if facts.shape is None else torch.empty((), device="meta").expand(facts.shape)
-        return function(like, *args[1:], **kwargs)
+        return _size(function, facts, args, kwargs)
     if name in _EXPORTS:
         _refuse_read(facts, name)
     weights = [(each.facts, weight, weight._version) for each in guarded if (weight := each.weight()) is not None]
@@ -304,6 +303,11 @@ def _initialize(weight: _Guarded, facts: TableFacts, function: Any, args: Any, k
         _warn(facts, f"nn.init does not change the rows of {_title(facts)}, whose initial values follow its std=")
     torch.autograd.graph.increment_version(weight)
     return function(*args, **kwargs)
+
+
+def _size(function: Any, facts: TableFacts, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    like = args[0] if facts.shape is None else torch.empty((), device="meta").expand(facts.shape)
+    return function(like, *args[1:], **kwargs)
 
 
 def _derive(tensor: torch.Tensor, source: _Guarded) -> torch.Tensor:

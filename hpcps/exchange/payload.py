@@ -42,6 +42,12 @@ RELAY_HOP = Hop(Stream.RACK_PUSH, Stream.RACK_PUT, Stream.RACK_RESPONSE)
 class Format:
     """The wire format of a chunk. A codec that would not shrink the chunk is replaced by ``none``.
 
+    Args:
+        codec: the codec in the plan.
+        numel: elements of the chunk.
+        dtype: dtype of the chunk.
+        checksum: append a checksum to the payload.
+
     Attributes:
         num_bytes: maximum payload size.
         keep: the number of elements that top-k sends.

@@ -326,7 +326,13 @@ class PauseEnd(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowMigrationRequest(ControlMessage):
-    """First worker to coordinator: synchronize all workers before a batch, so that embedding rows can migrate."""
+    """First worker to coordinator: synchronize all workers before a batch, so that embedding rows can migrate.
+
+    Args:
+        rank: world rank of the worker.
+        generation: generation of the current grouping.
+        reason: the text for the log.
+    """
 
     rank: int
     generation: int

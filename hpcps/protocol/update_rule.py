@@ -207,7 +207,12 @@ def _need(ok: bool, got: str, remedy: str) -> None:
 
 
 class StoredRule(Rule):
-    """Holds values and optimizer state, but cannot step."""
+    """Holds values and optimizer state, but cannot step.
+
+    Args:
+        shard: the shard to hold.
+        why_not: the error message that `step` raises.
+    """
 
     adaptive = False
 

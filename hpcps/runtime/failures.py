@@ -173,6 +173,9 @@ def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
     """Under a fault-tolerant launcher, shut Python down and exit without ``MPI_Finalize``; else do nothing.
 
     ``MPI_Finalize`` may wait forever for dead ranks.
+
+    Args:
+        error: the exception that ended the script, if any.
     """
     if not is_fault_tolerant(os.environ) or not is_loaded():
         return
@@ -189,7 +192,12 @@ def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
 
 
 def leave_script(process: ProcessState, error: BaseException | None = None) -> None:
-    """After the script's main thread has ended, let the rest of the script end, and report that to ``hpcps launch``."""
+    """After the script's main thread has ended, let the rest of the script end, and report that to ``hpcps launch``.
+
+    Args:
+        process: the state of this process.
+        error: the exception that ended the script, if any.
+    """
     report = process.exit_report
     if not (report.is_watched or is_manual()):
         return

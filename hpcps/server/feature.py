@@ -28,7 +28,12 @@ BulkHandler: TypeAlias = Callable[[bytes, BulkMessage], None]
 
 
 class Handlers:
-    """The message handlers of one server. A later registration replaces an earlier one."""
+    """The message handlers of one server. A later registration replaces an earlier one.
+
+    Attributes:
+        control: the handlers, by type of control message.
+        bulk: the handlers, by kind of bulk message.
+    """
 
     def __init__(self) -> None:
         self.control: dict[type[ControlMessage], Callable[[Any], None]] = {}

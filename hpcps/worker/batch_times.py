@@ -75,7 +75,13 @@ class TimedBatch:
 
 
 class BatchTimes:
-    """The batches of one worker since its last report."""
+    """The batches of one worker since its last report.
+
+    Attributes:
+        num_features: reported for each batch.
+        shape_cost: what a new local batch size costs.
+        padded: what padding costs.
+    """
 
     def __init__(self) -> None:
         self.num_features = 0

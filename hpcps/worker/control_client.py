@@ -35,7 +35,15 @@ _Message = TypeVar("_Message")
 
 
 class ControlClient:
-    """Control messages between one worker and the servers."""
+    """Control messages between one worker and the servers.
+
+    Args:
+        channel: this rank's channel.
+        roles: the ranks of servers and workers.
+        on_response: handles pull responses.
+        on_news: handles the messages that concern the data plane.
+        traces: handles trace requests and clock ticks.
+    """
 
     def __init__(
         self,

@@ -52,6 +52,10 @@ class _Segment:
 class GroupExchange:
     """The gradient exchange of this worker's group. A rank has one plan installed: that of the last `replan`.
 
+    Args:
+        client: this worker's client.
+        use: what the sums are for; by default an optimizer on the workers.
+
     Attributes:
         is_separate: each member acts as a separate host although all share one, so that a lossy codec, an emulated
             link or one-sided pushes take effect.

@@ -40,6 +40,11 @@ _RATES = RowFormat("link", "sum")
 class LinkSurvey:
     """Runs on the first member of a group; the progress threads of the other ranks respond.
 
+    Args:
+        channel: this rank's channel.
+        control: handles control messages during waits.
+        report: receives every measurement.
+
     Attributes:
         cost_s: the duration of the last measurement.
     """

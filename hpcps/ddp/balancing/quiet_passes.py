@@ -20,7 +20,11 @@ _MAX_QUIET_S = 0.5
 
 
 class QuietPasses:
-    """One worker's count of the backward passes that need no agreement."""
+    """One worker's count of the backward passes that need no agreement.
+
+    Attributes:
+        num_left: those that are still to come.
+    """
 
     def __init__(self) -> None:
         self.num_left = 0

@@ -94,11 +94,7 @@ class Timing:
         self._metrics.micro_batch = micro_batch
         self._metrics.record_batch()
         self._metrics.cuts_by_length = batch.source is not None and batch.source.loader.by_length is not None
-        assignment = BatchAssignment(
-            loader=0, epoch=0, index=self.num_batches, end=False, start=0, count=size,
-            group_count=size * self._worker.num_workers, batch_frac=1.0, generation=0, groups=[],
-        )  # fmt: skip
-        self._worker.batch.set(assignment, None, nested=False)
+        self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
         self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._equal_size)
 
     def begin_forward(self, *, uses_join: bool) -> None:
@@ -172,3 +168,11 @@ class Timing:
 def _after_queued_callbacks(callback: Callable[[], None]) -> None:
     """Run a callback at the end of the innermost backward pass."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def _assignment(index: int, size: int, num_workers: int) -> BatchAssignment:
+    """Describe a batch for the step metrics."""
+    return BatchAssignment(
+        loader=0, epoch=0, index=index, end=False, start=0, count=size, group_count=size * num_workers, batch_frac=1.0,
+        generation=0, groups=[],
+    )  # fmt: skip

@@ -257,12 +257,13 @@ class Assigner:
         is_own = offers.owners == index
         own = [(runner, packed) for runner, packed in zip(runners[is_own], offers.packed, strict=True) if packed]
         outgoing = [[packed for runner, packed in own if runner == each != index] for each in workers]
-        sizes = [num_bytes[(offers.owners == each) & (runners == index)].tolist() for each in workers]
-        in_bytes = [sum(each) for each in sizes]
+        in_bytes = [int(num_bytes[(offers.owners == each) & (runners == index)].sum()) for each in workers]
         began_s = time.monotonic()
         with self._worker.metrics.waiting():
             received = transfer(outgoing, in_bytes, group=model.process_group, device=model.device)
         if sum(in_bytes) >= _TIMED_BYTES and self._is_connected:
             self._s_per_byte = (time.monotonic() - began_s) / sum(in_bytes)
         self._is_connected = True  # NCCL opens its connections in the first all-to-all
-        return [part for data, own in zip(received, filter(any, sizes), strict=True) for part in torch.split(data, own)]
+        senders = (each for each in workers if in_bytes[each])
+        sizes = (num_bytes[(offers.owners == each) & (runners == index)].tolist() for each in senders)
+        return [part for data, own in zip(received, sizes, strict=True) for part in torch.split(data, own)]

@@ -135,12 +135,7 @@ def _table(dataset: Dataset[Any], column: Column, num_samples: int, *, what: str
     """Read a column into an array with one row per sample."""
     values: Any = column
     if isinstance(column, int) and reads_like(dataset, TensorDataset):
-        count = len(dataset.tensors)
-        if not -count <= column < count:
-            raise DataError(
-                f"cannot read the {what} of each sample: the dataset has {count} tensors, got index {column}; pass the"
-                " index of the column"
-            )
+        _check_index(column, len(dataset.tensors), what=what)
         values = dataset.tensors[column]
     elif callable(column):
         values = [column(dataset[index]) for index in range(num_samples)]
@@ -171,6 +166,14 @@ def _field(sample: Any, column: str | int, index: int, *, what: str) -> Any:
             f"cannot read the {what} of sample {index}: a {type(sample).__name__} has no field {column!r}; pass the key"
             " of a dict sample, an index into a tuple sample, or a function of the sample"
         ) from error
+
+
+def _check_index(column: int, count: int, *, what: str) -> None:
+    if not -count <= column < count:
+        raise DataError(
+            f"cannot read the {what} of each sample: the dataset has {count} tensors, got index {column}; pass the"
+            " index of the column"
+        )
 
 
 def _check(table: Floats, valid: npt.NDArray[np.bool_], *, what: str, need: str) -> None:

@@ -50,7 +50,12 @@ class Order(Protocol):
 
 
 class Permutation:
-    """An order that every worker computes from the job's seed."""
+    """An order that every worker computes from the job's seed.
+
+    Args:
+        indices: all samples.
+        num_used: how many of them the epoch uses.
+    """
 
     def __init__(self, indices: SampleIndices, num_used: int) -> None:
         self._indices = indices

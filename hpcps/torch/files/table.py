@@ -26,9 +26,7 @@ class Lists:
     @classmethod
     def of_lengths(cls, values: Array, lengths: Array) -> Lists:
         """Split values into consecutive sequences."""
-        bounds = np.zeros(len(lengths) + 1, np.int64)
-        np.cumsum(lengths, out=bounds[1:])
-        return cls(values, bounds)
+        return cls(values, _bounds_of(lengths))
 
     def __len__(self) -> int:
         return len(self.bounds) - 1
@@ -95,3 +93,9 @@ def _join(parts: Sequence[Any]) -> Array | Lists:
         return np.concatenate(parts)
     values = np.concatenate([each.values for each in parts])
     return Lists.of_lengths(values, np.concatenate([each.lengths for each in parts]))
+
+
+def _bounds_of(lengths: Array) -> Array:
+    bounds = np.zeros(len(lengths) + 1, np.int64)
+    np.cumsum(lengths, out=bounds[1:])
+    return bounds

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import numpy as np
 import torch
@@ -110,13 +109,17 @@ class BufferSync:
         """Average over the workers in float64, weighted by sample count."""
         weight = float(self._worker.metrics.num_samples)
         total = np.append(buffer.detach().double().cpu().reshape(-1).numpy() * weight, weight)
-        handle = self._worker.client.allreduce(total, everyone=True)
-        self._worker.client.control.wait("the buffers of the other workers", handles=(handle,))
+        self._sum(total)
         if total[-1] > 0:
             buffer.copy_(torch.from_numpy(total[:-1] / total[-1]).view(buffer.shape))
 
     def _largest(self, buffer: torch.Tensor) -> None:
-        """Take the maximum over the workers, in float64; exact up to 2**53."""
-        own: Any = buffer.detach().cpu().reshape(-1).numpy()
-        rows = self._worker.client.gather(own, "the buffers of the other workers")
+        """Take the maximum over the workers, each of which fills one row of a sum; exact up to 2**53."""
+        rows = np.zeros((self._worker.num_workers, buffer.numel()))
+        rows[self._worker.worker_index] = buffer.detach().cpu().reshape(-1).numpy()
+        self._sum(rows.reshape(-1))
         buffer.copy_(torch.from_numpy(rows.max(axis=0)).view(buffer.shape))
+
+    def _sum(self, values: np.ndarray[tuple[int], np.dtype[np.float64]]) -> None:
+        handle = self._worker.client.allreduce(values, everyone=True)
+        self._worker.client.control.wait("the buffers of the other workers", handles=(handle,))

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch.utils._pytree import tree_leaves
 
-from hpcps.core.layout import Piece, Shard
+from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.torch.device.devices import cpu_default_device
@@ -205,9 +205,7 @@ def _on_servers(trial: _Trial, spec: RuleSpec) -> torch.Tensor:
         if not first.numel():
             continue
         tensor = describe_tensor(first, "trial", param_group=group, whole=True)
-        piece = Piece(tensor=0, start=0, stop=tensor.numel, offset=0)
-        shard = Shard(key=0, server=0, dtype=tensor.dtype, begin=0, numel=tensor.numel, pieces=(piece,))
-        rule = TorchRule(shard, spec, tensors=[tensor])
+        rule = TorchRule(_shard_of(tensor), spec, tensors=[tensor])
         state = trial.first_states[index]
         rule.restore({f"0/{name}": torch.as_tensor(each).numpy() for name, each in state.items() if each is not None})
         rule.load(_flat([first]).numpy())
@@ -216,6 +214,11 @@ def _on_servers(trial: _Trial, spec: RuleSpec) -> torch.Tensor:
             rule.step(gradient, present=[True], hyper=spec.options, step_frac=1.0)
         updates.append(torch.from_numpy(rule.values).double() - _flat([first]))
     return _flat(updates)
+
+
+def _shard_of(tensor: TensorSpec) -> Shard:
+    piece = Piece(tensor=0, start=0, stop=tensor.numel, offset=0)
+    return Shard(key=0, server=0, dtype=tensor.dtype, begin=0, numel=tensor.numel, pieces=(piece,))
 
 
 def _is_random(trial: _Trial, optimizer: torch.optim.Optimizer) -> bool:

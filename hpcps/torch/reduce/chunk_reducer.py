@@ -67,7 +67,14 @@ class _Segment:
 
 
 class ChunkReducer(Reducer):
-    """The reducer of every group, in every mode. A group of one sends nothing."""
+    """The reducer of every group, in every mode. A group of one sends nothing.
+
+    Args:
+        params: the trainable parameters.
+        codecs: the compression rule of each parameter.
+        client: this worker's client.
+        exchange: the group's gradient exchange.
+    """
 
     def __init__(
         self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str], client: WorkerClient, exchange: GroupExchange

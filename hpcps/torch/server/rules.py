@@ -285,14 +285,11 @@ class TorchRule(Rule):
         self._state: defaultdict[torch.Tensor, Any] = defaultdict(dict)
         self._groups: list[dict[str, Any]] = []
         spec = self._spec
-        may_fuse = fused and spec.kind in _FUSED
+        faster: dict[str, Flag] = {"fused": True} if fused and spec.kind in _FUSED else {}
         for index, (row, flags) in enumerate(zip(spec.options, spec.flags, strict=True)):
             params = [p for p, group in zip(self._params, self._group_of, strict=True) if group == index]
             if params:
-                chosen = dict(flags)
-                if may_fuse and chosen.get("fused") is None and chosen.get("foreach") is None:  # the user set neither
-                    chosen["fused"] = True
-                options = _settings(spec.option_names, row) | chosen
+                options = {**_settings(spec.option_names, row), **_choose(dict(flags), faster)}
                 self._groups.append({"params": params, "hpcps_group": index, **options})
         # Only a server's own CPU shards may be fused. If they are not, a step is many operators with temporaries.
         self._has_temporaries = fused and not all(group.get("fused") for group in self._groups)
@@ -409,6 +406,11 @@ def _like(param: torch.Tensor, array: npt.NDArray[Any], *, fused: bool) -> torch
     if tensor.dim() and tensor.numel() == param.numel():
         return tensor.view(param.shape).to(param.device)
     return tensor.to(param.device) if tensor.dim() or fused else tensor
+
+
+def _choose(flags: dict[str, Flag], faster: dict[str, Flag]) -> dict[str, Flag]:
+    """Add the ``faster`` flags unless the user has set ``fused`` or ``foreach``."""
+    return flags | faster if flags.get("fused") is None and flags.get("foreach") is None else flags
 
 
 def _settings(names: Sequence[str], row: Sequence[float]) -> dict[str, Any]:

@@ -36,6 +36,12 @@ _OWN_STATE = (
 class LocalUpdate(WorkerUpdate):
     """The `Update` of one worker. Construction is collective over the workers, whose parameters must be equal.
 
+    Args:
+        worker: this worker.
+        models: all models of the job.
+        reducer: sums their gradients over the group.
+        hooks: the hooks of the features, which push in every step.
+
     Attributes:
         merger: exchanges the group's changes.
         may_be_behind: the group has left a loop early since the last merge, and others may have made more steps.

@@ -51,6 +51,13 @@ gradients, and the temporaries of the optimizer step.
 class UpdateSite:
     """Where one worker's update runs. Every method that moves the update is collective over the workers.
 
+    Args:
+        worker: this worker.
+        models: all models of the job.
+        specs: their parameters.
+        facts: the input of `place_optimizer`.
+        hooks: the hooks of the features, for the update.
+
     Raises:
         ConfigError: the job needs servers that cannot run an optimizer, or the settings are contradictory.
     """
