@@ -42,15 +42,15 @@ def report(ranks: _Ranks, findings: Sequence[Finding]) -> str:
 
 def fold_names(names: Iterable[str]) -> str:
     """Abbreviate names that end in numbers: ``gn[1-3,7] login``."""
-    families: dict[str, list[str]] = {}
+    families: dict[tuple[str, bool], list[str]] = {}
     for name in names:
         stem = name.rstrip("0123456789")
-        families.setdefault(stem, []).append(name[len(stem) :])
+        families.setdefault((stem, name == stem), []).append(name[len(stem) :])  # gn is not one of gn[1-3]
     texts = []
-    for stem, numbers in families.items():
+    for (stem, _), numbers in families.items():
         spans: list[list[str]] = []
         for number in sorted(numbers, key=lambda digits: int(digits or -1)):
-            if spans and int(number) == int(spans[-1][-1] or -1) + 1:
+            if spans and int(number) == int(spans[-1][-1]) + 1:
                 spans[-1][1:] = [number]
             else:
                 spans.append([number])

@@ -269,6 +269,7 @@ def test_the_report_lists_failures_first_with_their_fix() -> None:
         (["n08", "n09", "n10", "n11"], "n[08-11]"),
         (["0", "1", "2", "10"], "0-2,10"),
         (["gn1"], "gn1"),
+        (["gn", "gn0", "gn1"], "gn gn[0-1]"),
     ],
 )
 def test_names_are_short(names: list[str], text: str) -> None:
