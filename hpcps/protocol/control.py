@@ -260,7 +260,7 @@ class StartTrace(ControlMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClockSync(ControlMessage):
-    """Worker to every server between two traced steps: the sender's clock. Servers response to all but the last one."""
+    """Worker to every server between two traced steps: the sender's clock. Servers respond to all but the last one."""
 
     rank: int
     trace: str

@@ -185,7 +185,7 @@ class RowTable:
         self._rows.update(zip(ids.tolist(), rows, strict=True))
 
     def write(self, ids: Ids, values: Floats, first_state: float) -> None:
-        """Overwrite rows. Stored rows keep their optimizer state; that of new rows is filled with ``initial_state``."""
+        """Overwrite rows. Stored rows keep their optimizer state; that of new rows is filled with ``first_state``."""
         self._check_ids(ids, "write ids")
         self._check_rows(values, "write values", ids, self._dim)
         for each, row in zip(ids.tolist(), values.reshape(-1, self._dim), strict=True):
