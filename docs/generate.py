@@ -142,7 +142,9 @@ def _patches() -> Iterator[str]:
         "An [adapter](../how-to/ddp.md) without `--ddp` installs the same patches for DDP models, losses, collectives"
         " and hybrid mode,\nand for the loop of its `Trainer` or Lightning. It leaves out those for launchers, sharded"
         " models, samplers, iterable datasets\nand accelerate's loaders, so it balances only the loaders that pass"
-        " through it.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks."
+        " through it.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks. In a native script, it"
+        " may add a kernel to the operator\nbehind `x.data = y`, to notice when `y` is a parameter or gradient that it"
+        " has yet to fill."
     )
 
 

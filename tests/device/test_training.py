@@ -453,6 +453,20 @@ def test_changes_of_an_unreduced_gradient_give_the_cpu_result(name: str, dtype: 
 
 
 @pytest.mark.slow
+def test_another_tensor_can_take_the_memory_of_an_unreduced_gradient() -> None:
+    def halve(optimizer: ht.DistributedOptimizer, model: nn.Module) -> None:
+        with optimizer.no_sync():
+            model(POINTS[:6].to(model[0].weight)).mean().backward()
+        for param in model.parameters():
+            other = param.new_empty(0)
+            other.data = param.grad
+            other.mul_(0.5)
+
+    expected, got = both(SMALL, halve)
+    torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("both_places")
 def test_a_kept_gradient_survives_the_next_backward_pass() -> None:
     def mix(optimizer: ht.DistributedOptimizer, model: nn.Module) -> None:

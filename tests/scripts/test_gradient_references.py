@@ -24,11 +24,20 @@ with torch.random.fork_rng(devices=[]):
     torch.manual_seed(0)
     MODEL = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3))
     DATA = TensorDataset(torch.randn(48, 4), torch.randn(48, 3))
+
+
+def assigned(grad):
+    other = torch.empty(0)
+    other.data = grad
+    return other
+
+
 REFERENCES = {
     "tensor": lambda grad: grad,
     "data": lambda grad: grad.data,
     "view": lambda grad: grad[:],
     "array": lambda grad: torch.from_numpy(grad.numpy()),
+    "assigned": assigned,
 }
 
 
@@ -78,6 +87,14 @@ def previous_step(script):
     script.step()
 
 
+def after_the_step(script):
+    script.backward()
+    script.mix_in(script.kept)
+    script.optimizer.step()
+    script.kept = script.references()
+    script.optimizer.zero_grad()
+
+
 def cached(script, *, syncs=True):
     script.backward(syncs=syncs)
     script.kept = script.kept or script.references()
@@ -109,6 +126,7 @@ HABITS = {
     "two losses": two_losses,
     "two losses in no_sync": partial(two_losses, syncs=False),
     "previous step": previous_step,
+    "after the step": after_the_step,
     "cached": cached,
     "cached in no_sync": partial(cached, syncs=False),
     "across passes": across_passes,
@@ -226,3 +244,28 @@ def test_former_data_that_cannot_move_is_refused_only_if_the_script_holds_it(num
 def test_a_write_that_cannot_reach_a_sharded_gradient_is_refused():
     with pytest.raises(DataError, match="cannot change a sharded gradient"):
         check(habit=across_passes, gradients="sharded")
+
+
+@pytest.mark.parametrize("is_target", [False, True])
+def test_a_sharded_gradient_is_refused_in_an_assignment_to_data(is_target):
+    def assign(script):
+        script.backward()
+        pair = script.params[0].grad, torch.zeros_like(script.params[0])
+        target, source = pair if is_target else reversed(pair)
+        target.data = source
+        script.step()
+
+    with pytest.raises(DataError, match="cannot use p.grad in an assignment to .data"):
+        check(habit=assign, gradients="sharded")
+
+
+@pytest.mark.parametrize("gradients", ["replicated", "sharded"])
+def test_a_model_with_gradients_can_be_moved_to_its_own_device(gradients):
+    def move(script):
+        script.backward(syncs=False)
+        script.model.cpu()
+        script.backward()
+        script.model.cpu()
+        script.step()
+
+    check(habit=move, gradients=gradients)

@@ -211,6 +211,15 @@ def test_the_proxy_of_a_push_takes_keywords():
     assert InflightGradient(held=torch.ones(3), wait=lambda: None).sum() == 3
 
 
+def test_another_tensor_gets_the_memory_of_a_gradient_only_after_its_push():
+    held, waits = torch.ones(3), []
+    other = torch.empty(0)
+    other.data = InflightGradient(held, lambda: waits.append(True))
+    assert waits
+    other.mul_(2)
+    assert held.tolist() == [2, 2, 2]
+
+
 def weigh_two_passes(job, weights):
     param, optimizer = one_weight(job)
     with optimizer.no_sync():

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from hpcps.torch.gradient.sharded import ShardedGradient
+from hpcps.torch.intercept.assignments import watch_assignments
 
 __all__ = ["Exposed", "GradientProxy", "InflightGradient", "SavedGradient"]
 
@@ -97,6 +98,7 @@ class GradientProxy(torch.Tensor):
 
     @staticmethod
     def __new__(cls, like: torch.Tensor) -> Any:
+        watch_assignments(cls, _share_memory)
         return torch.Tensor._make_wrapper_subclass(
             cls, like.shape, strides=like.stride(), dtype=like.dtype, device=like.device
         )
@@ -135,6 +137,14 @@ class InflightGradient(GradientProxy):
     def resolve(self) -> torch.Tensor:
         self.wait()
         return self.held
+
+
+def _share_memory(proxy: GradientProxy) -> torch.Tensor:
+    """Give a proxy the memory of its gradient, which ``other.data = p.grad`` takes. Otherwise it has none."""
+    gradient = proxy.resolve()
+    with torch._C._DisableTorchDispatch(), torch.no_grad():
+        proxy.set_(gradient.untyped_storage(), gradient.storage_offset(), gradient.shape, gradient.stride())
+    return gradient
 
 
 def _held(value: Any) -> Any:

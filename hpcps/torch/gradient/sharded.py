@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
 from hpcps.errors import DataError
+from hpcps.torch.intercept.assignments import watch_assignments
 
 __all__ = ["ShardedGradient"]
 
@@ -37,6 +38,7 @@ class ShardedGradient(torch.Tensor):
     def __new__(
         cls, param: torch.Tensor, number: int, unscale: Callable[[Sequence[int], float], bool]
     ) -> ShardedGradient:
+        watch_assignments(cls, lambda _: _refuse("an assignment to .data"))
         made: ShardedGradient = torch.Tensor._make_wrapper_subclass(
             cls, param.shape, strides=param.stride(), dtype=param.dtype, device=param.device
         )
@@ -60,11 +62,15 @@ class ShardedGradient(torch.Tensor):
                 param.grad = None
         if operation in _HARMLESS:
             return args[0]
-        raise DataError(
-            f"cannot use p.grad in {operation}: with gradients='sharded' each member of the group holds a part of it;"
-            " call optimizer.clip_grad_norm_ or set max_grad_norm, call zero_grad before each backward, or use"
-            " gradients='replicated'"
-        )
+        _refuse(operation)
 
     def __repr__(self, **_: object) -> str:  # type: ignore[override]
         return f"ShardedGradient(shape={tuple(self.shape)})"
+
+
+def _refuse(operation: object) -> NoReturn:
+    raise DataError(
+        f"cannot use p.grad in {operation}: with gradients='sharded' each member of the group holds a part of it;"
+        " call optimizer.clip_grad_norm_ or set max_grad_norm, call zero_grad before each backward, or use"
+        " gradients='replicated'"
+    )

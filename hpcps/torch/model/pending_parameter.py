@@ -23,6 +23,7 @@ from torch.utils._pytree import tree_map_only
 
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.addresses import mark_exposed
+from hpcps.torch.intercept.assignments import watch_assignments
 from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["PendingParameter", "count_aliases", "watch_aliasing"]
@@ -174,25 +175,12 @@ def watch_aliasing() -> None:
         return new
 
     patch(torch.nn.Parameter, "__new__", wrap)
-    with _lock:
-        _watch_assignments()
+    watch_assignments(_StandIn, _wait_for)
 
 
-@functools.cache
-def _watch_assignments() -> torch.library.Library:
-    """Add a kernel to the one operator that ``x.data = p`` calls. It lasts as long as the cache keeps the library."""
-    operation = torch.ops.aten._has_compatible_shallow_copy_type.default
-    key = torch._C.DispatchKey.PythonTLSSnapshot  # plain tensors lack it, so they never get here
-
-    def check(keys: Any, target: torch.Tensor, source: torch.Tensor) -> Any:
-        with torch._C.DisableTorchFunction():
-            if (pending := _pending_of(source)) is not None:
-                return operation(target, pending.wait())  # some devices refuse any subclass
-            return operation.redispatch(keys.remove(key), target, source)
-
-    library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-    library.impl(operation, uncompiled(check), key.name, with_keyset=True)  # type: ignore[no-untyped-call]
-    return library
+def _wait_for(stand_in: torch.Tensor) -> torch.Tensor | None:
+    pending = _pending_of(stand_in)
+    return None if pending is None else pending.wait()
 
 
 class _StandIn(torch.nn.Parameter):
