@@ -269,3 +269,31 @@ def test_a_model_with_gradients_can_be_moved_to_its_own_device(gradients):
         script.step()
 
     check(habit=move, gradients=gradients)
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float16])
+@pytest.mark.parametrize("reference", ["tensor", "data"])
+def test_another_tensor_gets_a_converted_gradient(reference, dtype):
+    def convert(script):
+        script.backward(syncs=False)
+        for gradient in script.references():
+            gradient.data = gradient.data.to(dtype)
+            torch.testing.assert_close(assigned(gradient), gradient.clone(), atol=0, rtol=0)
+        script.optimizer.zero_grad()
+        script.backward()
+        script.step()
+
+    check(habit=convert, reference=reference)
+
+
+def test_an_assignment_leaves_a_gradient_valid_for_autograd():
+    def penalize(script):
+        script.backward(syncs=False)
+        param = script.params[0]
+        penalty = (param * param.grad.detach()).sum()
+        expected = assigned(param.grad.data)
+        torch.testing.assert_close(torch.autograd.grad(penalty, param)[0], expected)
+        script.backward()
+        script.step()
+
+    check(habit=penalize)

@@ -142,8 +142,7 @@ class InflightGradient(GradientProxy):
 def _share_memory(proxy: GradientProxy) -> torch.Tensor:
     """Give a proxy the memory of its gradient, which ``other.data = p.grad`` takes. Otherwise it has none."""
     gradient = proxy.resolve()
-    with torch._C._DisableTorchDispatch(), torch.no_grad():
-        proxy.set_(gradient.untyped_storage(), gradient.storage_offset(), gradient.shape, gradient.stride())
+    proxy.data = gradient
     return gradient
 
 

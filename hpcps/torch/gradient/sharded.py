@@ -17,6 +17,7 @@ _UNSCALE = torch.ops.aten._amp_foreach_non_finite_check_and_unscale_.default
 _ZERO = torch.ops.aten.zero_.default
 _HARMLESS = (_ZERO, torch.ops.aten.detach.default)
 """The operations of ``Module.zero_grad``."""
+_ASSIGNMENT = "an assignment to .data"
 
 
 class ShardedGradient(torch.Tensor):
@@ -38,7 +39,7 @@ class ShardedGradient(torch.Tensor):
     def __new__(
         cls, param: torch.Tensor, number: int, unscale: Callable[[Sequence[int], float], bool]
     ) -> ShardedGradient:
-        watch_assignments(cls, lambda _: _refuse("an assignment to .data"))
+        watch_assignments(cls, lambda _: _refuse(_ASSIGNMENT))
         made: ShardedGradient = torch.Tensor._make_wrapper_subclass(
             cls, param.shape, strides=param.stride(), dtype=param.dtype, device=param.device
         )
@@ -46,6 +47,15 @@ class ShardedGradient(torch.Tensor):
         made.unscale = unscale
         made.owner = weakref.ref(param)
         return made
+
+    @property
+    def data(self) -> torch.Tensor:
+        return self
+
+    @data.setter
+    def data(self, value: torch.Tensor) -> None:
+        if value is not self:  # ``Module.to`` assigns a gradient that need not move to itself
+            _refuse(_ASSIGNMENT)
 
     @classmethod
     def __torch_dispatch__(  # type: ignore[override]

@@ -1,4 +1,4 @@
-"""Reports ``x.data = y`` to tensor subclasses. torch tells at most that of x, and takes the memory of y as it is."""
+"""Reports ``x.data = y`` to the class of y. torch does not, and takes the memory of y as it is."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ _lock = threading.Lock()
 
 
 def watch_assignments(kind: type, prepare: Callable[[Any], torch.Tensor | None]) -> None:
-    """Call ``prepare(tensor)`` before an assignment with a tensor of this class on either side. Idempotent.
+    """Call ``prepare(tensor)`` before a tensor of this class is assigned. Idempotent.
 
-    It puts the right values into the tensor's memory, and returns a plain tensor on that memory if there is one.
+    It runs without ``__torch_function__``, gives the tensor memory with the right values, and returns a plain tensor
+    on that memory if there is one.
     """
     with _lock:
         if not _watchers:
@@ -33,14 +34,11 @@ def watch_assignments(kind: type, prepare: Callable[[Any], torch.Tensor | None])
 
 
 def _check(keys: Any, target: torch.Tensor, source: torch.Tensor) -> Any:
+    """Return whether the two tensors have compatible types. Some devices refuse any subclass."""
+    if type(target) in _watchers:  # a script's assignment to these classes ends in their own handlers
+        return True
+    prepare = _watchers.get(type(source))
     with torch._C.DisableTorchFunction():
-        if target is not source:  # ``Module.to`` assigns a gradient that need not move to itself
-            _prepare(target)
-            if (plain := _prepare(source)) is not None:
-                return _OPERATION(target, plain)  # some devices refuse any subclass
+        if prepare is not None and (plain := prepare(source)) is not None:
+            return _OPERATION(target, plain)
         return _OPERATION.redispatch(keys.remove(_KEY), target, source)
-
-
-def _prepare(tensor: torch.Tensor) -> torch.Tensor | None:
-    prepare = _watchers.get(type(tensor))
-    return None if prepare is None else prepare(tensor)
