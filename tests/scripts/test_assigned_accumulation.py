@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
+import beside_pytorch
 import pytest
 import torch
 from beside_pytorch import PLACES, batches, check, make_model, weights, wrap
+from ranks import run_ranks
 
+from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
 
 pytestmark = pytest.mark.slow
@@ -47,8 +50,13 @@ def train(job, *, combine, before=None, after=None, first_step=2):
     return weights(model.float())
 
 
-@pytest.mark.parametrize("combine", [torch.add, torch.Tensor.add_])
-@pytest.mark.parametrize("clear", ["to None", "in place"])
+def add_to_data(old, new):
+    old.data.add_(new)
+    return old
+
+
+@pytest.mark.parametrize("combine", [torch.add, torch.Tensor.add_, add_to_data])
+@pytest.mark.parametrize("clear", ["to None", "in place", "data"])
 @pytest.mark.parametrize("first_step", [0, 2])
 @pytest.mark.parametrize("place", PLACES)
 def test_accumulating_by_assignment_is_refused(combine, clear, first_step, place):
@@ -91,3 +99,44 @@ def test_two_optimizers_overwrite_their_gradients_in_turn_after_a_skipped_batch(
         return weights(model)
 
     check(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize(("has_backward", "in_inference_mode"), [(True, False), (True, True), (False, False)])
+@pytest.mark.parametrize("place", PLACES)
+def test_a_script_can_log_its_applied_gradients_after_a_skipped_batch(has_backward, in_inference_mode, place):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job)
+        for index, (x, y) in enumerate(batches(job)):
+            assert all(param.grad is None or param.grad.norm().isfinite() for param in params)
+            if index % 3 == 2:
+                continue
+            optimizer.zero_grad()
+            loss = (model(x) - y).square().mean()
+            if has_backward:
+                loss.backward()
+            gradients = [param.grad for param in params] if has_backward else torch.autograd.grad(loss, params)
+            for param, gradient in zip(params, gradients, strict=True):
+                with torch.inference_mode(in_inference_mode):
+                    param.grad = gradient / 2
+            optimizer.step()
+        return weights(model)
+
+    check(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize("num_workers", [1, 2])
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"optimizer_on": "servers"}, {"sync_mode": "async"}, {"sync_mode": "hybrid", "sync_group_size": 1}],
+)
+def test_a_script_that_assigns_nothing_computes_no_norms(settings, num_workers, monkeypatch):
+    def script(job):
+        model = make_model()
+        beside_pytorch.train(job, model, wrap(torch.optim.SGD(model.parameters(), lr=0.1), model, job))
+
+    recorded = []
+    monkeypatch.setattr("hpcps.torch.step.assigned_gradients._Applied", recorded.append)
+    run_ranks(script, num_workers=num_workers, config=RunConfig(**settings))
+    assert not recorded

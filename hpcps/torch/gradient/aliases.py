@@ -16,7 +16,7 @@ from torch.utils import dlpack
 from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
-from hpcps.torch.gradient.exposed import GradientProxy
+from hpcps.torch.gradient.exposed import resolved
 from hpcps.torch.intercept.addresses import address_of
 from hpcps.torch.intercept.patches import watch_arrays
 from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, move_storage
@@ -106,7 +106,7 @@ class GradientAliases:
     def note_taken(self, index: int, gradient: torch.Tensor | None) -> None:
         """Record the tensor that leaves ``p.grad``. One that the script has assigned is its own, and is not written."""
         own = self._exposed[index]() if gradient is not None and index in self._exposed else None
-        if own is _resolved(gradient) and own is not None:
+        if own is resolved(gradient) and own is not None:
             self.continue_in(index, own)
 
     def continue_in(self, index: int, tensor: torch.Tensor) -> None:
@@ -128,7 +128,7 @@ class GradientAliases:
     def move_cleared(self, params: Sequence[torch.Tensor]) -> None:
         """Move the cleared gradients that the script still holds out of the buffer, before that is written."""
         for index, alias in list(self._aliases.items()):
-            if alias.is_used and index not in self._continued and not alias.backs(_resolved(params[index].grad)):
+            if alias.is_used and index not in self._continued and not alias.backs(resolved(params[index].grad)):
                 self._aliases.pop(index).move()
 
     def release_buffer(self, params: Sequence[torch.Tensor]) -> None:
@@ -160,12 +160,8 @@ class GradientAliases:
 
 def _move_before_array(tensor: torch.Tensor) -> None:
     """A numpy array keeps its address, so a gradient must leave the buffer before it becomes one."""
-    held = tensor.resolve() if isinstance(tensor, GradientProxy) else tensor
+    held = resolved(tensor)
     if type(held) is torch.Tensor and torch._C._has_storage(held):
         alias = _on_host.get(id(held.untyped_storage()))
         if alias is not None:
             alias.move()
-
-
-def _resolved(gradient: torch.Tensor | None) -> torch.Tensor | None:
-    return gradient.resolve() if isinstance(gradient, GradientProxy) else gradient

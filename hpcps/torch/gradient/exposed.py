@@ -10,14 +10,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.intercept.assignments import watch_assignments
 
-__all__ = ["Exposed", "GradientProxy", "InflightGradient", "SavedGradient"]
+__all__ = ["Exposed", "GradientProxy", "InflightGradient", "SavedGradient", "resolved"]
+
+_Gradient = TypeVar("_Gradient", bound=torch.Tensor | None)
 
 
 class Exposed:
@@ -137,6 +139,11 @@ class InflightGradient(GradientProxy):
     def resolve(self) -> torch.Tensor:
         self.wait()
         return self.held
+
+
+def resolved(gradient: _Gradient) -> _Gradient | torch.Tensor:
+    """Return the real gradient of a proxy, and anything else as it is."""
+    return gradient.resolve() if isinstance(gradient, GradientProxy) else gradient
 
 
 def _share_memory(proxy: GradientProxy) -> torch.Tensor:

@@ -10,9 +10,11 @@ from collections.abc import Sequence
 from itertools import compress, count
 
 import torch
+from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.discarded import DiscardedGradient, is_discarded
+from hpcps.torch.gradient.exposed import resolved
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.local import is_buffered, source_of
 from hpcps.torch.gradient.sharded import ShardedGradient
@@ -24,6 +26,20 @@ __all__ = ["AssignedGradients"]
 logger = logging.getLogger(__name__)
 
 
+class _Applied:
+    """Recognizes a gradient that a step has applied. Its norm also shows writes through ``.data``."""
+
+    def __init__(self, gradient: torch.Tensor) -> None:
+        self._tensor = TensorWeakRef(gradient)
+        self._version = _version_of(gradient)
+        self._norm = _norm_of(gradient)
+
+    def matches(self, gradient: torch.Tensor) -> bool:
+        """Whether this is that gradient, unchanged."""
+        is_same = gradient is self._tensor() and _version_of(gradient) == self._version
+        return is_same and bool(self._norm.isfinite() and _norm_of(gradient) == self._norm)
+
+
 class AssignedGradients:
     """Finds the assigned gradients of a job's ``models``."""
 
@@ -31,6 +47,8 @@ class AssignedGradients:
         self._gradients = gradients
         self._models = models
         self._has_checked = False
+        self._applied: dict[int, _Applied] = {}
+        """By the ``id`` of the parameter."""
 
     def take(self, model: TrainedModel) -> None:
         """Begin a gradient from ``p.grad`` if a model's optimizer needs one that no backward pass has provided."""
@@ -88,16 +106,21 @@ class AssignedGradients:
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
 
+    def note_step(self, model: TrainedModel) -> None:
+        """Record the assigned gradients that a model's optimizer is about to apply."""
+        assigned = self._find_assigned(includes_exposed=self._gradients.is_assigned)
+        own = set(map(id, model.all_params)) if assigned else ()
+        for param, gradient in assigned:
+            if id(param) in own and not is_discarded(gradient):
+                self._applied[id(param)] = _Applied(resolved(gradient))
+
     def find_untaken(self) -> list[torch.nn.Parameter]:
         """Return the parameters whose ``p.grad`` may hold values of the script that no reduction has taken."""
-        gradients = self._gradients
-        may_add_in_place = gradients.is_assigned and gradients.state.phase is Phase.APPLIED
+        may_add_in_place = self._gradients.is_assigned and self._gradients.state.phase is Phase.APPLIED
         return [
             param
-            for index, param in enumerate(gradients.reducer.params)
-            if param.grad is not None and _has_gradient(param) and not is_buffered(param.grad)
-            if may_add_in_place or not gradients.collector.is_exposed(index)
-            if is_discarded(param.grad) or param.grad.any()
+            for param, gradient in self._find_assigned(includes_exposed=may_add_in_place)
+            if is_discarded(gradient) or (gradient.any() and not self._is_applied(param, gradient))
         ]
 
     def clear_discarded(self) -> None:
@@ -105,6 +128,17 @@ class AssignedGradients:
         for param in self._gradients.reducer.params:
             if isinstance(param.grad, DiscardedGradient):
                 param.grad = None
+
+    def _find_assigned(self, *, includes_exposed: bool) -> list[tuple[torch.nn.Parameter, torch.Tensor]]:
+        return [
+            (param, param.grad)
+            for index, param in enumerate(self._gradients.reducer.params)
+            if includes_exposed or not self._gradients.collector.is_exposed(index)
+            if param.grad is not None and _has_gradient(param) and not is_buffered(param.grad)
+        ]
+
+    def _is_applied(self, param: torch.Tensor, gradient: torch.Tensor) -> bool:
+        return id(param) in self._applied and self._applied[id(param)].matches(resolved(gradient))
 
     def _is_complete(self) -> bool:
         """Whether a backward pass has given every parameter its part of the reduced gradient."""
@@ -132,6 +166,15 @@ class AssignedGradients:
             if (may_be_stale or not present) and id(param) in own and _has_gradient(param)
             if param.grad is not None and not gradients.collector.is_exposed(index)
         ]
+
+
+def _version_of(gradient: torch.Tensor) -> int:
+    return 0 if gradient.is_inference() else gradient._version
+
+
+def _norm_of(gradient: torch.Tensor) -> torch.Tensor:
+    norm: torch.Tensor = torch.linalg.vector_norm(gradient._values() if gradient.is_sparse else gradient.detach())
+    return norm
 
 
 def _has_values(gradients: list[torch.Tensor]) -> bool:

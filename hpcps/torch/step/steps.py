@@ -394,6 +394,7 @@ class Steps:
         began_s = time.monotonic()
         self._check_step(index)
         self.models[index].state_copies.check()
+        self.assigned.note_step(self.models[index])
         self.site.before_step()
         is_first = gradients.state.phase is Phase.REDUCED
         exchange_s = self.site.update.apply(gradients, index, num_steps=self.num_steps, run=run)
