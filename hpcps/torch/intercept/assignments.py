@@ -27,6 +27,8 @@ def watch_assignments(kind: type, prepare: Callable[[Any], torch.Tensor | None])
     It runs without ``__torch_function__``, gives the tensor memory with the right values, and returns a plain tensor
     on that memory if there is one.
     """
+    if kind in _watchers:
+        return
     with _lock:
         if not _watchers:
             _library.impl(_OPERATION, uncompiled(_check), _KEY.name, with_keyset=True)  # type: ignore[no-untyped-call]
