@@ -137,7 +137,9 @@ class ServerUpdate:
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)
         reducer.decisions.end(commits=True)
-        self._send_to_idle()
+        if summed.is_partial:
+            self._send_to_idle()
+            present = self._share_present(present)
         contribution = Contribution(
             weight=gradients.share.weight,
             share_frac=gradients.share.frac,
@@ -270,7 +272,7 @@ class ServerUpdate:
 
     def _send_to_idle(self) -> None:
         """Send the members without samples the shards that they push, including the other scripts' changes to them."""
-        if self._sharded or not self._last.is_partial:
+        if self._sharded:
             return
         idle, first = self._idle()
         copies = []
@@ -279,6 +281,11 @@ class ServerUpdate:
             if owner in idle and self._worker.rank in (first, owner):
                 copies.append(self._client.channel.copy(self.reducer.shards[shard.key], source=first, target=owner))
         self._client.control.wait("the gradients of the group", handles=copies)
+
+    def _share_present(self, present: Sequence[bool]) -> list[bool]:
+        """Tell the members without samples which gradients the other scripts have not set to None. Collective."""
+        rows = self._client.gather(present, "the gradients of the group", everyone=False)
+        return [bool(each) for each in rows[list(self._last.computed).index(True)]]
 
     def _idle(self) -> tuple[list[int], int]:
         """Return the members without samples, and the first member with samples, which stands in for them."""
