@@ -323,6 +323,10 @@ class StepState:
     def leave_group(self) -> None:
         """Restart the count for a new group, and keep further optimizers from applying the old group's gradient."""
         self.num_reduced = 0
+        self.forget_applied()
+
+    def forget_applied(self) -> None:
+        """Make `can_apply` False, so that the next step of any optimizer needs a new reduction."""
         self.gradient.applied.clear()
 
     def begin_gradient(self, batch: LocalBatch, *, is_scaled: bool = False, is_discarded: bool = False) -> None:

@@ -17,7 +17,7 @@ import torch
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.intercept.assignments import watch_assignments
 
-__all__ = ["Exposed", "GradientProxy", "InflightGradient", "SavedGradient", "resolved"]
+__all__ = ["Exposed", "GradientProxy", "InflightGradient", "SavedGradient", "readable", "resolved"]
 
 _Gradient = TypeVar("_Gradient", bound=torch.Tensor | None)
 
@@ -144,6 +144,11 @@ class InflightGradient(GradientProxy):
 def resolved(gradient: _Gradient) -> _Gradient | torch.Tensor:
     """Return the real gradient of a proxy, and anything else as it is."""
     return gradient.resolve() if isinstance(gradient, GradientProxy) else gradient
+
+
+def readable(gradient: torch.Tensor) -> torch.Tensor:
+    """Like `resolved`, for a caller that only reads, and so need not wait for a push."""
+    return gradient.held if isinstance(gradient, InflightGradient) else resolved(gradient)
 
 
 def _share_memory(proxy: GradientProxy) -> torch.Tensor:

@@ -14,14 +14,14 @@ from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.discarded import DiscardedGradient, is_discarded
-from hpcps.torch.gradient.exposed import resolved
+from hpcps.torch.gradient.exposed import readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.local import is_buffered, source_of
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.worker.step_state import Phase
 
-__all__ = ["AssignedGradients"]
+__all__ = ["AssignedGradients", "has_gradient"]
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +47,8 @@ class AssignedGradients:
         self._gradients = gradients
         self._models = models
         self._has_checked = False
+        self._gradients_before = 0
+        """`StepState.num_gradients` when the batch began."""
         self._applied: dict[int, _Applied] = {}
         """By the ``id`` of the parameter."""
 
@@ -65,7 +67,7 @@ class AssignedGradients:
             made_none = state.phase is Phase.APPLIED or not (state.gradient.computed or state.is_lost)
             # A restored gradient is reduced for all optimizers at once, like that of a backward pass.
             params = gradients.reducer.params if state.is_restored else model.all_params
-            is_assigned = made_none and any(map(_has_gradient, params))
+            is_assigned = made_none and any(map(has_gradient, params))
         if is_assigned and model.sharded:
             raise DataError(
                 "cannot use gradients that the script has assigned to p.grad with gradients='sharded'; pass"
@@ -106,13 +108,16 @@ class AssignedGradients:
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
 
-    def note_step(self, model: TrainedModel) -> None:
-        """Record the assigned gradients that a model's optimizer is about to apply."""
-        assigned = self._find_assigned(includes_exposed=self._gradients.is_assigned)
-        own = set(map(id, model.all_params)) if assigned else ()
-        for param, gradient in assigned:
-            if id(param) in own and not is_discarded(gradient):
-                self._applied[id(param)] = _Applied(resolved(gradient))
+    def begin_batch(self) -> None:
+        """Record the assigned gradients that remain from a step, to tell them from those of the batch that begins."""
+        self._gradients_before = self._gradients.state.num_gradients
+        if self._gradients.state.phase is Phase.APPLIED:
+            self._record_applied()
+
+    def after_step(self) -> None:
+        """Record them too if the script has stepped with the gradient of an earlier batch."""
+        if self._gradients.state.num_gradients == self._gradients_before:
+            self._record_applied()
 
     def find_untaken(self) -> list[torch.nn.Parameter]:
         """Return the parameters whose ``p.grad`` may hold values of the script that no reduction has taken."""
@@ -129,16 +134,23 @@ class AssignedGradients:
             if isinstance(param.grad, DiscardedGradient):
                 param.grad = None
 
+    def _record_applied(self) -> None:
+        self._applied = {
+            id(param): _Applied(readable(gradient))
+            for param, gradient in self._find_assigned(includes_exposed=self._gradients.is_assigned)
+            if not is_discarded(gradient)
+        }
+
     def _find_assigned(self, *, includes_exposed: bool) -> list[tuple[torch.nn.Parameter, torch.Tensor]]:
         return [
             (param, param.grad)
             for index, param in enumerate(self._gradients.reducer.params)
             if includes_exposed or not self._gradients.collector.is_exposed(index)
-            if param.grad is not None and _has_gradient(param) and not is_buffered(param.grad)
+            if param.grad is not None and has_gradient(param) and not is_buffered(param.grad)
         ]
 
     def _is_applied(self, param: torch.Tensor, gradient: torch.Tensor) -> bool:
-        return id(param) in self._applied and self._applied[id(param)].matches(resolved(gradient))
+        return id(param) in self._applied and self._applied[id(param)].matches(readable(gradient))
 
     def _is_complete(self) -> bool:
         """Whether a backward pass has given every parameter its part of the reduced gradient."""
@@ -163,7 +175,7 @@ class AssignedGradients:
         return [
             param.grad
             for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
-            if (may_be_stale or not present) and id(param) in own and _has_gradient(param)
+            if (may_be_stale or not present) and id(param) in own and has_gradient(param)
             if param.grad is not None and not gradients.collector.is_exposed(index)
         ]
 
@@ -181,6 +193,6 @@ def _has_values(gradients: list[torch.Tensor]) -> bool:
     return any(bool(each.any()) for each in gradients)
 
 
-def _has_gradient(param: torch.Tensor) -> bool:
+def has_gradient(param: torch.Tensor) -> bool:
     """Whether ``p.grad`` holds values. That of a table's weight, which has no elements, is a placeholder too."""
     return param.numel() > 0 and param.grad is not None and not isinstance(param.grad, ShardedGradient)

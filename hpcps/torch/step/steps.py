@@ -29,6 +29,7 @@ from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.assigned_gradients import AssignedGradients
 from hpcps.torch.step.micro_loops import MicroLoops
+from hpcps.torch.step.uncleared_gradients import UnclearedGradients, has_values
 from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
@@ -92,6 +93,7 @@ class Steps:
             sums_loss=models[0].sums_loss,
         )
         self.assigned = AssignedGradients(self.gradients, self.models)
+        self.uncleared = UnclearedGradients(self.gradients, worker.rank)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
         self._keep_sparse()
 
@@ -204,9 +206,9 @@ class Steps:
         return next((name for name, other in named if other is param), "a parameter outside of the model")
 
     def begin_reduce(self) -> Fields:
-        """Check the control flow, and return this member's step count and `Update.facts` for the summary."""
+        """Check the control flow, and return this member's numbers for the summary, among them `Update.facts`."""
         self.worker.flow.begin_step(self.num_steps, self._options)
-        return {"num_steps": self.num_steps, **self.site.update.facts()}
+        return {"num_steps": self.num_steps, **self.site.update.facts(), "uncleared_norm": self.uncleared.norm}
 
     # --- called by Job, TrainingLoop and DistributedLoader ---------------------------------------------
 
@@ -322,6 +324,7 @@ class Steps:
         self.site.close()
         watch_clipping(None)
         self.assigned.clear_discarded()
+        self.uncleared.close()
         self.gradients.detach()
         for hook in self.hooks:
             hook.close()
@@ -348,17 +351,24 @@ class Steps:
                 return
             untaken = self.assigned.find_untaken()
             saved = gradients.save_unapplied()
-            self._drop_gradients()
+        uncleared = self.uncleared.set_aside()
+        self._drop_gradients()
         if self._finish_gradient():
             if gradients.state.last.adds_to_reduced:
                 saved.restore_features()  # the other members have a copy of p.grad, but not of these
             self._apply(0, None)
+            if any(gradients.state.last.computed) and not untaken and has_values(uncleared):
+                return  # the script does not clear gradients after its steps, so it may add to this one
         # The script never saw this gradient. It may clear gradients only after its own steps.
         for param in gradients.reducer.params:
             param.grad = None
-        if not (any(gradients.state.last.computed) or saved.is_empty):
+        if any(gradients.state.last.computed):
+            return
+        if saved.is_empty:
+            self.uncleared.put_back(uncleared)
+        else:
             gradients.restore(saved)
-        for param in () if any(gradients.state.last.computed) else untaken:
+        for param in untaken:
             param.grad = DiscardedGradient(param)
 
     def _drop_gradients(self) -> None:
@@ -394,7 +404,6 @@ class Steps:
         began_s = time.monotonic()
         self._check_step(index)
         self.models[index].state_copies.check()
-        self.assigned.note_step(self.models[index])
         self.site.before_step()
         is_first = gradients.state.phase is Phase.REDUCED
         exchange_s = self.site.update.apply(gradients, index, num_steps=self.num_steps, run=run)
@@ -402,6 +411,7 @@ class Steps:
         for param in self.models[index].all_params if gradients.state.sums_loss else ():
             param.grad = None  # a member cannot accumulate its own gradient onto the group's sum
         self.site.after_step(gradients)
+        self.assigned.after_step()
         fields: dict[str, float] = {}
         waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient
         for hook in self.hooks:
@@ -418,6 +428,7 @@ class Steps:
         )
 
     def _check_step(self, index: int) -> None:
+        self.uncleared.check_step()
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
