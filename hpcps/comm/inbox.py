@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -115,13 +116,16 @@ class Inbox:
                 self._inbox.remove(response)
         return responses
 
-    def wait(self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None) -> None:
+    def wait(
+        self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None, at_most_s: float = math.inf
+    ) -> None:
         """Block until a condition on request handles or on the inbox holds.
 
         Args:
             until: the condition; it runs under the channel's lock, so it must be fast.
             what: describes the wait in warnings and errors.
             deadline_s: overrides the channel's timeout.
+            at_most_s: return after this time even if the condition does not hold.
 
         Raises:
             DeadlineError: the wait timed out; names the rank, the wait and the timeout.
@@ -139,9 +143,9 @@ class Inbox:
             self._until = until
             self.waits_for = what
             try:
-                while not until():
+                while not until() and time.monotonic() - began_s < at_most_s:
                     self._raise_failure()
-                    self._sleep(what, began_s, limit_s)
+                    self._sleep(what, began_s, limit_s, at_most_s)
             finally:
                 self._until = None
                 self.waits_for = ""
@@ -160,7 +164,7 @@ class Inbox:
                 self._changed.wait(timeout_s)
                 self.timeline.add("wait", began_s, what="a message")
 
-    def _sleep(self, what: str, began_s: float, limit_s: float) -> None:
+    def _sleep(self, what: str, began_s: float, limit_s: float, at_most_s: float) -> None:
         """Sleep until notified, but at most until the next warning is due."""
         waited_s = time.monotonic() - began_s
         if waited_s >= limit_s:
@@ -170,7 +174,7 @@ class Inbox:
                 rank=self.rank,
                 op=what,
             )
-        if not self._changed.wait(min(limit_s - waited_s, _WARN_S)):
+        if not self._changed.wait(min(limit_s - waited_s, at_most_s - waited_s, _WARN_S)):
             waited_s = time.monotonic() - began_s
             if waited_s >= _WARN_S:
                 logger.warning("still waiting for %s after %.0f s", what, waited_s)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from hpcps.coordinator.batches import Loader, Pass
 from hpcps.errors import DataError, early_exit_error
-from hpcps.protocol.batch_messages import AssignmentRequest, ControlFlowCheck, LoaderOpen, PositionReport
+from hpcps.protocol.batch_messages import AssignmentRequest, ControlFlowCheck, LoaderOpen, LongWait, PositionReport
 
 __all__ = ["ControlFlow", "check_early_exit", "check_same_data"]
 
@@ -69,6 +69,23 @@ class ControlFlow:
         self._num_workers = num_workers
         self._arrived: dict[int, list[ControlFlowCheck]] = {}
         """By index of an operation that not all workers have reached: the messages so far, in order of arrival."""
+        self._furthest: dict[tuple[int, int], tuple[LongWait, LongWait]] = {}
+        """By generation and group: the reports with the most collectives, and with the most sums."""
+
+    def check_wait(self, message: LongWait) -> None:
+        """Raise `DataError` if one member of a group waits in a collective, and another for that member's gradient."""
+        key = message.generation, message.group
+        in_collective, in_sum = self._furthest.get(key, (message, message))
+        in_collective = max(in_collective, message, key=lambda each: (each.num_collectives, -each.num_sums))
+        in_sum = max(in_sum, message, key=lambda each: (each.num_sums, -each.num_collectives))
+        self._furthest[key] = in_collective, in_sum
+        if in_collective.num_collectives > in_sum.num_collectives and in_sum.num_sums > in_collective.num_sums:
+            raise DataError(
+                f"cannot continue at rank {in_collective.rank}: it {in_collective.collective}, while rank {in_sum.rank}"
+                " waits for its gradient; all workers must follow the same control flow: make calls such as job.mean on"
+                " all workers, also in a batch that one skips, or skip it on all with job.any(flag)",
+                rank=in_collective.rank,
+            )
 
     def check(self, message: ControlFlowCheck) -> None:
         """Compare a worker's next operation with that of the first worker to reach it.

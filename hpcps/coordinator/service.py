@@ -39,6 +39,7 @@ from hpcps.protocol.batch_messages import (
     ControlFlowCheck,
     LoaderOpen,
     LocalStepsSupport,
+    LongWait,
     Pause,
     PositionReport,
     RowMigrationRequest,
@@ -281,6 +282,8 @@ class CoordinatorService:
             responses = self.state.on_position(message)
         elif isinstance(message, ControlFlowCheck):
             self.state.on_control_flow(message)
+        elif isinstance(message, LongWait):
+            self.state.on_long_wait(message)
         elif isinstance(message, RowMigrationRequest):
             self.state.on_row_migration(message)
         elif isinstance(message, StepDropped):

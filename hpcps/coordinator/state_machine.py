@@ -38,6 +38,7 @@ from hpcps.protocol.batch_messages import (
     ControlFlowCheck,
     LoaderOpen,
     LocalStepsSupport,
+    LongWait,
     PositionReport,
     PositionRequest,
     RowMigrationRequest,
@@ -236,6 +237,10 @@ class Coordinator:
     def on_control_flow(self, message: ControlFlowCheck) -> None:
         """A worker announces a collective operation; see `ControlFlow.check`."""
         self._control_flow.check(message)
+
+    def on_long_wait(self, message: LongWait) -> None:
+        """A worker has waited for a long time; see `ControlFlow.check_wait`."""
+        self._control_flow.check_wait(message)
 
     def on_dropped(self, message: StepDropped) -> list[Response]:
         """A worker dropped a step. A group's first such message goes to the other members, which must drop it too."""

@@ -19,6 +19,7 @@ __all__ = [
     "BatchAssignment",
     "LoaderOpen",
     "LocalStepsSupport",
+    "LongWait",
     "Pause",
     "PauseEnd",
     "PositionReport",
@@ -235,6 +236,27 @@ class ControlFlowCheck(ControlMessage):
     operation: str
     num_steps: int = 0
     options: list[float] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LongWait(ControlMessage):
+    """Worker to coordinator: the worker has waited for a long time or is leaving, so its group may be deadlocked.
+
+    Args:
+        rank: world rank of the worker.
+        generation: generation of its grouping.
+        group: index of its group.
+        num_sums: sums of gradients that it has begun in that generation.
+        num_collectives: collectives of all workers that its script has entered.
+        collective: the last of those, as a verb phrase for error messages.
+    """
+
+    rank: int
+    generation: int
+    group: int
+    num_sums: int
+    num_collectives: int
+    collective: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

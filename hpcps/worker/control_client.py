@@ -6,6 +6,7 @@ Messages are processed only while the worker waits or polls. A feature adds its 
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
@@ -32,6 +33,9 @@ from hpcps.protocol.order_messages import StreamRefusal
 __all__ = ["ControlClient"]
 
 _Message = TypeVar("_Message")
+
+_LONG_WAIT_S = 5.0
+"""Longer than most waits for a straggler, so that `ControlClient.on_long_wait` rarely runs in a healthy job."""
 
 
 class ControlClient:
@@ -69,6 +73,8 @@ class ControlClient:
         """By loader and epoch."""
         self.on_bulk: Callable[[BulkMessage], None] = BulkMessage.release
         """Handles bulk messages."""
+        self.on_long_wait: Callable[[], None] = lambda: None
+        """Runs once in each long `wait`."""
         self._handlers: dict[type, Callable[[Any], object]] = dict.fromkeys((RouteChange, StepDropped), on_news)
         self.register(BatchAssignment, self._on_assignment)
         self.register(BarrierLeave, self._on_barrier)
@@ -118,16 +124,19 @@ class ControlClient:
                 arrived, because a wakeup costs more than processing an event.
         """
         end_s = time.monotonic() + self._channel.deadline_s
+        long_s = time.monotonic() + _LONG_WAIT_S
         while True:
             self.process()
             ready = until is None or until()
             if ready and all(handle.done for handle in handles):
                 return
-            left_s = end_s - time.monotonic()
+            now_s = time.monotonic()
+            if now_s >= long_s:
+                long_s = math.inf
+                self.on_long_wait()
             num_events = -(-num_missing() // 2)
-            self._channel.wait(
-                partial(self._should_wake, num_events, handles if ready else None), what, deadline_s=left_s
-            )
+            should_wake = partial(self._should_wake, num_events, handles if ready else None)
+            self._channel.wait(should_wake, what, deadline_s=end_s - now_s, at_most_s=long_s - now_s)
 
     def wait_at_most(self, seconds: float, until: Callable[[], bool]) -> bool:
         """Process events until a condition holds or the time is up; return whether it holds."""

@@ -1,16 +1,18 @@
 """Checks that all workers follow the same control flow.
 
 A worker sends a waypoint before each collective call and in the first step of each epoch. The coordinator compares the
-waypoints and names the rank that diverges, so the job fails instead of hanging.
+waypoints and names the rank that diverges, so the job fails instead of hanging. Other steps send nothing, so a
+worker also reports its position once it has waited for a long time.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import ControlFlowCheck
+from hpcps.protocol.batch_messages import ControlFlowCheck, LongWait
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.current_batch import CurrentBatch
 from hpcps.worker.step_metrics import StepMetrics
@@ -35,6 +37,26 @@ class ControlFlow:
         self._num_waypoints = 0
         self._reported_epoch = (-1, -1)
         """Loader and epoch of the last waypoint that a step sent."""
+        self._num_sums: Counter[int] = Counter()
+        """By the generation of the groups."""
+        self._num_collectives = 0
+        self._collective = ""
+        client.control.on_long_wait = self._report_wait
+
+    def begin_collective(self, what: str) -> None:
+        """Send the waypoint of a call that waits for all workers."""
+        self._num_collectives += 1
+        self._collective = what
+        self.send_waypoint(what)
+
+    def begin_sum(self) -> None:
+        """Record that this worker is about to wait for the gradients of its group."""
+        self._num_sums[self._client.grouping.generation] += 1
+
+    def leave(self) -> None:
+        """Report the last position: this worker will not wait again, but its group may wait for it."""
+        self._report_wait()
+        self._client.control.on_long_wait = lambda: None  # the coordinator may stop now
 
     def send_waypoint(self, what: str, num_steps: int = 0, options: Sequence[float] = ()) -> None:
         """Report the script's position. ``what`` completes the sentence "rank 3 ..." in an error."""
@@ -70,6 +92,19 @@ class ControlFlow:
             self._reported_epoch = assignment.loader, assignment.epoch
             what = f"trains in epoch {assignment.epoch + 1} of loader {assignment.loader}"
             self.send_waypoint(what, num_steps, options())
+
+    def _report_wait(self) -> None:
+        generation = self._client.grouping.generation
+        if self._num_sums[generation] or self._num_collectives:  # all workers wait while a job starts
+            message = LongWait(
+                rank=self._client.rank,
+                generation=generation,
+                group=self._client.group.index,
+                num_sums=self._num_sums[generation],
+                num_collectives=self._num_collectives,
+                collective=self._collective,
+            )
+            self._client.control.send_to_coordinator(message)
 
     def _check_without_loader(self, num_steps: int) -> None:
         config = self._client.config

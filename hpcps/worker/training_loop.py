@@ -327,7 +327,7 @@ class TrainingLoop:
             )
         if self.stepper is not None:
             self.stepper.before_barrier()
-        self.worker.flow.send_waypoint(what + self.location)
+        self.worker.flow.begin_collective(what + self.location)
 
     def gather(self, numbers: Sequence[float]) -> Array:
         """Return the numbers of all workers, one row per worker. Collective over the workers."""
@@ -369,6 +369,7 @@ class TrainingLoop:
             self.stepper.before_close()
         if self.client.registered:
             self.client.wait_responses()
+        self.worker.flow.leave()
         last = self.metrics.take()
         self.client.leave(**{name: last[name] for name in ("num_samples", "logged", "sums", "weights")})
         if self.stepper is not None:

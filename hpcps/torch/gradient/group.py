@@ -453,6 +453,7 @@ class GroupGradients:
         batch = self._worker.batch
         batch_id = batch.global_id
         client.sum_after(batch_id)
+        self._worker.flow.begin_sum()
         reducer.prepare(self._readiness.arrivals)
         if len(members) > 1 or not state.gradient.is_plain or self._sharded:
             self._start(reducer.buckets.count)
