@@ -6,6 +6,7 @@ with ``dataclasses.asdict``. An `Alias` gives it the documented name, which all 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import math
@@ -19,7 +20,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.inspect import FloatType, IntType, type_info
 
-from hpcps.core.config.values import abbreviate
+from hpcps.core.config.values import abbreviate, reader_of
 from hpcps.errors import ConfigError
 
 __all__ = [
@@ -98,7 +99,10 @@ def validated(name: str) -> Callable[[_Section], _Section]:
         def checked_init(self: object, **arguments: object) -> None:
             arguments |= {field: arguments.pop(alias) for field, alias in aliases.items() if alias in arguments}
             for field in fields.keys() & arguments.keys():
-                if not dataclasses.is_dataclass(kind := types_of(section)[field]):
+                kind = types_of(section)[field]
+                if kind is str:
+                    arguments[field] = _as_text(f"{name}.{field}".lstrip("."), arguments[field], fields[field])
+                if not dataclasses.is_dataclass(kind):
                     _check(f"{name}.{aliases.get(field, field)}".lstrip("."), arguments[field], kind, fields[field])
             init(self, **arguments)
 
@@ -112,6 +116,14 @@ def require(ok: bool, key: str, got: object, need: str, remedy: str) -> None:
     """Raise a ConfigError that names the setting, the value, the limit and the remedy unless ``ok``."""
     if not ok:
         raise ConfigError(f"cannot accept {key}: got {abbreviate(got)}, need {need}; {remedy}")
+
+
+def _as_text(path: str, value: object, field: dataclasses.Field[Any]) -> object:
+    """Convert a number for a text setting, as in ``local_steps=4``. Where empty text means off, 0 does so as it is."""
+    if isinstance(value, numbers.Real) and (value or field.default):
+        with contextlib.suppress(ValueError):
+            return reader_of(path, str).read(value)
+    return value
 
 
 def _check(key: str, value: object, kind: Any, field: dataclasses.Field[Any]) -> None:

@@ -442,6 +442,13 @@ def test_bad_settings_of_local_steps_are_refused(values, message):
         resolve([Layer(source="script", values=values)])
 
 
+@pytest.mark.parametrize(("given", "expected"), [(4, "4"), (np.int64(8), "8"), (0, "off"), (True, "auto")])
+def test_a_constructor_takes_a_number_of_local_steps(given, expected):
+    assert RunConfig(sync_mode="hybrid", local_steps=given).local_steps == expected
+    with pytest.raises(ConfigError, match="need auto, off or 1 to"):
+        RunConfig(sync_mode="hybrid", local_steps=2.5)
+
+
 def test_a_constructor_takes_any_real_number_in_range_but_no_text() -> None:
     assert GroupingConfig(hold_steps=math.inf, margin_frac=np.float32(0.5)).hold_steps == math.inf
     assert RunConfig(overlap=True, seed=2**100).overlap == 1
