@@ -8,17 +8,28 @@ some steps late.
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from hpcps.errors import DataError, early_exit_error
 from hpcps.protocol.batch_messages import StepDropped
 from hpcps.worker.columns import Rows
 
-__all__ = ["StepAgreement", "check_same_batch"]
+__all__ = ["UNMEASURED", "StepAgreement", "check_same_batch", "norms_differ"]
 
 _HISTORY_STEPS = 1000
 """A `StepDropped` message is assumed to arrive within this many steps."""
+UNMEASURED = -1.0
+"""Stands for a norm in a summary."""
+_NORM_TOLERANCE = 1e-3
+"""Relative. Unequal devices round a norm differently."""
+
+
+def norms_differ(norms: Iterable[float]) -> bool:
+    """Whether the members that have measured the norm of a gradient hold different ones."""
+    measured = [each for each in norms if each >= 0]
+    return bool(measured) and not math.isclose(min(measured), max(measured), rel_tol=_NORM_TOLERANCE)
 
 
 def check_same_batch(rows: Rows, rank: int, members: Sequence[int]) -> None:

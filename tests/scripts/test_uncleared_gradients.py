@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
-from beside_pytorch import PLACES, batches, check, loader_of, make_model, run, weights, wrap
+from assigning import OVERWRITING, assigning, replace
+from beside_pytorch import DATA, PLACES, batches, check, loader_of, make_model, run, weights, wrap
 from ranks import run_ranks
 
 from hpcps.core.config import RunConfig
@@ -35,6 +37,16 @@ def sum_in_place(loss, params):
         param.grad = gradient if param.grad is None else param.grad.add_(gradient)
 
 
+@assigning
+def moving_sum_of_data(param, gradient):
+    param.grad.data.mul_(0.9).add_(gradient)
+
+
+@assigning
+def moving_sum_of_arrays(param, gradient):
+    param.grad = torch.from_numpy(0.9 * param.grad.numpy() + gradient.numpy())
+
+
 WAYS = [backward, decayed_backward, moving_sum, sum_in_place]
 
 
@@ -47,6 +59,14 @@ def halve_in_place(model):
     for param in model.parameters():
         if param.grad is not None:
             param.grad.div_(2)
+
+
+def clip_norm(model):
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+
+
+def log_norms(model):
+    return [param.grad.norm().item() for param in model.parameters() if param.grad is not None]
 
 
 def zero_in_place(model):
@@ -88,6 +108,11 @@ def all_skip(job, index):
 
 def first_skipped(job, index):
     return job is not None and job.worker_index == 1 and index == 0
+
+
+def skipped_in_turn(job, index):
+    """The second batch is computed only by the worker that has skipped the first."""
+    return job is not None and index == int(job.worker_index != 1)
 
 
 def some_skip(job, index):
@@ -176,12 +201,87 @@ def test_the_script_may_clear_the_gradient_at_any_moment(skips, moment, clear, p
 
 @pytest.mark.parametrize(
     "options",
-    [{"skips": first_skipped}, {"skips": some_skip, "clip": halve_in_place}, {"skips": some_skip, "after": halve}],
+    [
+        {"skips": first_skipped},
+        {"skips": first_skipped, "clip": halve},
+        {"skips": skipped_in_turn},
+        {"skips": some_skip, "clip": clip_norm},
+        {"skips": some_skip, "after": halve},
+    ],
 )
+@pytest.mark.parametrize("compute", [*WAYS, moving_sum_of_data, moving_sum_of_arrays])
 @pytest.mark.parametrize("place", PLACES)
-def test_adding_to_a_gradient_that_a_skipping_worker_lacks_is_refused(options, place):
+def test_using_a_gradient_that_a_skipping_worker_lacks_is_refused(options, compute, place):
     with pytest.raises(DataError, match="which a worker lacks because it skipped that batch"):
-        run(partial(train, compute=backward, **options), optimizer_on=place)
+        run(partial(train, compute=compute, **options), optimizer_on=place)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_it_is_refused_after_the_others_have_changed_the_reduced_gradient(place):
+    with pytest.raises(DataError, match="which a worker lacks because it skipped that batch"):
+        run(partial(train, compute=backward, skips=some_skip, clip=halve_in_place), optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", [backward, moving_sum])
+def test_it_is_refused_if_only_a_worker_without_a_loader_has_it(compute):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.02), model, job)
+        for index in range(3):
+            if not first_skipped(job, index):
+                compute(loss_of(model, *DATA[:4]), params)
+                torch.nn.utils.clip_grad_norm_(params, 0.01)
+            optimizer.step()
+
+    with pytest.raises(DataError, match="which a worker lacks because it skipped that batch"):
+        run(script)
+
+
+@pytest.mark.parametrize("compute", OVERWRITING)
+@pytest.mark.parametrize("skips", [some_skip, first_skipped, skipped_in_turn])
+@pytest.mark.parametrize("place", PLACES)
+def test_the_script_may_overwrite_a_gradient_that_a_skipping_worker_lacks(compute, skips, place):
+    options = {"skips": skips, "is_alike": True, "clip": clip_norm, "after": log_norms}
+    check(partial(train, compute=compute, **options), optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", [backward, replace])
+@pytest.mark.parametrize("place", PLACES)
+def test_the_script_may_read_that_gradient_before_zero_grad(compute, place):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.02), model, job)
+        for index, (x, y) in enumerate(batches(job)):
+            if not some_skip(job, index):
+                log_norms(model)
+                optimizer.zero_grad()
+                compute(loss_of(model, *alike(x, y, index)), params)
+                clip_norm(model)
+                optimizer.step()
+        return weights(model)
+
+    check(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize("view", [lambda grad: grad.numpy(), lambda grad: grad.data, lambda grad: grad])
+def test_a_gradient_that_the_script_keeps_after_a_skipped_batch_keeps_its_values(view):
+    def script(job):
+        model = make_model()
+        optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.02), model, job)
+        kept = []
+        for index, (x, y) in enumerate(batches(job, 1)):
+            if job and job.worker_index == 1 and index == 1:
+                continue
+            optimizer.zero_grad()
+            loss_of(model, *alike(x, y, index)).backward()
+            optimizer.step()
+            kept += [view(model[2].weight.grad)] if index in (1, 2) else []
+        assert all(type(each) in (torch.Tensor, np.ndarray) for each in kept)
+        return torch.as_tensor(kept[0]).clone()
+
+    torch.testing.assert_close(run(script)[0], script(None))
 
 
 @pytest.mark.parametrize("skips", [some_skip, first_skipped])

@@ -140,7 +140,7 @@ class EpochRunner:
             self._loop.begin_batch(epoch, assignment, fetch_s=fetch_s if assignment.count else 0.0, work=work)
             epoch.gradients_before = stepper.num_gradients if stepper is not None else 0
             if isinstance(stepper, Steps):
-                stepper.assigned.begin_batch()
+                stepper.begin_batch()
             self._announce(batch[0])
             with self._audit(epoch, batch[0].samples):
                 yield batch[0].samples

@@ -6,6 +6,7 @@ No hook sees them, so the group reduces them when they are first used: by a step
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 from itertools import compress, count
 
@@ -19,6 +20,8 @@ from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.local import is_buffered, source_of
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.worker.columns import Fields
+from hpcps.worker.step_agreement import UNMEASURED, norms_differ
 from hpcps.worker.step_state import Phase
 
 __all__ = ["AssignedGradients", "has_gradient"]
@@ -47,6 +50,9 @@ class AssignedGradients:
         self._gradients = gradients
         self._models = models
         self._has_checked = False
+        self._has_assigned = False
+        self._clipped_norm = UNMEASURED
+        """The norm that torch's clipping has found in a gradient that the script may have overwritten in place."""
         self._gradients_before = 0
         """`StepState.num_gradients` when the batch began."""
         self._applied: dict[int, _Applied] = {}
@@ -78,6 +84,7 @@ class AssignedGradients:
                 if isinstance(param.grad, DiscardedGradient):
                     param.grad = param.grad.resolve()  # raises unless the script has overwritten it
             gradients.begin_assigned()
+            self._has_assigned = True
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the tensors that torch is about to clip, with the group's gradient in place of each local one."""
@@ -90,14 +97,13 @@ class AssignedGradients:
         params = gradients.reducer.params
         owners = {id(source_of(param.grad)): index for index, param in enumerate(params) if param.grad is not None}
         indices = [owners.get(id(source_of(each))) for each in tensors]
-        new = {
-            id(params[index]) for index in indices if index is not None and not gradients.collector.is_exposed(index)
-        }
+        new = {id(params[index]) for index in indices if index is not None and self._is_new(index)}
         for model in self._models if new else ():
             if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
                 self.take(model)
         is_accumulated = bool(new) and gradients.local.may_reduce
         if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
+            self._note_clipped([params[index] for index in indices if index is not None])
             return tensors
         gradients.finish_backward()
         if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
@@ -108,6 +114,20 @@ class AssignedGradients:
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
 
+    def facts(self) -> Fields:
+        """Return this member's numbers for the summary."""
+        norm = self._clipped_norm if self._gradients.is_assigned else UNMEASURED
+        self._clipped_norm = UNMEASURED
+        return {"clipped_norm": norm}
+
+    def check_step(self) -> None:
+        """Raise `DataError` if the members have each clipped a gradient of their own."""
+        if self._gradients.is_assigned and norms_differ(self._gradients.state.last.facts["clipped_norm"]):
+            raise DataError(
+                "cannot step: the script has overwritten the p.grad of a backward pass in place, and torch's clipping"
+                " has used each worker's own values; write p.grad = gradient, or call optimizer.clip_grad_norm_"
+            )
+
     def begin_batch(self) -> None:
         """Record the assigned gradients that remain from a step, to tell them from those of the batch that begins."""
         self._gradients_before = self._gradients.state.num_gradients
@@ -115,8 +135,8 @@ class AssignedGradients:
             self._record_applied()
 
     def after_step(self) -> None:
-        """Record them too if the script has stepped with the gradient of an earlier batch."""
-        if self._gradients.state.num_gradients == self._gradients_before:
+        """Record them too if the script assigns gradients, or has stepped with the gradient of an earlier batch."""
+        if self._has_assigned or self._gradients.state.num_gradients == self._gradients_before:
             self._record_applied()
 
     def find_untaken(self) -> list[torch.nn.Parameter]:
@@ -134,10 +154,28 @@ class AssignedGradients:
             if isinstance(param.grad, DiscardedGradient):
                 param.grad = None
 
+    def _is_new(self, index: int) -> bool:
+        """Whether the script has replaced a parameter's gradient, or is known to have overwritten an applied one."""
+        if not self._gradients.collector.is_exposed(index):
+            return True
+        param = self._gradients.reducer.params[index]
+        is_recorded = self._gradients.state.phase is Phase.APPLIED and self._has_assigned and id(param) in self._applied
+        return is_recorded and param.grad is not None and not self._is_applied(param, param.grad)
+
+    def _note_clipped(self, params: Sequence[torch.Tensor]) -> None:
+        """Let the members compare a gradient that no record covers. Recording would slow every step of any script."""
+        state = self._gradients.state
+        if state.is_restored or (state.phase is Phase.APPLIED and not self._has_assigned):
+            awaited = [model for index, model in enumerate(self._models) if state.can_apply(index)]
+            unapplied = {id(param) for model in awaited for param in model.all_params}
+            held = [param.grad for param in params if id(param) not in unapplied and has_gradient(param)]
+            norms = [_norm_of(readable(each)) for each in held if each is not None and not is_discarded(each)]
+            self._clipped_norm = math.hypot(max(self._clipped_norm, 0.0), *map(float, norms))
+
     def _record_applied(self) -> None:
         self._applied = {
             id(param): _Applied(readable(gradient))
-            for param, gradient in self._find_assigned(includes_exposed=self._gradients.is_assigned)
+            for param, gradient in self._find_assigned(includes_exposed=self._has_assigned)
             if not is_discarded(gradient)
         }
 
@@ -165,18 +203,20 @@ class AssignedGradients:
         self._has_checked = True
 
     def _added_to_reduced(self, model: TrainedModel) -> list[torch.Tensor]:
-        """Return each ``p.grad`` that the script has set and cannot have derived from the reduced gradient."""
+        """Return each ``p.grad`` that the script has set and may not have derived from the reduced gradient."""
         gradients = self._gradients
         state = self._gradients.state
-        if self._is_complete() or state.last.is_partial:  # members without samples wait for the step
+        # The reduction may have taken a gradient that an earlier step had left, and that the script overwrites now.
+        follows_step = self._has_assigned and state.phase is Phase.APPLIED
+        may_be_stale = (gradients.is_assigned or follows_step) and not state.sums_loss
+        if (self._is_complete() and not may_be_stale) or state.last.is_partial:  # idle members wait for the step
             return []
         own = set(map(id, model.all_params))
-        may_be_stale = gradients.is_assigned and not state.sums_loss
         return [
             param.grad
             for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
             if (may_be_stale or not present) and id(param) in own and has_gradient(param)
-            if param.grad is not None and not gradients.collector.is_exposed(index)
+            if param.grad is not None and self._is_new(index)
         ]
 
 

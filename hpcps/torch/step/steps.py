@@ -110,6 +110,7 @@ class Steps:
             gradients.zero_grad(self.models.index(model), self.indices_of(model))
         if gradients.state.phase is Phase.APPLIED:
             gradients.release_cleared()
+        self.uncleared.forget_reads()
         self.find_parameters()
 
     def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
@@ -208,7 +209,8 @@ class Steps:
     def begin_reduce(self) -> Fields:
         """Check the control flow, and return this member's numbers for the summary, among them `Update.facts`."""
         self.worker.flow.begin_step(self.num_steps, self._options)
-        return {"num_steps": self.num_steps, **self.site.update.facts(), "uncleared_norm": self.uncleared.norm}
+        facts = {**self.site.update.facts(), **self.uncleared.facts(), **self.assigned.facts()}
+        return {"num_steps": self.num_steps, **facts}
 
     # --- called by Job, TrainingLoop and DistributedLoader ---------------------------------------------
 
@@ -226,6 +228,11 @@ class Steps:
     def num_gradients(self) -> int:
         """Gradients that the script has computed. If the count stays the same, it has skipped a batch."""
         return self.gradients.state.num_gradients
+
+    def begin_batch(self) -> None:
+        """Record the gradients that remain from earlier batches."""
+        self.assigned.begin_batch()
+        self.uncleared.watch()
 
     def end_batch(self, gradients_before: int) -> None:
         """End a batch. If `num_gradients` has not grown since it began, join the group's step with weight 0."""
@@ -412,6 +419,7 @@ class Steps:
             param.grad = None  # a member cannot accumulate its own gradient onto the group's sum
         self.site.after_step(gradients)
         self.assigned.after_step()
+        self.uncleared.watch()
         fields: dict[str, float] = {}
         waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient
         for hook in self.hooks:
@@ -429,6 +437,7 @@ class Steps:
 
     def _check_step(self, index: int) -> None:
         self.uncleared.check_step()
+        self.assigned.check_step()
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"

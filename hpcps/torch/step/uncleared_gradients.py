@@ -2,31 +2,32 @@
 
 A member that skips a batch joins the group's reduction, which overwrites ``p.grad``. If all members skip it, they get
 their tensors back. Otherwise it keeps the group's new gradient, unless its script had cleared the old one. It cannot
-know whether the other scripts then clip or clear theirs, so the members compare what their next backward pass adds to.
+know whether the other scripts then clip or clear theirs, so the members compare their gradients if the script then
+uses them: by a backward pass that adds to them, or to compute a gradient that it assigns.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.discarded import is_discarded
-from hpcps.torch.gradient.exposed import readable
+from hpcps.torch.gradient.exposed import InflightGradient, readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.parameter_hooks import ParameterHooks
+from hpcps.torch.gradient.reads import ReadWatch
 from hpcps.torch.intercept.autograd import uncompiled, will_accumulate
 from hpcps.torch.step.assigned_gradients import has_gradient
+from hpcps.worker.columns import Fields
+from hpcps.worker.step_agreement import UNMEASURED, norms_differ
 from hpcps.worker.step_state import Phase
 
 __all__ = ["Uncleared", "UnclearedGradients", "has_values"]
-
-_UNMEASURED = -1.0
-_NORM_TOLERANCE = 1e-3
-"""Relative. Unequal devices round a norm differently."""
 
 
 class Uncleared(NamedTuple):
@@ -37,19 +38,35 @@ class Uncleared(NamedTuple):
     is_exposed: bool
 
 
-class UnclearedGradients(GradientHooks):
-    """The uncleared gradients of one worker.
+@dataclass(slots=True)
+class _Use:
+    """What the script has done with its uncleared gradient after a step that some member skipped.
 
-    Attributes:
-        norm: for the next summary, the norm of what the first backward pass after a partial step has added to.
+    Args:
+        held_norm: its norm before that.
+        added_norm: the norm of what a backward pass has added to.
+        is_added: that pass has added to it, or to a gradient that may be computed from it.
+        is_read: the script has read it or left it in ``p.grad``, which matters if it assigns the next gradient.
     """
 
+    held_norm: float = UNMEASURED
+    added_norm: float = UNMEASURED
+    is_added: bool = False
+    is_read: bool = False
+
+
+class UnclearedGradients(GradientHooks):
+    """The uncleared gradients of one worker."""
+
     def __init__(self, gradients: GroupGradients, rank: int) -> None:
-        self.norm = _UNMEASURED
         self._gradients = gradients
         self._rank = rank
         self._hooks = ParameterHooks()
+        self._watch = ReadWatch()
+        self._use = _Use()
         self._may_differ = False
+        self._held_differ = False
+        """The members have held different gradients, and none has shown yet whether the script uses them."""
         self._have_differed = False
         gradients.hooks.append(self)
 
@@ -69,39 +86,74 @@ class UnclearedGradients(GradientHooks):
                 self._gradients.reducer.params[index].grad = gradient
         self._gradients.state.forget_applied()  # a further optimizer must not step with the empty reduction instead
 
+    def watch(self) -> None:
+        """Observe from now on what the script does with its gradient, if that may differ between the members."""
+        self._watch.stop()
+        if self._may_differ and self._is_between_gradients:
+            uncleared = self._find()
+            self._use = _Use(held_norm=_norm_of(uncleared))
+            self._watch = ReadWatch(_readable(uncleared) if self._use.held_norm else ())
+
+    def forget_reads(self) -> None:
+        """Record that the script has cleared its gradient, so its earlier reads were not for the next one."""
+        self._watch.is_read = self._use.is_read = False
+
+    def facts(self) -> Fields:
+        """Return this member's numbers for the summary."""
+        use = self._use
+        is_used = use.is_added or (use.is_read and self._gradients.is_assigned)
+        return {"held_norm": use.held_norm, "added_norm": use.added_norm, "uses_held": is_used}
+
     def check_step(self) -> None:
-        """Raise `DataError` if the members have added to different gradients."""
+        """Raise `DataError` if the members have used different gradients."""
         if self._have_differed:
             raise DataError(
-                f"cannot step at rank {self._rank}: the script adds to the gradient of an earlier step, which a worker"
-                " lacks because it skipped that batch; call optimizer.zero_grad() before each backward, or skip a batch"
-                " on all workers with job.any(flag)"
+                f"cannot step at rank {self._rank}: the script uses the gradient of an earlier step, which a worker"
+                " lacks because it skipped that batch; call optimizer.zero_grad() before each new gradient, or skip a"
+                " batch on all workers with job.any(flag)"
             )
 
     def close(self) -> None:
         """Remove the hooks from the parameters."""
         self._hooks.remove()
+        self._watch.stop()
 
     def start_step(self, *, kept: bool, carries: bool) -> None:
         self._have_differed &= kept
+        if self._use.held_norm > 0:
+            is_left = any(self._is_watched(each.grad) for each in self._gradients.reducer.params)
+            self._use.is_read |= self._watch.is_read or is_left
+        self._watch.stop()
 
     def after_reduce(self) -> None:
         summed = self._gradients.state.last
-        self.norm = _UNMEASURED
-        if not any(summed.computed):
+        self._use = _Use()
+        if not (summed.is_partial or (self._may_differ and any(summed.computed))):
             return
-        norms = [each for each in summed.facts["uncleared_norm"][list(summed.computed)].tolist() if each >= 0]
-        self._have_differed |= bool(norms) and not math.isclose(min(norms), max(norms), rel_tol=_NORM_TOLERANCE)
-        self._may_differ = summed.is_partial
-        if summed.is_partial:
+        computing = summed.facts[list(summed.computed)]
+        is_used = bool(computing["uses_held"].any())
+        self._held_differ |= norms_differ(summed.facts["held_norm"])
+        self._have_differed |= norms_differ(computing["added_norm"]) or (self._held_differ and is_used)
+        self._held_differ &= not (computing["held_norm"] > 0).any()
+        self._may_differ = summed.is_partial or self._held_differ
+        if self._may_differ:
             self._hooks.add_before(self._gradients.reducer.params, self._measure)
 
     @uncompiled
     def _measure(self, _: torch.Tensor) -> None:
         """Run before autograd adds to ``p.grad``, while zeros still show that the script has cleared it in place."""
-        if self._may_differ and self._is_between_gradients and will_accumulate():
-            reduced = [each for each in self._find() if each.is_exposed]  # assigned gradients may rightly differ
-            self.norm = math.hypot(*(float(each.float().norm()) for each in _values_of(reduced)))
+        use = self._use
+        if self._may_differ and use.added_norm < 0 and self._is_between_gradients and will_accumulate():
+            uncleared = self._find()
+            # Gradients that the script has assigned in this batch may rightly differ.
+            left = [each for each in uncleared if each.is_exposed or self._is_watched(each.gradient)]
+            is_derived = self._watch.is_read and len(left) < len(uncleared)
+            self._watch.stop()
+            use.added_norm = _norm_of(left)
+            use.is_added = is_derived or use.added_norm > 0
+
+    def _is_watched(self, gradient: torch.Tensor | None) -> bool:
+        return (gradient.held if isinstance(gradient, InflightGradient) else gradient) in self._watch
 
     @property
     def _is_between_gradients(self) -> bool:
@@ -120,7 +172,15 @@ def has_values(uncleared: list[Uncleared]) -> bool:
     return any(bool(each.any()) for each in _values_of(uncleared))
 
 
+def _norm_of(uncleared: list[Uncleared]) -> float:
+    return math.hypot(*(float(each.float().norm()) for each in _values_of(uncleared)))
+
+
+def _readable(uncleared: list[Uncleared]) -> list[torch.Tensor]:
+    return [readable(each.gradient) for each in uncleared if not is_discarded(each.gradient)]
+
+
 def _values_of(uncleared: list[Uncleared]) -> list[torch.Tensor]:
-    gradients = [readable(each.gradient).detach() for each in uncleared if not is_discarded(each.gradient)]
+    gradients = [each.detach() for each in _readable(uncleared)]
     values = [each.coalesce().values() if each.is_sparse else each for each in gradients]
     return [torch.view_as_real(each.resolve_conj()) if each.is_complex() else each for each in values]

@@ -1,0 +1,139 @@
+"""A script that writes each gradient into the ``p.grad`` of the step before gets the result of one process."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from assigning import OVERWRITING, copy_into, replace, zero_data_and_add
+from beside_pytorch import DATA, PLACES, batches, check, make_model, run, weights, wrap
+from torch.nn.utils import clip_grad_norm_, clip_grad_value_
+
+from hpcps.errors import DataError
+
+pytestmark = pytest.mark.slow
+
+CLIPS = {
+    "none": lambda params: None,
+    "norm": lambda params: clip_grad_norm_(params, 0.05),
+    "value": lambda params: clip_grad_value_(params, 0.01),
+    "each": lambda params: [clip_grad_norm_(param, 0.05) for param in params],
+}
+
+
+def loss_of(model, x, y):
+    return (model(x) - y).square().mean()
+
+
+@pytest.mark.parametrize("compute", OVERWRITING)
+@pytest.mark.parametrize("clip", CLIPS)
+@pytest.mark.parametrize("steps_per_batch", [1, 2])
+@pytest.mark.parametrize("place", PLACES)
+def test_clipping_acts_on_the_gradient_of_the_group(compute, clip, steps_per_batch, place):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job)
+        for x, y in batches(job, 1):
+            for _ in range(steps_per_batch):
+                compute(loss_of(model, x, y), params)
+                CLIPS[clip](params)
+                optimizer.step()
+                if job is None or job.is_first:
+                    clip_grad_norm_(params, torch.inf)  # a log line, which must start no reduction
+        return weights(model)
+
+    check(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", OVERWRITING)
+def test_it_does_so_without_a_loader(compute):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job)
+        for x, y in zip(*(each.chunk(5) for each in DATA.tensors), strict=True):
+            own = slice(job.worker_index, None, 3) if job else slice(None)
+            compute(loss_of(model, x[own], y[own]), params)
+            CLIPS["norm"](params)
+            optimizer.step()
+        return weights(model)
+
+    check(script)
+
+
+@pytest.mark.parametrize("compute", OVERWRITING)
+@pytest.mark.parametrize("clip", ["none", "norm"])
+@pytest.mark.parametrize("is_in_turn", [False, True])
+@pytest.mark.parametrize("place", PLACES)
+def test_each_of_two_optimizers_gets_the_gradient_of_the_group(compute, clip, is_in_turn, place):
+    def script(job):
+        model = make_model()
+        parts = {wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job): part for part in model[1:]}
+        for x, y in batches(job, 1):
+            if not is_in_turn:
+                compute(loss_of(model, x, y), list(model[1:].parameters()))
+            for optimizer, part in parts.items():
+                if is_in_turn:
+                    compute(loss_of(model, x, y), list(part.parameters()))
+                CLIPS[clip](list(part.parameters()))
+                optimizer.step()
+        return weights(model)
+
+    check(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", OVERWRITING)
+@pytest.mark.parametrize("clip", ["none", "norm"])
+@pytest.mark.parametrize("place", PLACES)
+def test_one_of_two_optimizers_may_get_its_gradient_from_a_backward_pass(compute, clip, place):
+    def script(job):
+        model = make_model()
+        first, second = (wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job) for part in model[1:])
+        for x, y in batches(job, 1):
+            first.zero_grad()
+            model[1](model[0](x)).square().mean().backward()
+            first.step()
+            compute(loss_of(model, x, y), list(model[2].parameters()))
+            CLIPS[clip](list(model[2].parameters()))
+            second.step()
+        return weights(model)
+
+    check(script, optimizer_on=place)
+
+
+def alternating(first, second, clip="norm"):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job)
+        for index, (x, y) in enumerate(batches(job, 1)):
+            (second if index % 2 else first)(loss_of(model, x, y), params)
+            CLIPS[clip](params)
+            optimizer.step()
+        return weights(model)
+
+    return script
+
+
+def backward(loss, params):
+    for param in params:
+        param.grad = None
+    loss.backward()
+
+
+@pytest.mark.parametrize("compute", OVERWRITING)
+@pytest.mark.parametrize("place", PLACES)
+def test_such_steps_may_alternate_with_backward_passes(compute, place):
+    check(alternating(compute, backward), optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", [copy_into, zero_data_and_add])
+@pytest.mark.parametrize("clip", ["norm", "value", "each"])
+@pytest.mark.parametrize("place", PLACES)
+def test_clipping_is_refused_if_the_first_of_them_overwrites_a_backward_pass(compute, clip, place):
+    with pytest.raises(DataError, match="write p.grad = gradient"):
+        run(alternating(backward, compute, clip), optimizer_on=place)
+
+
+def test_the_remedy_of_that_error_works():
+    check(alternating(backward, replace))
