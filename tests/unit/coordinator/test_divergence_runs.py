@@ -86,8 +86,8 @@ def test_a_diverging_async_run_is_caught_and_returns_to_async_when_stable() -> N
     in_sync, outcome = descend("sync", guard=True)
     assert in_sync < 1.05 * BEST
     assert outcome.of_event("guard") == []
-    free, outcome = descend("async", guard=False)
-    assert not free < 1e3 * BEST, "without the divergence monitor it diverges"
+    free, outcome = descend("async", guard=False, num_epochs=6)  # after the drop of the rate it would recover
+    assert not free < 1e9 * BEST, "without the divergence monitor it diverges"
     assert outcome.of_event("guard") == []
     guarded, outcome = descend("async", guard=True, num_epochs=32)
     assert guarded < 1.1 * BEST
