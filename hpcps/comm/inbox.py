@@ -165,7 +165,7 @@ class Inbox:
                 self.timeline.add("wait", began_s, what="a message")
 
     def _sleep(self, what: str, began_s: float, limit_s: float, at_most_s: float) -> None:
-        """Sleep until notified, but at most until the next warning is due."""
+        """Sleep until notified, but at most until the next warning is due or the wait ends."""
         waited_s = time.monotonic() - began_s
         if waited_s >= limit_s:
             raise DeadlineError(

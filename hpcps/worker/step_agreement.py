@@ -21,7 +21,7 @@ __all__ = ["UNMEASURED", "StepAgreement", "check_same_batch", "norms_differ"]
 _HISTORY_STEPS = 1000
 """A `StepDropped` message is assumed to arrive within this many steps."""
 UNMEASURED = -1.0
-"""Stands for a norm in a summary."""
+"""In a summary, a norm that the member has not measured."""
 _NORM_TOLERANCE = 1e-3
 """Relative. Unequal devices round a norm differently."""
 

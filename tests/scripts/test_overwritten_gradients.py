@@ -38,8 +38,8 @@ def test_clipping_acts_on_the_gradient_of_the_group(compute, clip, steps_per_bat
                 compute(loss_of(model, x, y), params)
                 CLIPS[clip](params)
                 optimizer.step()
-                if job is None or job.is_first:
-                    clip_grad_norm_(params, torch.inf)  # a log line, which must start no reduction
+                for logged in (params, params[-1]) if job is None or job.is_first else ():
+                    clip_grad_norm_(logged, torch.inf)  # for a log line, which must start no reduction
         return weights(model)
 
     check(script, optimizer_on=place)
@@ -82,20 +82,54 @@ def test_each_of_two_optimizers_gets_the_gradient_of_the_group(compute, clip, is
     check(script, optimizer_on=place)
 
 
-@pytest.mark.parametrize("compute", OVERWRITING)
+def adversarial(compute, clip, clear):
+    """The first optimizer's backward pass also fills the gradients of the second, which the script then assigns."""
+
+    def script(job):
+        model = make_model()
+        first, second = (wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job) for part in (model[2], model[1]))
+        for x, y in batches(job, 1):
+            first.zero_grad()
+            loss_of(model, x, y).backward()
+            first.step()
+            clear(second)
+            compute(-loss_of(model, x, y), list(model[1].parameters()))
+            CLIPS[clip](list(model[1].parameters()))
+            second.step()
+        return weights(model)
+
+    return script
+
+
+@pytest.mark.parametrize("compute", [replace, copy_into, zero_data_and_add])
+@pytest.mark.parametrize("clip", ["none", "norm"])
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize("place", PLACES)
+def test_a_second_optimizer_may_clear_its_part_of_a_backward_pass_and_assign_it(compute, clip, set_to_none, place):
+    check(adversarial(compute, clip, lambda optimizer: optimizer.zero_grad(set_to_none)), optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", [replace, copy_into, zero_data_and_add])
 @pytest.mark.parametrize("clip", ["none", "norm"])
 @pytest.mark.parametrize("place", PLACES)
-def test_one_of_two_optimizers_may_get_its_gradient_from_a_backward_pass(compute, clip, place):
+def test_it_is_refused_without_clearing(compute, clip, place):
+    with pytest.raises(DataError, match=r"call its zero_grad\(\)"):
+        run(adversarial(compute, clip, lambda optimizer: None), optimizer_on=place)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_clipping_between_two_optimizers_starts_no_reduction(place):
     def script(job):
         model = make_model()
         first, second = (wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job) for part in model[1:])
-        for x, y in batches(job, 1):
+        for index, (x, y) in enumerate(batches(job, 1)):
             first.zero_grad()
-            model[1](model[0](x)).square().mean().backward()
+            second.zero_grad()
+            (backward if index else replace)(loss_of(model, x, y), list(model[1:].parameters()))
             first.step()
-            compute(loss_of(model, x, y), list(model[2].parameters()))
-            CLIPS[clip](list(model[2].parameters()))
+            CLIPS["norm" if index else "none"](list(model[2].parameters()))
             second.step()
+        assert job is None or job.loop.stepper.gradients.state.num_reduced == 5
         return weights(model)
 
     check(script, optimizer_on=place)

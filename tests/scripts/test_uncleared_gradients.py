@@ -7,7 +7,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from assigning import OVERWRITING, assigning, replace
+from assigning import FURTHER_OVERWRITING, OVERWRITING, assigning, replace
 from beside_pytorch import DATA, PLACES, batches, check, loader_of, make_model, run, weights, wrap
 from ranks import run_ranks
 
@@ -238,11 +238,11 @@ def test_it_is_refused_if_only_a_worker_without_a_loader_has_it(compute):
         run(script)
 
 
-@pytest.mark.parametrize("compute", OVERWRITING)
+@pytest.mark.parametrize("compute", OVERWRITING + FURTHER_OVERWRITING)
 @pytest.mark.parametrize("skips", [some_skip, first_skipped, skipped_in_turn])
 @pytest.mark.parametrize("place", PLACES)
 def test_the_script_may_overwrite_a_gradient_that_a_skipping_worker_lacks(compute, skips, place):
-    options = {"skips": skips, "is_alike": True, "clip": clip_norm, "after": log_norms}
+    options = {"skips": skips, "is_alike": True, "before": log_norms, "clip": clip_norm, "after": log_norms}
     check(partial(train, compute=compute, **options), optimizer_on=place)
 
 
@@ -255,7 +255,7 @@ def test_the_script_may_read_that_gradient_before_zero_grad(compute, place):
         optimizer = wrap(torch.optim.SGD(params, lr=0.02), model, job)
         for index, (x, y) in enumerate(batches(job)):
             if not some_skip(job, index):
-                log_norms(model)
+                [param.grad.abs().max() for param in params if param.grad is not None]
                 optimizer.zero_grad()
                 compute(loss_of(model, *alike(x, y, index)), params)
                 clip_norm(model)

@@ -119,7 +119,7 @@ def require(ok: bool, key: str, got: object, need: str, remedy: str) -> None:
 
 
 def _as_text(path: str, value: object, field: dataclasses.Field[Any]) -> object:
-    """Convert a number for a text setting, as in ``local_steps=4``. Where empty text means off, 0 does so as it is."""
+    """Convert a number for a text setting, as in ``local_steps=4``. With an empty default, 0 means off and stays."""
     if isinstance(value, numbers.Real) and (value or field.default):
         with contextlib.suppress(ValueError):
             return reader_of(path, str).read(value)

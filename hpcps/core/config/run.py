@@ -252,7 +252,7 @@ class RunConfig:
     @property
     def fixed_period(self) -> int:
         """The number in ``local_steps``; 0 if it has a word."""
-        return int(self.local_steps) if re.fullmatch(r"[0-9]{1,9}", self.local_steps) else 0
+        return int(self.local_steps) if re.fullmatch(r"[0-9]{1,9}", str(self.local_steps)) else 0
 
     @property
     def expected_workers(self) -> int:

@@ -18,7 +18,8 @@ from hpcps.torch.intercept.autograd import uncompiled
 __all__ = ["ReadWatch", "is_watched"]
 
 _OVERWRITING = ("zero_", "_foreach_zero_", "fill_", "copy_", "_foreach_copy_")
-_WITHOUT_VALUES = ("detach", "detach_", "requires_grad_", "size", "dim", "numel", "stride", "is_contiguous")
+_CONVERSIONS = ("tolist", "data_ptr")
+"""They give the values to the script, although they return no array."""
 
 
 class _Watched(torch.Tensor):
@@ -29,21 +30,60 @@ class _Watched(torch.Tensor):
     def __torch_function__(
         cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        kwargs = kwargs or {}
         name = operation_name(function)
-        access = getattr(function, "__name__", "")
-        overwrites = name in _OVERWRITING or (name, access) == ("data", "__set__")
-        overwrites |= is_in_place(name) and yields_zeros(name, args, lambda _: False)
-        for watch, number in _find_watches(args[:1] if overwrites else ()):
+        for watch, number in _find_watches(_overwritten(function, args, kwargs)):
             watch.forget(number)
-        is_access = not overwrites and (access in ("__get__", "__set__") or name in _WITHOUT_VALUES)
-        for watch, _ in _find_watches(() if is_access else (args, kwargs)):
-            watch.is_read = True
-            watch.stop()
-        with torch._C.DisableTorchFunctionSubclass():
-            result = function(*args, **(kwargs or {}))
-        for watch, number in _find_watches(args[:1] if type(result) is torch.Tensor else ()):
-            watch.add(result, number)  # an alias, such as ``.data``
+        used = _find_watches(_used(name, args, kwargs))
+        operands = [each for each in tree_leaves((args, kwargs)) if is_watched(each)]
+        for each in operands:
+            each.__class__ = torch.Tensor
+        try:
+            result = function(*args, **kwargs)
+        finally:
+            for each in operands:
+                each.__class__ = cls
+        writes = is_in_place(name) and name not in ("detach_", "requires_grad_")
+        if not writes and _is_alias(result, args):
+            for watch, number in _find_watches(args[0]):
+                watch.add(result, number)
+        elif writes or name in _CONVERSIONS or any(getattr(each, "ndim", 0) for each in tree_leaves(result)):
+            for watch, _ in used:  # a single number, such as a norm, is taken for a log line
+                watch.is_read = True
+                watch.stop()
         return result
+
+
+def _overwritten(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+    """Return the operands whose old values a call discards."""
+    name = operation_name(function)
+    if _find_watches((args[1:], [each for key, each in kwargs.items() if key != "out"])):
+        return ()
+    if "out" in kwargs:
+        return () if _find_watches(args) else kwargs["out"]
+    is_whole = name == "__setitem__" and (
+        args[1] is Ellipsis or (isinstance(args[1], slice) and args[1] == slice(None))
+    )
+    is_zeroed = is_in_place(name) and yields_zeros(name, args, lambda _: False)
+    is_set = name == "data" and function.__name__ == "__set__"
+    return args[0] if name in _OVERWRITING or is_whole or is_zeroed or is_set else ()
+
+
+def _used(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
+    """Return the operands of a call, except for one that only gives the result its shape or its type."""
+    if name.endswith("_like") or name.startswith("new_"):
+        return args[1:]
+    return args[:1] if name.endswith("_as") or name == "to" else (args, kwargs)
+
+
+def _is_alias(result: object, args: tuple[Any, ...]) -> bool:
+    """Whether a result shows all elements of a call's first operand, which is watched."""
+    if not (isinstance(result, torch.Tensor) and args and is_watched(args[0])):
+        return False
+    with torch._C.DisableTorchFunctionSubclass():
+        if result.layout is not torch.strided or args[0].layout is not torch.strided:
+            return result is args[0]
+        return result.numel() == args[0].numel() and result.untyped_storage() is args[0].untyped_storage()
 
 
 def is_watched(value: object) -> bool:

@@ -6,8 +6,7 @@ No hook sees them, so the group reduces them when they are first used: by a step
 from __future__ import annotations
 
 import logging
-import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import compress, count
 
 import torch
@@ -20,8 +19,7 @@ from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.local import is_buffered, source_of
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.model.trained_model import TrainedModel
-from hpcps.worker.columns import Fields
-from hpcps.worker.step_agreement import UNMEASURED, norms_differ
+from hpcps.torch.step.local_writes import LocalWrites
 from hpcps.worker.step_state import Phase
 
 __all__ = ["AssignedGradients", "has_gradient"]
@@ -36,6 +34,11 @@ class _Applied:
         self._tensor = TensorWeakRef(gradient)
         self._version = _version_of(gradient)
         self._norm = _norm_of(gradient)
+        self._sum = _values_of(gradient).sum()
+
+    def has_values_of(self, gradient: torch.Tensor) -> bool:
+        """Whether a gradient is unchanged in value, as after clipping to an infinite norm for a log line."""
+        return bool((_norm_of(gradient) == self._norm) & (_values_of(gradient).sum() == self._sum))
 
     def matches(self, gradient: torch.Tensor) -> bool:
         """Whether this is that gradient, unchanged."""
@@ -46,13 +49,14 @@ class _Applied:
 class AssignedGradients:
     """Finds the assigned gradients of a job's ``models``."""
 
-    def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel]) -> None:
+    def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel], writes: LocalWrites) -> None:
         self._gradients = gradients
+        self._writes = writes
         self._models = models
         self._has_checked = False
         self._has_assigned = False
-        self._clipped_norm = UNMEASURED
-        """The norm that torch's clipping has found in a gradient that the script may have overwritten in place."""
+        self._cleared: set[int] = set()
+        """Indices of the parameters that an optimizer's ``zero_grad`` has cleared since the gradient's first step."""
         self._gradients_before = 0
         """`StepState.num_gradients` when the batch began."""
         self._applied: dict[int, _Applied] = {}
@@ -83,8 +87,8 @@ class AssignedGradients:
             for param in model.all_params:
                 if isinstance(param.grad, DiscardedGradient):
                     param.grad = param.grad.resolve()  # raises unless the script has overwritten it
+            self._has_assigned |= not state.is_restored
             gradients.begin_assigned()
-            self._has_assigned = True
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the tensors that torch is about to clip, with the group's gradient in place of each local one."""
@@ -114,19 +118,10 @@ class AssignedGradients:
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
 
-    def facts(self) -> Fields:
-        """Return this member's numbers for the summary."""
-        norm = self._clipped_norm if self._gradients.is_assigned else UNMEASURED
-        self._clipped_norm = UNMEASURED
-        return {"clipped_norm": norm}
-
-    def check_step(self) -> None:
-        """Raise `DataError` if the members have each clipped a gradient of their own."""
-        if self._gradients.is_assigned and norms_differ(self._gradients.state.last.facts["clipped_norm"]):
-            raise DataError(
-                "cannot step: the script has overwritten the p.grad of a backward pass in place, and torch's clipping"
-                " has used each worker's own values; write p.grad = gradient, or call optimizer.clip_grad_norm_"
-            )
+    def zero_grad(self, indices: Iterable[int]) -> None:
+        """Record that the script has cleared these parameters' part of a gradient that other optimizers may need."""
+        if self._gradients.state.phase is Phase.APPLIED:
+            self._cleared.update(indices)
 
     def begin_batch(self) -> None:
         """Record the assigned gradients that remain from a step, to tell them from those of the batch that begins."""
@@ -136,6 +131,8 @@ class AssignedGradients:
 
     def after_step(self) -> None:
         """Record them too if the script assigns gradients, or has stepped with the gradient of an earlier batch."""
+        if len(self._gradients.state.gradient.applied) == 1:
+            self._cleared.clear()
         if self._has_assigned or self._gradients.state.num_gradients == self._gradients_before:
             self._record_applied()
 
@@ -155,22 +152,26 @@ class AssignedGradients:
                 param.grad = None
 
     def _is_new(self, index: int) -> bool:
-        """Whether the script has replaced a parameter's gradient, or is known to have overwritten an applied one."""
+        """Whether the script has replaced a parameter's gradient, or is known to have changed an applied one."""
         if not self._gradients.collector.is_exposed(index):
             return True
         param = self._gradients.reducer.params[index]
-        is_recorded = self._gradients.state.phase is Phase.APPLIED and self._has_assigned and id(param) in self._applied
-        return is_recorded and param.grad is not None and not self._is_applied(param, param.grad)
+        applied = self._applied.get(id(param)) if self._has_records else None
+        return applied is not None and param.grad is not None and not applied.has_values_of(readable(param.grad))
+
+    @property
+    def _has_records(self) -> bool:
+        """Whether `_is_new` sees a write in place. Only scripts that assign gradients pay for that."""
+        return self._has_assigned and self._gradients.state.phase is Phase.APPLIED
 
     def _note_clipped(self, params: Sequence[torch.Tensor]) -> None:
-        """Let the members compare a gradient that no record covers. Recording would slow every step of any script."""
         state = self._gradients.state
-        if state.is_restored or (state.phase is Phase.APPLIED and not self._has_assigned):
+        if (state.is_restored and not state.is_lost) or (state.phase is Phase.APPLIED and not self._has_assigned):
             awaited = [model for index, model in enumerate(self._models) if state.can_apply(index)]
             unapplied = {id(param) for model in awaited for param in model.all_params}
-            held = [param.grad for param in params if id(param) not in unapplied and has_gradient(param)]
-            norms = [_norm_of(readable(each)) for each in held if each is not None and not is_discarded(each)]
-            self._clipped_norm = math.hypot(max(self._clipped_norm, 0.0), *map(float, norms))
+            held = [param for param in params if id(param) not in unapplied and has_gradient(param)]
+            if held:
+                self._writes.note_clipped(held)
 
     def _record_applied(self) -> None:
         self._applied = {
@@ -206,16 +207,15 @@ class AssignedGradients:
         """Return each ``p.grad`` that the script has set and may not have derived from the reduced gradient."""
         gradients = self._gradients
         state = self._gradients.state
-        # The reduction may have taken a gradient that an earlier step had left, and that the script overwrites now.
-        follows_step = self._has_assigned and state.phase is Phase.APPLIED
-        may_be_stale = (gradients.is_assigned or follows_step) and not state.sums_loss
-        if (self._is_complete() and not may_be_stale) or state.last.is_partial:  # idle members wait for the step
+        cleared = self._cleared if state.phase is Phase.APPLIED else set()
+        if (self._is_complete() and not cleared) or state.last.is_partial:  # members without samples wait for the step
             return []
         own = set(map(id, model.all_params))
+        may_be_stale = gradients.is_assigned and not state.sums_loss
         return [
             param.grad
             for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
-            if (may_be_stale or not present) and id(param) in own and has_gradient(param)
+            if (may_be_stale or not present or index in cleared) and id(param) in own and has_gradient(param)
             if param.grad is not None and self._is_new(index)
         ]
 
@@ -224,8 +224,12 @@ def _version_of(gradient: torch.Tensor) -> int:
     return 0 if gradient.is_inference() else gradient._version
 
 
+def _values_of(gradient: torch.Tensor) -> torch.Tensor:
+    return gradient._values() if gradient.is_sparse else gradient.detach()
+
+
 def _norm_of(gradient: torch.Tensor) -> torch.Tensor:
-    norm: torch.Tensor = torch.linalg.vector_norm(gradient._values() if gradient.is_sparse else gradient.detach())
+    norm: torch.Tensor = torch.linalg.vector_norm(_values_of(gradient))
     return norm
 
 

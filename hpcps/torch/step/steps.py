@@ -27,7 +27,8 @@ from hpcps.torch.intercept.patches import watch_clipping
 from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
-from hpcps.torch.step.assigned_gradients import AssignedGradients
+from hpcps.torch.step.assigned_gradients import AssignedGradients, has_gradient
+from hpcps.torch.step.local_writes import LocalWrites
 from hpcps.torch.step.micro_loops import MicroLoops
 from hpcps.torch.step.uncleared_gradients import UnclearedGradients, has_values
 from hpcps.torch.update.site import UpdateSite
@@ -92,7 +93,8 @@ class Steps:
             sharded=models[0].sharded,
             sums_loss=models[0].sums_loss,
         )
-        self.assigned = AssignedGradients(self.gradients, self.models)
+        self._writes = LocalWrites(self.gradients, worker.rank)
+        self.assigned = AssignedGradients(self.gradients, self.models, self._writes)
         self.uncleared = UnclearedGradients(self.gradients, worker.rank)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
         self._keep_sparse()
@@ -107,7 +109,9 @@ class Steps:
         if len(self.models) == 1:
             self._drop_gradients()
         elif not gradients.abort_failed_backward():
-            gradients.zero_grad(self.models.index(model), self.indices_of(model))
+            indices = self.indices_of(model)
+            gradients.zero_grad(self.models.index(model), indices)
+            self.assigned.zero_grad(indices)
         if gradients.state.phase is Phase.APPLIED:
             gradients.release_cleared()
         self.uncleared.forget_reads()
@@ -126,6 +130,8 @@ class Steps:
         gradients = self.gradients
         index = self.models.index(model)
         is_reduced = self._take_gradient(model)
+        if is_reduced:
+            self._writes.note_further_step(index, filter(has_gradient, model.all_params))
         self._metrics.begin_update()
         if is_reduced or self._finish_gradient():
             if max_grad_norm is not None and gradients.state.gradient.computed:
@@ -209,7 +215,7 @@ class Steps:
     def begin_reduce(self) -> Fields:
         """Check the control flow, and return this member's numbers for the summary, among them `Update.facts`."""
         self.worker.flow.begin_step(self.num_steps, self._options)
-        facts = {**self.site.update.facts(), **self.uncleared.facts(), **self.assigned.facts()}
+        facts = {**self.site.update.facts(), **self.uncleared.facts(), **self._writes.take_facts()}
         return {"num_steps": self.num_steps, **facts}
 
     # --- called by Job, TrainingLoop and DistributedLoader ---------------------------------------------
@@ -284,6 +290,7 @@ class Steps:
             gradients.discard_reduced()
             gradients.state.leave_group()
             gradients.share.leave_group()
+            self._writes.forget()
         self._settle()
         self.site.leave_group(num_groups, gradients, stays=stays)
 
@@ -437,7 +444,7 @@ class Steps:
 
     def _check_step(self, index: int) -> None:
         self.uncleared.check_step()
-        self.assigned.check_step()
+        self._writes.check_step()
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
