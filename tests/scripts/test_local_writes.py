@@ -176,7 +176,11 @@ def test_an_average_that_is_swapped_in_and_back_leaves_no_trace(run):
 @pytest.mark.full(ci=1)
 @both
 def test_a_frozen_parameter_stays_at_the_groups_mean_until_it_is_unfrozen(run):
+    unfreezing = threading.Barrier(4)
+
     def after_step(script, number):
+        if number == 21:  # a group that lags would rightly merge the steps of one that trains the parameter again
+            unfreezing.wait(60)
         script.params[0].requires_grad_(not 8 <= number < 21)
 
     scripts = run(after_step, **TOPK, **EVEN)
