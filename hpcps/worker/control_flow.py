@@ -38,7 +38,7 @@ class ControlFlow:
         self._reported_epoch = (-1, -1)
         """Loader and epoch of the last waypoint that a step sent."""
         self._num_sums: Counter[int] = Counter()
-        """By the generation of the groups."""
+        """By the generation of the groups. `StepState.num_reduced` would not do: it restarts before they change."""
         self._num_collectives = 0
         self._collective = ""
         client.control.on_long_wait = self._report_wait

@@ -97,6 +97,29 @@ def test_every_change_is_applied_once_across_regroupings():
     assert_all(outcome, torch.full((600,), 120.0), 1e-3)
 
 
+def count_steps_of_two_optimizers(job):
+    models = [nn.ParameterList([torch.zeros(300)]) for _ in range(2)]
+    first, second = (ht.DistributedOptimizer(torch.optim.SGD(each.parameters(), lr=1.0), each, job) for each in models)
+    loader = ht.DistributedLoader(torch.ones(60 * BATCH, 300), BATCH, job)
+    for _ in job.epochs(2):
+        for x in loader:
+            first.zero_grad()
+            second.zero_grad()
+            (-(x * (models[0][0] + models[1][0])).sum(1).mean()).backward()
+            first.step()
+            second.step()
+    return torch.cat([each[0].detach() for each in models])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("changing_groups")
+def test_the_changes_of_two_optimizers_are_applied_once_across_regroupings():
+    config = settings(grouping={"hold_steps": 1}, staleness={"decay": "none"}, compression={"rules": ["*=none"]})
+    outcome = run_ranks(count_steps_of_two_optimizers, num_workers=4, config=config)
+    assert {2, 3, 1} <= set(map(len, groupings(outcome)))
+    assert_all(outcome, torch.full((600,), 120.0), 1e-3)
+
+
 @pytest.mark.slow
 def test_across_racks_assignments_are_requested_far_ahead_and_every_change_is_applied_once(folder):
     depths = set()

@@ -9,6 +9,7 @@ from beside_pytorch import DATA, PLACES, batches, check, make_model, run, weight
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from hpcps.errors import DataError
+from hpcps.torch.gradient.norms import partial_norms, read_norm
 
 pytestmark = pytest.mark.slow
 
@@ -82,18 +83,19 @@ def test_each_of_two_optimizers_gets_the_gradient_of_the_group(compute, clip, is
     check(script, optimizer_on=place)
 
 
-def adversarial(compute, clip, clear):
+def adversarial(compute, clip, clear, steps=range(5)):
     """The first optimizer's backward pass also fills the gradients of the second, which the script then assigns."""
 
     def script(job):
         model = make_model()
         first, second = (wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job) for part in (model[2], model[1]))
-        for x, y in batches(job, 1):
+        for index, (x, y) in enumerate(batches(job, 1)):
             first.zero_grad()
             loss_of(model, x, y).backward()
             first.step()
-            clear(second)
-            compute(-loss_of(model, x, y), list(model[1].parameters()))
+            if index in steps:
+                clear(second)
+                compute(-loss_of(model, x, y), list(model[1].parameters()))
             CLIPS[clip](list(model[1].parameters()))
             second.step()
         return weights(model)
@@ -115,6 +117,21 @@ def test_a_second_optimizer_may_clear_its_part_of_a_backward_pass_and_assign_it(
 def test_it_is_refused_without_clearing(compute, clip, place):
     with pytest.raises(DataError, match=r"call its zero_grad\(\)"):
         run(adversarial(compute, clip, lambda optimizer: None), optimizer_on=place)
+
+
+@pytest.mark.parametrize("step", [2, 4])
+@pytest.mark.parametrize("compute", [replace, zero_data_and_add])
+@pytest.mark.parametrize("place", PLACES)
+def test_it_is_refused_in_any_single_step(step, compute, place):
+    with pytest.raises(DataError, match=r"call its zero_grad\(\)"):
+        run(adversarial(compute, "none", lambda optimizer: None, steps=[step]), optimizer_on=place)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.complex64])
+def test_the_compared_norm_of_a_large_gradient_is_accurate(dtype):
+    gradient = torch.full((3000, 3000), 0.1, dtype=dtype)
+    expected = gradient.numel() * abs(gradient[0, 0].item())
+    assert read_norm(partial_norms([gradient.T, None, gradient[:0]])) == pytest.approx(expected, rel=1e-5)
 
 
 @pytest.mark.parametrize("place", PLACES)

@@ -12,10 +12,9 @@ import torch
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.exposed import GradientProxy
+from hpcps.torch.gradient.zeroing import OVERWRITING
 
 __all__ = ["DiscardedGradient", "is_discarded"]
-
-_OVERWRITING = ("zero_", "_foreach_zero_", "fill_", "copy_", "_foreach_copy_")
 
 
 class DiscardedGradient(GradientProxy):
@@ -50,7 +49,7 @@ class DiscardedGradient(GradientProxy):
         if name == "detach" and args[0].held is None:  # as in p.grad.data.zero_()
             return cls(args[0].param)
         for each in args[0] if isinstance(args[0], list) else args[:1]:
-            if name in _OVERWRITING and isinstance(each, cls) and each.held is None:
+            if name in OVERWRITING and isinstance(each, cls) and each.held is None:
                 each.param.grad = each.held = torch.zeros_like(each.param)
         return super().__torch_dispatch__(operation, types, args, kwargs)
 

@@ -1,6 +1,7 @@
 """Observes whether a script uses the values of a gradient, or only clears or overwrites it.
 
-The tensors keep their identity and their memory. They have another class until the first use.
+The tensors keep their identity and their memory. They have another class until the script overwrites them or
+computes more than a single number from them.
 """
 
 from __future__ import annotations
@@ -12,12 +13,11 @@ import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
-from hpcps.torch.gradient.zeroing import is_in_place, operation_name, yields_zeros
+from hpcps.torch.gradient.zeroing import OVERWRITING, assigns_all, is_in_place, operation_name, yields_zeros
 from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["ReadWatch", "is_watched"]
 
-_OVERWRITING = ("zero_", "_foreach_zero_", "fill_", "copy_", "_foreach_copy_")
 _CONVERSIONS = ("tolist", "data_ptr")
 """They give the values to the script, although they return no array."""
 
@@ -61,12 +61,9 @@ def _overwritten(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -
         return ()
     if "out" in kwargs:
         return () if _find_watches(args) else kwargs["out"]
-    is_whole = name == "__setitem__" and (
-        args[1] is Ellipsis or (isinstance(args[1], slice) and args[1] == slice(None))
-    )
     is_zeroed = is_in_place(name) and yields_zeros(name, args, lambda _: False)
     is_set = name == "data" and function.__name__ == "__set__"
-    return args[0] if name in _OVERWRITING or is_whole or is_zeroed or is_set else ()
+    return args[0] if name in OVERWRITING or assigns_all(name, args) or is_zeroed or is_set else ()
 
 
 def _used(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:

@@ -19,7 +19,7 @@ from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.local import is_buffered, source_of
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.model.trained_model import TrainedModel
-from hpcps.torch.step.local_writes import LocalWrites
+from hpcps.torch.step.overwrite_check import OverwriteCheck
 from hpcps.worker.step_state import Phase
 
 __all__ = ["AssignedGradients", "has_gradient"]
@@ -33,25 +33,25 @@ class _Applied:
     def __init__(self, gradient: torch.Tensor) -> None:
         self._tensor = TensorWeakRef(gradient)
         self._version = _version_of(gradient)
-        self._norm = _norm_of(gradient)
+        self._norm = _two_norm(gradient)
         self._sum = _values_of(gradient).sum()
 
     def has_values_of(self, gradient: torch.Tensor) -> bool:
         """Whether a gradient is unchanged in value, as after clipping to an infinite norm for a log line."""
-        return bool((_norm_of(gradient) == self._norm) & (_values_of(gradient).sum() == self._sum))
+        return bool((_two_norm(gradient) == self._norm) & (_values_of(gradient).sum() == self._sum))
 
     def matches(self, gradient: torch.Tensor) -> bool:
         """Whether this is that gradient, unchanged."""
         is_same = gradient is self._tensor() and _version_of(gradient) == self._version
-        return is_same and bool(self._norm.isfinite() and _norm_of(gradient) == self._norm)
+        return is_same and bool(self._norm.isfinite() and _two_norm(gradient) == self._norm)
 
 
 class AssignedGradients:
     """Finds the assigned gradients of a job's ``models``."""
 
-    def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel], writes: LocalWrites) -> None:
+    def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel], overwrites: OverwriteCheck) -> None:
         self._gradients = gradients
-        self._writes = writes
+        self._overwrites = overwrites
         self._models = models
         self._has_checked = False
         self._has_assigned = False
@@ -171,7 +171,7 @@ class AssignedGradients:
             unapplied = {id(param) for model in awaited for param in model.all_params}
             held = [param for param in params if id(param) not in unapplied and has_gradient(param)]
             if held:
-                self._writes.note_clipped(held)
+                self._overwrites.before_clip(held)
 
     def _record_applied(self) -> None:
         self._applied = {
@@ -228,7 +228,7 @@ def _values_of(gradient: torch.Tensor) -> torch.Tensor:
     return gradient._values() if gradient.is_sparse else gradient.detach()
 
 
-def _norm_of(gradient: torch.Tensor) -> torch.Tensor:
+def _two_norm(gradient: torch.Tensor) -> torch.Tensor:
     norm: torch.Tensor = torch.linalg.vector_norm(_values_of(gradient))
     return norm
 

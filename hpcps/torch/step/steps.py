@@ -28,8 +28,8 @@ from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.assigned_gradients import AssignedGradients, has_gradient
-from hpcps.torch.step.local_writes import LocalWrites
 from hpcps.torch.step.micro_loops import MicroLoops
+from hpcps.torch.step.overwrite_check import OverwriteCheck
 from hpcps.torch.step.uncleared_gradients import UnclearedGradients, has_values
 from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.columns import Fields
@@ -93,8 +93,8 @@ class Steps:
             sharded=models[0].sharded,
             sums_loss=models[0].sums_loss,
         )
-        self._writes = LocalWrites(self.gradients, worker.rank)
-        self.assigned = AssignedGradients(self.gradients, self.models, self._writes)
+        self._overwrites = OverwriteCheck(self.gradients, worker.client)
+        self.assigned = AssignedGradients(self.gradients, self.models, self._overwrites)
         self.uncleared = UnclearedGradients(self.gradients, worker.rank)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
         self._keep_sparse()
@@ -130,9 +130,9 @@ class Steps:
         gradients = self.gradients
         index = self.models.index(model)
         is_reduced = self._take_gradient(model)
-        if is_reduced:
-            self._writes.note_further_step(index, filter(has_gradient, model.all_params))
         self._metrics.begin_update()
+        if is_reduced:
+            self._overwrites.before_second_optimizer(filter(has_gradient, model.all_params))
         if is_reduced or self._finish_gradient():
             if max_grad_norm is not None and gradients.state.gradient.computed:
                 self._clip(model, max_grad_norm)
@@ -215,7 +215,7 @@ class Steps:
     def begin_reduce(self) -> Fields:
         """Check the control flow, and return this member's numbers for the summary, among them `Update.facts`."""
         self.worker.flow.begin_step(self.num_steps, self._options)
-        facts = {**self.site.update.facts(), **self.uncleared.facts(), **self._writes.take_facts()}
+        facts = {**self.site.update.facts(), **self.uncleared.facts(), **self._overwrites.take_facts()}
         return {"num_steps": self.num_steps, **facts}
 
     # --- called by Job, TrainingLoop and DistributedLoader ---------------------------------------------
@@ -290,7 +290,7 @@ class Steps:
             gradients.discard_reduced()
             gradients.state.leave_group()
             gradients.share.leave_group()
-            self._writes.forget()
+            self._overwrites.leave_group()
         self._settle()
         self.site.leave_group(num_groups, gradients, stays=stays)
 
@@ -310,6 +310,7 @@ class Steps:
     def enter_group(self) -> None:
         """Start stepping in the new groups. Collective over the workers."""
         self.site.enter_group(self.gradients)
+        self._check_last_step()
 
     def flush(self) -> None:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
@@ -329,6 +330,7 @@ class Steps:
         for hook in self.hooks:
             hook.invalidate()
         self.site.update.finish()
+        self._check_last_step()
         self.buffers.finish()
         self._client.barrier()
 
@@ -444,7 +446,7 @@ class Steps:
 
     def _check_step(self, index: int) -> None:
         self.uncleared.check_step()
-        self._writes.check_step()
+        self._overwrites.check_step()
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
@@ -462,6 +464,10 @@ class Steps:
                 )
         for hook in self.hooks:
             hook.check_step(index)
+
+    def _check_last_step(self) -> None:
+        if len(self.models) > 1:
+            self._overwrites.check_last_step()
 
     def _settle(self) -> None:
         self.site.update.settle()

@@ -8,7 +8,6 @@ uses them: by a backward pass that adds to them, or to compute a gradient that i
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -19,6 +18,7 @@ from hpcps.torch.gradient.discarded import is_discarded
 from hpcps.torch.gradient.exposed import InflightGradient, readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
+from hpcps.torch.gradient.norms import partial_norms, read_norm, stored_values
 from hpcps.torch.gradient.parameter_hooks import ParameterHooks
 from hpcps.torch.gradient.reads import ReadWatch
 from hpcps.torch.intercept.autograd import uncompiled, will_accumulate
@@ -65,9 +65,10 @@ class UnclearedGradients(GradientHooks):
         self._watch = ReadWatch()
         self._use = _Use()
         self._may_differ = False
-        self._held_differ = False
+        self._is_difference_pending = False
         """The members have held different gradients, and none has shown yet whether the script uses them."""
-        self._have_differed = False
+        self._is_difference_used = False
+        """The gradient in progress is computed from those, so no step may apply it."""
         gradients.hooks.append(self)
 
     def set_aside(self) -> list[Uncleared]:
@@ -91,8 +92,9 @@ class UnclearedGradients(GradientHooks):
         self._watch.stop()
         if self._may_differ and self._is_between_gradients:
             uncleared = self._find()
-            self._use = _Use(held_norm=_norm_of(uncleared))
-            self._watch = ReadWatch(_readable(uncleared) if self._use.held_norm else ())
+            self._use = _Use(held_norm=_measure_norm(uncleared))
+            held = [readable(each.gradient) for each in uncleared if not is_discarded(each.gradient)]
+            self._watch = ReadWatch(held if self._use.held_norm else ())
 
     def forget_reads(self) -> None:
         """Record that the script has cleared its gradient, so its earlier reads were not for the next one."""
@@ -106,7 +108,7 @@ class UnclearedGradients(GradientHooks):
 
     def check_step(self) -> None:
         """Raise `DataError` if the members have used different gradients."""
-        if self._have_differed:
+        if self._is_difference_used:
             raise DataError(
                 f"cannot step at rank {self._rank}: the script uses the gradient of an earlier step, which a worker"
                 " lacks because it skipped that batch; call optimizer.zero_grad() before each new gradient, or skip a"
@@ -119,7 +121,7 @@ class UnclearedGradients(GradientHooks):
         self._watch.stop()
 
     def start_step(self, *, kept: bool, carries: bool) -> None:
-        self._have_differed &= kept
+        self._is_difference_used &= kept
         if self._use.held_norm > 0:
             is_left = any(self._is_watched(each.grad) for each in self._gradients.reducer.params)
             self._use.is_read |= self._watch.is_read or is_left
@@ -132,10 +134,10 @@ class UnclearedGradients(GradientHooks):
             return
         computing = summed.facts[list(summed.computed)]
         is_used = bool(computing["uses_held"].any())
-        self._held_differ |= norms_differ(summed.facts["held_norm"])
-        self._have_differed |= norms_differ(computing["added_norm"]) or (self._held_differ and is_used)
-        self._held_differ &= not (computing["held_norm"] > 0).any()
-        self._may_differ = summed.is_partial or self._held_differ
+        self._is_difference_pending |= norms_differ(summed.facts["held_norm"])
+        self._is_difference_used |= norms_differ(computing["added_norm"]) or (self._is_difference_pending and is_used)
+        self._is_difference_pending &= not (computing["held_norm"] > 0).any()
+        self._may_differ = summed.is_partial or self._is_difference_pending
         if self._may_differ:
             self._hooks.add_before(self._gradients.reducer.params, self._measure)
 
@@ -149,7 +151,7 @@ class UnclearedGradients(GradientHooks):
             left = [each for each in uncleared if each.is_exposed or self._is_watched(each.gradient)]
             is_derived = self._watch.is_read and len(left) < len(uncleared)
             self._watch.stop()
-            use.added_norm = _norm_of(left)
+            use.added_norm = _measure_norm(left)
             use.is_added = is_derived or use.added_norm > 0
 
     def _is_watched(self, gradient: torch.Tensor | None) -> bool:
@@ -169,18 +171,8 @@ class UnclearedGradients(GradientHooks):
 
 def has_values(uncleared: list[Uncleared]) -> bool:
     """Whether the script has neither removed nor zeroed these gradients."""
-    return any(bool(each.any()) for each in _values_of(uncleared))
+    return any(bool(values.any()) for values in stored_values(each.gradient for each in uncleared))
 
 
-def _norm_of(uncleared: list[Uncleared]) -> float:
-    return math.hypot(*(float(each.float().norm()) for each in _values_of(uncleared)))
-
-
-def _readable(uncleared: list[Uncleared]) -> list[torch.Tensor]:
-    return [readable(each.gradient) for each in uncleared if not is_discarded(each.gradient)]
-
-
-def _values_of(uncleared: list[Uncleared]) -> list[torch.Tensor]:
-    gradients = [each.detach() for each in _readable(uncleared)]
-    values = [each.coalesce().values() if each.is_sparse else each for each in gradients]
-    return [torch.view_as_real(each.resolve_conj()) if each.is_complex() else each for each in values]
+def _measure_norm(uncleared: list[Uncleared]) -> float:
+    return read_norm(partial_norms(each.gradient for each in uncleared))

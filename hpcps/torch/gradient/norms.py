@@ -1,0 +1,46 @@
+"""The norm by which the members of a group compare their gradients, which unequal devices must round alike.
+
+It is the 1-norm, because different gradients still differ in it after they are clipped to the same 2-norm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.gradient.discarded import is_discarded
+from hpcps.torch.gradient.exposed import readable
+
+__all__ = ["partial_norms", "read_norm", "stored_values"]
+
+_BLOCK_NUMEL = 1 << 18
+"""The absolute values of a block stay in the CPU's cache."""
+
+
+def stored_values(gradients: Iterable[torch.Tensor | None]) -> list[torch.Tensor]:
+    """Return the elements of some gradients as dense, real tensors."""
+    held = [readable(each).detach() for each in gradients if each is not None and not is_discarded(each)]
+    values = [each.coalesce().values() if each.is_sparse else each for each in held]
+    return [torch.view_as_real(each.resolve_conj()) if each.is_complex() else each for each in values]
+
+
+def partial_norms(gradients: Iterable[torch.Tensor | None]) -> list[torch.Tensor]:
+    """Return the terms of the norm, without a wait for the device."""
+    values = stored_values(gradients)
+    terms: list[torch.Tensor] = []
+    for device, dtype in dict.fromkeys((each.device, each.dtype) for each in values):
+        alike = [each for each in values if each.device == device and each.dtype == dtype]
+        wide = torch.promote_types(dtype, torch.float32)
+        if device.type == "cpu":  # there, torch's norm of a large tensor is wrong by several percent
+            blocks = (block for each in alike for block in torch.split(each.flatten(), _BLOCK_NUMEL))
+            terms += [block.abs().sum(dtype=wide) for block in blocks]
+        else:
+            terms += torch._foreach_norm(alike, 1, dtype=wide)
+    return terms
+
+
+def read_norm(terms: Sequence[torch.Tensor]) -> float:
+    """Return the sum of `partial_norms`."""
+    return float(sum(read_together(terms)))
