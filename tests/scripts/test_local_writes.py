@@ -249,7 +249,8 @@ def train_linear(before_batch=lambda *_: False, before_step=lambda model: None, 
 
 
 def test_parameters_that_are_frozen_between_backward_and_step_are_trained():
-    assert train_linear(before_step=lambda model: model.requires_grad_(False), merge={}) == [-NUM_STEPS]
+    changes = {"merge": {}, "staleness": {"decay": "none"}}  # a group that lags must keep its whole change
+    assert train_linear(before_step=lambda model: model.requires_grad_(False), **changes) == [-NUM_STEPS]
 
 
 def test_a_write_of_every_step_that_changes_a_tensor_in_one_group_only_keeps_the_other_groups_steps():
