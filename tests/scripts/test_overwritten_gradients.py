@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
-from assigning import OVERWRITING, copy_into, replace, zero_data_and_add
+from assigning import OVERWRITING, assigning, copy_into, replace, zero_data_and_add
 from beside_pytorch import DATA, PLACES, batches, check, make_model, run, weights, wrap
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
@@ -150,6 +150,104 @@ def test_clipping_between_two_optimizers_starts_no_reduction(place):
         return weights(model)
 
     check(script, optimizer_on=place)
+
+
+CLEARS = {
+    "never": lambda optimizer, module: None,
+    "to zeros": lambda optimizer, module: optimizer.zero_grad(set_to_none=False),
+    "by the module": lambda optimizer, module: module.zero_grad(),
+}
+
+
+@pytest.mark.parametrize("compute", OVERWRITING)
+@pytest.mark.parametrize("clear", CLEARS)
+@pytest.mark.parametrize(("clears_first", "clip"), [(True, "none"), (False, "norm")])
+@pytest.mark.parametrize("place", PLACES)
+def test_a_second_optimizer_that_no_backward_pass_reaches_needs_no_clearing(compute, clear, clears_first, clip, place):
+    def script(job):
+        model = make_model()
+        first, second = (wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job) for part in (model[2], model[1]))
+        for x, y in batches(job, 1):
+            first.zero_grad()
+            CLEARS[clear if clears_first else "never"](second, model[1])
+            loss_of(model[2], model[:2](x).detach(), y).backward()
+            first.step()
+            CLEARS["never" if clears_first else clear](second, model[1])
+            compute(loss_of(model, x, y), list(model[1].parameters()))
+            CLIPS[clip](list(model[1].parameters()))
+            second.step()
+        return weights(model)
+
+    check(script, optimizer_on=place)
+
+
+def hinge_like(model, x, y):
+    """The gradient is 0 in the second batch, and in the third for all samples but two."""
+    targets = DATA.tensors[1]
+    is_active = torch.isin(y, torch.cat([targets[:12], targets[24:26], targets[36:]]))
+    return ((model(x) - y).square() * is_active).mean()
+
+
+@assigning
+def copy_into_data(param, gradient):
+    param.grad.data.copy_(gradient)
+
+
+@pytest.mark.parametrize("compute", [*OVERWRITING, copy_into_data])
+@pytest.mark.parametrize("clear", ["never", "to zeros"])
+@pytest.mark.parametrize(("num_optimizers", "clip"), [(1, "norm"), (2, "none"), (2, "norm")])
+@pytest.mark.parametrize("place", PLACES)
+def test_some_workers_may_write_zeros_over_zeros(compute, clear, num_optimizers, clip, place):
+    def script(job):
+        model = make_model()
+        modules = [model[1:]] if num_optimizers == 1 else model[1:]
+        parts = {wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job, loss="mean"): part for part in modules}
+        for x, y in batches(job):
+            for optimizer, part in parts.items():
+                compute(hinge_like(model, x, y), list(part.parameters()))
+                CLIPS[clip](list(part.parameters()))
+                optimizer.step()
+                CLEARS[clear](optimizer, part)
+        return weights(model)
+
+    check(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", [copy_into, copy_into_data])
+def test_they_may_do_so_without_a_loader(compute):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
+        for x, y in zip(*(each.chunk(5) for each in DATA.tensors), strict=True):
+            own = slice(job.worker_index, None, 3) if job else slice(None)
+            compute(hinge_like(model, x[own], y[own]), params)
+            CLIPS["norm"](params)
+            optimizer.step()
+            if job is None or job.is_first:
+                clip_grad_norm_(params, torch.inf)  # for a log line
+        return weights(model)
+
+    check(script)
+
+
+@pytest.mark.parametrize("compute", [copy_into, copy_into_data])
+def test_a_layer_without_a_gradient_may_be_logged_by_one_worker_and_clipped_by_all(compute):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
+        for x, y in batches(job, 1):
+            if job is None or job.is_first:
+                clip_grad_norm_(model[0].parameters(), torch.inf)
+            rows = model[0](x)
+            is_trained = torch.isin(y[:, :1], DATA.tensors[1][24:26])
+            compute(loss_of(model[1:], torch.where(is_trained, rows, rows.detach()), y), params)
+            clip_grad_norm_(model[0].parameters(), 1e-3)
+            optimizer.step()
+        return weights(model)
+
+    check(script, optimizer_on="servers")
 
 
 def alternating(first, second, clip="norm"):

@@ -1,6 +1,7 @@
 """Gradients that a script puts into ``p.grad`` itself, for example from ``torch.autograd.grad``.
 
-No hook sees them, so the group reduces them when they are first used: by a step, or by clipping.
+No hook sees them, so the group reduces them when they are first used: by a step, or by clipping. All members must
+agree on that moment, so a write counts even if it happens to leave one member's values as they were.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from hpcps.torch.gradient.discarded import DiscardedGradient, is_discarded
 from hpcps.torch.gradient.exposed import readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.local import is_buffered, source_of
+from hpcps.torch.gradient.parameter_hooks import ParameterHooks
 from hpcps.torch.gradient.sharded import ShardedGradient
+from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.overwrite_check import OverwriteCheck
 from hpcps.worker.step_state import Phase
@@ -33,12 +36,24 @@ class _Applied:
     def __init__(self, gradient: torch.Tensor) -> None:
         self._tensor = TensorWeakRef(gradient)
         self._version = _version_of(gradient)
+        self._clipped_version = self._version
         self._norm = _two_norm(gradient)
         self._sum = _values_of(gradient).sum()
 
-    def has_values_of(self, gradient: torch.Tensor) -> bool:
-        """Whether a gradient is unchanged in value, as after clipping to an infinite norm for a log line."""
-        return bool((_two_norm(gradient) == self._norm) & (_values_of(gradient).sum() == self._sum))
+    @property
+    def is_zero(self) -> bool:
+        """Whether all its elements were 0."""
+        return not self._norm
+
+    def allow_clip(self, gradient: torch.Tensor) -> None:
+        """Count the next write only if it changes a value: one worker may clip to an infinite norm for a log line."""
+        self._clipped_version = _version_of(gradient) + 1
+
+    def is_written(self, gradient: torch.Tensor) -> bool:
+        """Whether the script has written to that gradient since."""
+        if _version_of(gradient) > self._clipped_version:
+            return True
+        return not ((_two_norm(gradient) == self._norm) & (_values_of(gradient).sum() == self._sum))
 
     def matches(self, gradient: torch.Tensor) -> bool:
         """Whether this is that gradient, unchanged."""
@@ -55,6 +70,11 @@ class AssignedGradients:
         self._models = models
         self._has_checked = False
         self._has_assigned = False
+        self._assigned_late: set[int] = set()
+        """Indices of the optimizers whose gradient the script has ever assigned after another optimizer's step."""
+        self._expects_gradient = False
+        """Since the last step, a batch has begun or autograd has reached a parameter."""
+        self._hooks = ParameterHooks()
         self._cleared: set[int] = set()
         """Indices of the parameters that an optimizer's ``zero_grad`` has cleared since the gradient's first step."""
         self._gradients_before = 0
@@ -66,7 +86,8 @@ class AssignedGradients:
         """Begin a gradient from ``p.grad`` if a model's optimizer needs one that no backward pass has provided."""
         gradients = self._gradients
         state = self._gradients.state
-        if state.phase is Phase.REDUCED or state.can_apply(self._models.index(model)):
+        index = self._models.index(model)
+        if state.phase is Phase.REDUCED or state.can_apply(index):
             added = self._added_to_reduced(model)
             is_assigned = bool(added)
             if added and not gradients.is_assigned and (state.sums_loss or model.sharded):
@@ -88,6 +109,10 @@ class AssignedGradients:
                 if isinstance(param.grad, DiscardedGradient):
                     param.grad = param.grad.resolve()  # raises unless the script has overwritten it
             self._has_assigned |= not state.is_restored
+            if self._has_assigned:
+                self._hooks.add_before(gradients.reducer.params, self._on_autograd)
+            if state.can_apply(index):
+                self._assigned_late.add(index)
             gradients.begin_assigned()
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -101,13 +126,14 @@ class AssignedGradients:
         params = gradients.reducer.params
         owners = {id(source_of(param.grad)): index for index, param in enumerate(params) if param.grad is not None}
         indices = [owners.get(id(source_of(each))) for each in tensors]
-        new = {id(params[index]) for index in indices if index is not None and self._is_new(index)}
+        known = [index for index in indices if index is not None]
+        new = {id(params[index]) for index in self._find_new(known, counts_zeros=self._expects_gradient)}
         for model in self._models if new else ():
             if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
                 self.take(model)
         is_accumulated = bool(new) and gradients.local.may_reduce
         if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
-            self._note_clipped([params[index] for index in indices if index is not None])
+            self._note_clipped([params[index] for index in known])
             return tensors
         gradients.finish_backward()
         if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
@@ -126,11 +152,13 @@ class AssignedGradients:
     def begin_batch(self) -> None:
         """Record the assigned gradients that remain from a step, to tell them from those of the batch that begins."""
         self._gradients_before = self._gradients.state.num_gradients
+        self._expects_gradient = True
         if self._gradients.state.phase is Phase.APPLIED:
             self._record_applied()
 
     def after_step(self) -> None:
         """Record them too if the script assigns gradients, or has stepped with the gradient of an earlier batch."""
+        self._expects_gradient = False
         if len(self._gradients.state.gradient.applied) == 1:
             self._cleared.clear()
         if self._has_assigned or self._gradients.state.num_gradients == self._gradients_before:
@@ -151,21 +179,53 @@ class AssignedGradients:
             if isinstance(param.grad, DiscardedGradient):
                 param.grad = None
 
+    def close(self) -> None:
+        """Detach from the parameters."""
+        self.clear_discarded()
+        self._hooks.remove()
+
+    @uncompiled
+    def _on_autograd(self, _: torch.Tensor) -> None:
+        self._expects_gradient = True
+
+    def _find_new(self, indices: list[int], *, counts_zeros: bool) -> list[int]:
+        """Return the parameters that pass `_is_new`.
+
+        Nothing shows zeros that are written over zeros through ``.data``, while other members may have written values.
+        With ``counts_zeros``, such a gradient is therefore new, unless the rest of its optimizer's shows otherwise.
+        """
+        new = [index for index in indices if self._is_new(index)]
+        if new or not (counts_zeros and indices and self._were_zero(indices)):
+            return new
+        params = self._gradients.reducer.params
+        given = {id(params[index]) for index in indices}
+        owners = [model for model in self._models if not given.isdisjoint(map(id, model.all_params))]
+        recorded = {id(param) for model in owners for param in model.all_params if self._record_of(param)}
+        related = [index for index, param in enumerate(params) if id(param) in recorded]
+        return indices if any(map(self._is_new, related)) or self._were_zero(related) else []
+
+    def _were_zero(self, indices: list[int]) -> bool:
+        records = (self._record_of(self._gradients.reducer.params[index]) for index in indices)
+        return all(each is not None and each.is_zero for each in records)
+
     def _is_new(self, index: int) -> bool:
         """Whether the script has replaced a parameter's gradient, or is known to have changed an applied one."""
         if not self._gradients.collector.is_exposed(index):
             return True
         param = self._gradients.reducer.params[index]
-        applied = self._applied.get(id(param)) if self._has_records else None
-        return applied is not None and param.grad is not None and not applied.has_values_of(readable(param.grad))
+        applied = self._record_of(param)
+        return applied is not None and param.grad is not None and applied.is_written(readable(param.grad))
 
-    @property
-    def _has_records(self) -> bool:
-        """Whether `_is_new` sees a write in place. Only scripts that assign gradients pay for that."""
-        return self._has_assigned and self._gradients.state.phase is Phase.APPLIED
+    def _record_of(self, param: torch.Tensor) -> _Applied | None:
+        """Return what shows a write in place. Only scripts that assign gradients pay for that."""
+        has_records = self._has_assigned and self._gradients.state.phase is Phase.APPLIED
+        return self._applied.get(id(param)) if has_records else None
 
     def _note_clipped(self, params: Sequence[torch.Tensor]) -> None:
         state = self._gradients.state
+        for param in params:
+            if (applied := self._record_of(param)) is not None and param.grad is not None:
+                applied.allow_clip(readable(param.grad))
         if (state.is_restored and not state.is_lost) or (state.phase is Phase.APPLIED and not self._has_assigned):
             awaited = [model for index, model in enumerate(self._models) if state.can_apply(index)]
             unapplied = {id(param) for model in awaited for param in model.all_params}
@@ -208,16 +268,20 @@ class AssignedGradients:
         gradients = self._gradients
         state = self._gradients.state
         cleared = self._cleared if state.phase is Phase.APPLIED else set()
-        if (self._is_complete() and not cleared) or state.last.is_partial:  # members without samples wait for the step
-            return []
+        # The reduction may have taken a gradient that an earlier step had left, and that the script overwrites now.
+        is_late = state.phase is Phase.APPLIED and self._models.index(model) in self._assigned_late
+        may_be_stale = (gradients.is_assigned or is_late) and not state.sums_loss
+        if state.last.is_partial or (self._is_complete() and not (cleared or may_be_stale)):
+            return []  # after a partial reduction, members without samples wait for the step
         own = set(map(id, model.all_params))
-        may_be_stale = gradients.is_assigned and not state.sums_loss
-        return [
-            param.grad
-            for index, (param, present) in enumerate(zip(gradients.reducer.params, gradients.present, strict=False))
+        params = gradients.reducer.params
+        indices = [
+            index
+            for index, (param, present) in enumerate(zip(params, gradients.present, strict=False))
             if (may_be_stale or not present or index in cleared) and id(param) in own and has_gradient(param)
-            if param.grad is not None and self._is_new(index)
         ]
+        found = (params[index].grad for index in self._find_new(indices, counts_zeros=True))
+        return [each for each in found if each is not None]
 
 
 def _version_of(gradient: torch.Tensor) -> int:

@@ -310,7 +310,8 @@ class Steps:
     def enter_group(self) -> None:
         """Start stepping in the new groups. Collective over the workers."""
         self.site.enter_group(self.gradients)
-        self._check_last_step()
+        if len(self.models) > 1:
+            self._overwrites.check_last_step()
 
     def flush(self) -> None:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
@@ -330,7 +331,8 @@ class Steps:
         for hook in self.hooks:
             hook.invalidate()
         self.site.update.finish()
-        self._check_last_step()
+        if len(self.models) > 1:
+            self._overwrites.check_last_step()
         self.buffers.finish()
         self._client.barrier()
 
@@ -339,7 +341,7 @@ class Steps:
         self.is_closed = True
         self.site.close()
         watch_clipping(None)
-        self.assigned.clear_discarded()
+        self.assigned.close()
         self.uncleared.close()
         self.gradients.detach()
         for hook in self.hooks:
@@ -464,10 +466,6 @@ class Steps:
                 )
         for hook in self.hooks:
             hook.check_step(index)
-
-    def _check_last_step(self) -> None:
-        if len(self.models) > 1:
-            self._overwrites.check_last_step()
 
     def _settle(self) -> None:
         self.site.update.settle()
