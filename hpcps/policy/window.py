@@ -163,12 +163,14 @@ class WindowPolicy:
         """Return the time from which the window may close with a quorum, and the rule that applies."""
         if facts.level >= WAIT_FOR_ALL:
             return math.inf, f"sync level {facts.level} waits for all"
-        if facts.level >= WAIT_LONG:
-            wait_s = max(LONG_STEPS * facts.slowest_s, self._wait(facts)[0])
-            return facts.opened_s + wait_s, f"sync level {facts.level}: long deadline"
+        grace_s = 0.0
         if self._config.deadline == "none" and facts.is_change:
-            grace_s = GRACE_FRAC * self._max_delay_frac * facts.step_s
-            return facts.opened_s + (grace_s or _stuck_s(facts)), "grace period"
+            grace_s = GRACE_FRAC * self._max_delay_frac * facts.step_s or _stuck_s(facts)
+        if facts.level >= WAIT_LONG:
+            wait_s = max(LONG_STEPS * facts.slowest_s, self._wait(facts)[0], grace_s)
+            return facts.opened_s + wait_s, f"sync level {facts.level}: long deadline"
+        if grace_s:
+            return facts.opened_s + grace_s, "grace period"
         if self._config.deadline == "none":
             return facts.opened_s, "no other push has arrived"
         if facts.lapped:

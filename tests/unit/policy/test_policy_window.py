@@ -128,6 +128,15 @@ def test_level_table(
     assert decision.deadline_s == (None if deadline_s is None else pytest.approx(deadline_s))
 
 
+@pytest.mark.parametrize("max_delay_frac", [0, 0.5, 1])
+@pytest.mark.parametrize("step_s", [0, 0.01, 2])
+def test_a_higher_sync_level_closes_no_window_of_changes_sooner(max_delay_frac: float, step_s: float) -> None:
+    decide = WindowPolicy(WindowConfig(), max_delay_frac=max_delay_frac).decide
+    states = [facts(1, 2, level=level, is_change=True, step_s=step_s, slowest_s=step_s) for level in range(3)]
+    deadlines_s = [decide(state).deadline_s for state in states]
+    assert deadlines_s == sorted(deadlines_s)
+
+
 def test_a_long_deadline_is_no_shorter_than_the_usual_one_and_waits_for_slow_groups() -> None:
     decide = WindowPolicy(FIXED).decide
     assert decide(facts(1, 4, level=1, slowest_s=0.1)).deadline_s == pytest.approx(10.5)
