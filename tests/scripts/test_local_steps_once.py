@@ -13,6 +13,7 @@ from local_step_scripts import (
     AT_ONCE,
     BATCH,
     FAULTS,
+    SIZES,
     adam,
     assert_all,
     flat,
@@ -80,7 +81,9 @@ def test_every_change_is_applied_once_across_migration_and_lost_messages(codec, 
             job.use_servers([number // 10 % 2])
 
     compression = {"rules": [f"*={codec}"], "responses": "on"}
-    config = settings(compression=compression, window=window, staleness={"decay": "none"})
+    # A lagging group would get smaller batches, and push the residual of its rounding with another weight.
+    partition = {"caps": list(SIZES)}
+    config = settings(compression=compression, window=window, staleness={"decay": "none"}, partition=partition)
     outcome = run_ranks(
         partial(count_steps, at_step=migrate), num_workers=4, num_servers=2, config=config, faults=FAULTS
     )

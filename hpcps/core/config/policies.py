@@ -48,7 +48,9 @@ class CapacityConfig:
         "initial relative worker speeds, in rank order; the flag also accepts a profile.json; empty: unknown",
         example="3:2:1:1",
     )
-    follow: bool = setting(True, "adapt local batch sizes to speed changes; off: keep the sizes from the warm-up")
+    follow: bool = setting(
+        True, "adapt local batch sizes to speed changes; off: keep the sizes from the warm-up, unless a group lags"
+    )
     probe: bool = setting(False, "stop the script after the warm-up and save nothing; set by hpcps probe")
     compare_batches: int = setting(
         0, "with capacity.probe, save the first gradients and stop after this many batches; set by hpcps compare"
