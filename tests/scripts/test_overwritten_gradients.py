@@ -25,6 +25,13 @@ def loss_of(model, x, y):
     return (model(x) - y).square().mean()
 
 
+def batches_without_a_loader(job):
+    """Five global batches, which the script itself splits over three workers."""
+    own = slice(job.worker_index, None, 3) if job else slice(None)
+    for x, y in zip(*(each.chunk(5) for each in DATA.tensors), strict=True):
+        yield x[own], y[own]
+
+
 @pytest.mark.parametrize("compute", OVERWRITING)
 @pytest.mark.parametrize("clip", CLIPS)
 @pytest.mark.parametrize("steps_per_batch", [1, 2])
@@ -52,9 +59,8 @@ def test_it_does_so_without_a_loader(compute):
         model = make_model()
         params = list(model.parameters())
         optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job)
-        for x, y in zip(*(each.chunk(5) for each in DATA.tensors), strict=True):
-            own = slice(job.worker_index, None, 3) if job else slice(None)
-            compute(loss_of(model, x[own], y[own]), params)
+        for x, y in batches_without_a_loader(job):
+            compute(loss_of(model, x, y), params)
             CLIPS["norm"](params)
             optimizer.step()
         return weights(model)
@@ -219,9 +225,8 @@ def test_they_may_do_so_without_a_loader(compute):
         model = make_model()
         params = list(model.parameters())
         optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
-        for x, y in zip(*(each.chunk(5) for each in DATA.tensors), strict=True):
-            own = slice(job.worker_index, None, 3) if job else slice(None)
-            compute(hinge_like(model, x[own], y[own]), params)
+        for x, y in batches_without_a_loader(job):
+            compute(hinge_like(model, x, y), params)
             CLIPS["norm"](params)
             optimizer.step()
             if job is None or job.is_first:
