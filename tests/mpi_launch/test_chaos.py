@@ -5,6 +5,7 @@ HPCPS_CHAOS_KILLS says how many are killed in all; `make chaos` kills 200.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -113,7 +114,8 @@ def test_killed_ranks_change_nothing(run_mpi: RunMpi, undisturbed: dict[int, lis
             ranks = [pid for pid, line in processes(mark).items() if "hpcps run" in line and "prte" not in line]
         time.sleep(dice.uniform(0.0, 8.0))
         if child.poll() is None:
-            os.kill(dice.choice(ranks), signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # the ranks of a finished job exit before their launcher
+                os.kill(dice.choice(ranks), signal.SIGKILL)
             time.sleep(0.5)
     digest, loss = result(run_mpi.finish(child, mark, timeout_s=120.0))
     counts = [torch.load(path) for path in run_mpi.folder.glob("seen-killed-*")]
