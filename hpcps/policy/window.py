@@ -13,6 +13,7 @@ The rules, in order:
 
 Groups keep stepping after they push a change from local steps, and one that merges a response without the others'
 changes lags a period behind them. Without a configured deadline, such a window therefore stays open for a grace period.
+That holds at sync level 1 too.
 
 The deadline is the median arrival offset plus k times the spread:
 

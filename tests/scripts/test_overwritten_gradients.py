@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 import torch
-from assigning import OVERWRITING, assigning, copy_into, replace, zero_data_and_add
-from beside_pytorch import DATA, PLACES, batches, check, make_model, run, weights, wrap
+from assigning import OVERWRITING, copy_into, copy_into_data, replace, zero_data_and_add
+from beside_pytorch import DATA, PLACES, batches, check, loader_of, make_model, run, weights, wrap
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from hpcps.errors import DataError
@@ -89,13 +89,13 @@ def test_each_of_two_optimizers_gets_the_gradient_of_the_group(compute, clip, is
     check(script, optimizer_on=place)
 
 
-def adversarial(compute, clip, clear, steps=range(5)):
+def adversarial(compute, clip, clear, steps=range(5), batches=lambda job: batches(job, 1)):
     """The first optimizer's backward pass also fills the gradients of the second, which the script then assigns."""
 
     def script(job):
         model = make_model()
         first, second = (wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job) for part in (model[2], model[1]))
-        for index, (x, y) in enumerate(batches(job, 1)):
+        for index, (x, y) in enumerate(batches(job)):
             first.zero_grad()
             loss_of(model, x, y).backward()
             first.step()
@@ -131,6 +131,14 @@ def test_it_is_refused_without_clearing(compute, clip, place):
 def test_it_is_refused_in_any_single_step(step, compute, place):
     with pytest.raises(DataError, match=r"call its zero_grad\(\)"):
         run(adversarial(compute, "none", lambda optimizer: None, steps=[step]), optimizer_on=place)
+
+
+@pytest.mark.parametrize("batches", [loader_of, batches_without_a_loader])
+@pytest.mark.parametrize("place", PLACES)
+def test_it_is_refused_in_the_last_step_of_a_script_that_never_calls_finish(batches, place):
+    check(adversarial(replace, "none", lambda optimizer: optimizer.zero_grad(), [4], batches), optimizer_on=place)
+    with pytest.raises(DataError, match=r"call its zero_grad\(\)"):
+        run(adversarial(replace, "none", lambda optimizer: None, [4], batches), optimizer_on=place)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.complex64])
@@ -194,11 +202,6 @@ def hinge_like(model, x, y):
     return ((model(x) - y).square() * is_active).mean()
 
 
-@assigning
-def copy_into_data(param, gradient):
-    param.grad.data.copy_(gradient)
-
-
 @pytest.mark.parametrize("compute", [*OVERWRITING, copy_into_data])
 @pytest.mark.parametrize("clear", ["never", "to zeros"])
 @pytest.mark.parametrize(("num_optimizers", "clip"), [(1, "norm"), (2, "none"), (2, "norm")])
@@ -253,6 +256,49 @@ def test_a_layer_without_a_gradient_may_be_logged_by_one_worker_and_clipped_by_a
         return weights(model)
 
     check(script, optimizer_on="servers")
+
+
+LOCAL_GRADIENTS = {
+    "zeros over zeros": [[0.0, 0.0, 0.0], [0.0, 3.0, 6.0]],
+    "the last mean again": [[0.0, 0.0, 0.75], [0.25, 3.0, 6.0]],
+}
+"""By step and worker. In the second step, the first worker's gradient is the mean of the first step."""
+
+
+def computed_by_hand(case, write, clip):
+    """Neither a loader nor autograd shows that a new gradient begins."""
+
+    def script(job):
+        model = torch.nn.ParameterList(torch.zeros(1, dtype=torch.float64) for _ in range(2))
+        optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.1), model, job, loss="mean")
+        for step, local in enumerate(LOCAL_GRADIENTS[case]):
+            own = local[job.worker_index] if job else sum(local) / 3
+            for param, value in zip(model, [own, step * (clip == "each")], strict=True):
+                write(param, torch.full_like(param, value))
+            for part in ([param] for param in model) if clip == "each" else [list(model)]:
+                clip_grad_norm_(part, 1.0)
+            optimizer.step()
+        return weights(model)
+
+    return script
+
+
+def assign_grad(param, gradient):
+    param.grad = gradient
+
+
+def write_data(param, gradient):
+    param.grad = gradient if param.grad is None else param.grad
+    param.grad.data.copy_(gradient)
+
+
+@pytest.mark.parametrize("case", LOCAL_GRADIENTS)
+@pytest.mark.parametrize("clip", ["norm", "each"])
+@pytest.mark.parametrize("place", PLACES)
+def test_clipping_is_refused_if_one_worker_cannot_notice_its_own_write(case, clip, place):
+    check(computed_by_hand(case, assign_grad, clip), optimizer_on=place)
+    with pytest.raises(DataError, match="write p.grad = gradient"):
+        run(computed_by_hand(case, write_data, clip), optimizer_on=place)
 
 
 def alternating(first, second, clip="norm"):

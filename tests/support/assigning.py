@@ -37,6 +37,11 @@ def copy_into(param, gradient):
 
 
 @assigning
+def copy_into_data(param, gradient):
+    param.grad.data.copy_(gradient)
+
+
+@assigning
 def zero_and_add(param, gradient):
     param.grad.zero_().add_(gradient)
 

@@ -27,7 +27,7 @@ def stored_values(gradients: Iterable[torch.Tensor | None]) -> list[torch.Tensor
 
 
 def partial_norms(gradients: Iterable[torch.Tensor | None]) -> list[torch.Tensor]:
-    """Return the terms of the norm, without a wait for the device."""
+    """Return the terms of the norm. Only a sparse gradient may cause a wait for the device."""
     values = stored_values(gradients)
     terms: list[torch.Tensor] = []
     for device, dtype in dict.fromkeys((each.device, each.dtype) for each in values):

@@ -134,7 +134,10 @@ class AssignedGradients:
         is_accumulated = bool(new) and gradients.local.may_reduce
         if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
             self._note_clipped([params[index] for index in known])
+            if state.phase is not Phase.REDUCED:
+                self._overwrites.clip_unreduced(known)
             return tensors
+        self._overwrites.clip_reduced(known)
         gradients.finish_backward()
         if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
             raise DataError(
@@ -159,6 +162,7 @@ class AssignedGradients:
     def after_step(self) -> None:
         """Record them too if the script assigns gradients, or has stepped with the gradient of an earlier batch."""
         self._expects_gradient = False
+        self._overwrites.after_step()
         if len(self._gradients.state.gradient.applied) == 1:
             self._cleared.clear()
         if self._has_assigned or self._gradients.state.num_gradients == self._gradients_before:

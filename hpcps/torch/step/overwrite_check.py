@@ -3,16 +3,20 @@
 To notice such a write at once would cost a pass over the gradient in every step of every script. Instead the members
 measure it in two places: where torch clips an old gradient, and where an optimizer steps after another one. The norms
 stay on their devices until the next reduction, which waits for those anyway, and are compared in its summary.
+
+A write through ``.data`` that changes no value leaves no trace, so that member takes its new gradient for the old one
+and lets torch clip it unreduced. The summary shows this too: there, the others have reduced at that clipping.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import torch
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.group import GroupGradients
+from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.norms import partial_norms, read_norm
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields
@@ -20,17 +24,40 @@ from hpcps.worker.step_agreement import UNMEASURED, norms_differ
 
 __all__ = ["OverwriteCheck"]
 
+_NO_CLIP = -1
+"""In a summary, a member whose reduction torch's clipping has not started."""
 
-class OverwriteCheck:
-    """The norms of one worker."""
 
-    def __init__(self, gradients: GroupGradients, client: WorkerClient) -> None:
+class OverwriteCheck(GradientHooks):
+    """What one worker has clipped and stepped with."""
+
+    def __init__(self, gradients: GroupGradients, client: WorkerClient, *, num_optimizers: int) -> None:
         self._gradients = gradients
         self._client = client
+        self._num_optimizers = num_optimizers
         self._clipped: list[torch.Tensor] = []
         self._stepped: list[torch.Tensor] = []
         self._members = client.group.workers
         """The group that has made those steps."""
+        self._unreduced: set[int] = set()
+        """Indices of the parameters that torch has clipped since the last step without starting a reduction."""
+        self._reducing_clip = _NO_CLIP
+        """The index of a parameter in the clipping that starts the next reduction."""
+        self._has_missed_write = False
+        gradients.hooks.append(self)
+
+    def clip_unreduced(self, indices: Collection[int]) -> None:
+        """Record that torch clips the gradients of these parameters as they are."""
+        self._unreduced.update(indices)
+
+    def clip_reduced(self, indices: Collection[int]) -> None:
+        """Record that a reduction starts because torch clips the gradients of these parameters."""
+        self._unreduced.difference_update(indices)
+        self._reducing_clip = min(indices, default=_NO_CLIP)
+
+    def after_step(self) -> None:
+        """Forget the clipping that led to this step."""
+        self._unreduced.clear()
 
     def before_clip(self, params: Iterable[torch.Tensor]) -> None:
         """Measure a gradient of an earlier step that torch is about to clip. It matters if the next step takes it."""
@@ -43,18 +70,38 @@ class OverwriteCheck:
             self._stepped += partial_norms(each.grad for each in params)
 
     def leave_group(self) -> None:
-        """Forget the clipped gradient, which says nothing about the members of another group."""
+        """Forget the clipped gradients, which say nothing about the members of another group."""
         self._clipped.clear()
+        self._unreduced.clear()
 
     def take_facts(self) -> Fields:
         """Return this member's numbers for the summary."""
         if not self._gradients.is_assigned:
             self._clipped.clear()
-        return {"clipped_norm": _take_norm(self._clipped), "stepped_norm": _take_norm(self._stepped)}
+        return {
+            "clipped_norm": _take_norm(self._clipped),
+            "stepped_norm": _take_norm(self._stepped),
+            "reducing_clip": self._reducing_clip,
+        }
+
+    def after_reduce(self) -> None:
+        state = self._gradients.state
+        clips = set(state.last.facts["reducing_clip"].tolist()) - {_NO_CLIP}
+        is_later = not clips.isdisjoint(self._unreduced) or (bool(clips) and self._reducing_clip == _NO_CLIP)
+        is_own = self._gradients.is_assigned and state.gradient.computed
+        self._has_missed_write = is_own and is_later and bool(self._unreduced)
+        self._unreduced.clear()
+        self._reducing_clip = _NO_CLIP
 
     def check_step(self) -> None:
-        """Raise `DataError` if the last summary shows different norms."""
+        """Raise `DataError` if the last summary shows that the members have clipped or applied different gradients."""
         facts = self._gradients.state.last.facts
+        if self._has_missed_write:
+            raise DataError(
+                f"cannot step at rank {self._client.rank}: torch has clipped this worker's own gradient and, on other"
+                " workers, the group's, as after a write to p.grad.data that changes no value; write p.grad = gradient,"
+                " or call optimizer.clip_grad_norm_"
+            )
         if norms_differ(facts["clipped_norm"].tolist()):
             raise DataError(
                 f"cannot step at rank {self._client.rank}: the script has overwritten the p.grad of a backward pass in"
@@ -65,6 +112,8 @@ class OverwriteCheck:
 
     def check_last_step(self) -> None:
         """Check a step that no reduction of the same group follows. Collective over the workers."""
+        if self._num_optimizers == 1:
+            return
         own = _take_norm(self._stepped)
         norms = self._client.gather([own], "the other workers' last step")[:, 0]
         if own != UNMEASURED:

@@ -93,7 +93,7 @@ class Steps:
             sharded=models[0].sharded,
             sums_loss=models[0].sums_loss,
         )
-        self._overwrites = OverwriteCheck(self.gradients, worker.client)
+        self._overwrites = OverwriteCheck(self.gradients, worker.client, num_optimizers=len(models))
         self.assigned = AssignedGradients(self.gradients, self.models, self._overwrites)
         self.uncleared = UnclearedGradients(self.gradients, worker.rank)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
@@ -310,16 +310,16 @@ class Steps:
     def enter_group(self) -> None:
         """Start stepping in the new groups. Collective over the workers."""
         self.site.enter_group(self.gradients)
-        if len(self.models) > 1:
-            self._overwrites.check_last_step()
+        self._overwrites.check_last_step()
 
     def flush(self) -> None:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
         self.site.flush()
 
     def before_close(self) -> None:
-        """Run before the worker leaves the job."""
+        """Run before the worker leaves the job. Collective over the workers."""
         self.site.before_close()
+        self._overwrites.check_last_step()
 
     def finish(self) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""
@@ -331,8 +331,7 @@ class Steps:
         for hook in self.hooks:
             hook.invalidate()
         self.site.update.finish()
-        if len(self.models) > 1:
-            self._overwrites.check_last_step()
+        self._overwrites.check_last_step()
         self.buffers.finish()
         self._client.barrier()
 
