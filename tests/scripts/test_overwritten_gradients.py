@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import pytest
 import torch
-from assigning import OVERWRITING, copy_into, copy_into_data, replace, zero_data_and_add
+from assigning import OVERWRITING, copy_into, copy_into_data, replace, zero_and_add, zero_data_and_add
 from beside_pytorch import DATA, PLACES, batches, check, loader_of, make_model, run, weights, wrap
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
@@ -141,10 +143,56 @@ def test_it_is_refused_in_the_last_step_of_a_script_that_never_calls_finish(batc
         run(adversarial(replace, "none", lambda optimizer: None, [4], batches), optimizer_on=place)
 
 
+@pytest.mark.parametrize("num_later_steps", [0, 1])
+@pytest.mark.parametrize("place", PLACES)
+def test_it_is_refused_if_the_script_drops_the_next_gradient(num_later_steps, place):
+    def script(job):
+        model = make_model()
+        first, second = (wrap(torch.optim.SGD(part.parameters(), lr=0.1), part, job) for part in (model[2], model[1]))
+        for index, (x, y) in enumerate(islice(batches_without_a_loader(job), 2 + num_later_steps)):
+            first.zero_grad()
+            second.zero_grad()
+            loss_of(model, x, y).backward()
+            if index == 1:
+                continue
+            first.step()
+            if index == 0:
+                replace(-loss_of(model, x, y), list(model[1].parameters()))
+            second.step()
+
+    with pytest.raises(DataError, match=r"call its zero_grad\(\)"):
+        run(script, optimizer_on=place)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_it_is_refused_for_a_gradient_that_consists_of_signs(place):
+    def assign_signs(loss, params):
+        replace(loss, params)
+        for param in params:
+            param.grad.sign_()
+
+    with pytest.raises(DataError, match=r"call its zero_grad\(\)"):
+        run(adversarial(assign_signs, "none", lambda optimizer: None), optimizer_on=place)
+
+
+@pytest.mark.parametrize("collective", ["sum", "mean", "barrier"])
+def test_the_check_of_the_last_step_does_not_pair_with_a_collective_of_one_worker(collective):
+    returned = []
+
+    def script(job):
+        adversarial(replace, "none", lambda optimizer: optimizer.zero_grad(), batches=loader_of)(job)
+        if job.is_first:
+            returned.append(job.barrier() if collective == "barrier" else getattr(job, collective)(10))
+
+    with pytest.raises(DataError, match="ends the job"):
+        run(script)
+    assert not returned
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.complex64])
 def test_the_compared_norm_of_a_large_gradient_is_accurate(dtype):
     gradient = torch.full((3000, 3000), 0.1, dtype=dtype)
-    expected = gradient.numel() * abs(gradient[0, 0].item())
+    expected = 1.5 * gradient.numel() * abs(gradient[0, 0].item())
     assert read_norm(partial_norms([gradient.T, None, gradient[:0]])) == pytest.approx(expected, rel=1e-5)
 
 
@@ -277,6 +325,8 @@ def computed_by_hand(case, write, clip):
                 write(param, torch.full_like(param, value))
             for part in ([param] for param in model) if clip == "each" else [list(model)]:
                 clip_grad_norm_(part, 1.0)
+            for param in model if clip == "norm and scale" else ():
+                param.grad.mul_(1.0)
             optimizer.step()
         return weights(model)
 
@@ -293,12 +343,30 @@ def write_data(param, gradient):
 
 
 @pytest.mark.parametrize("case", LOCAL_GRADIENTS)
-@pytest.mark.parametrize("clip", ["norm", "each"])
+@pytest.mark.parametrize("clip", ["norm", "each", "norm and scale"])
 @pytest.mark.parametrize("place", PLACES)
 def test_clipping_is_refused_if_one_worker_cannot_notice_its_own_write(case, clip, place):
     check(computed_by_hand(case, assign_grad, clip), optimizer_on=place)
     with pytest.raises(DataError, match="write p.grad = gradient"):
         run(computed_by_hand(case, write_data, clip), optimizer_on=place)
+
+
+@pytest.mark.parametrize("compute", [replace, copy_into, zero_and_add])
+@pytest.mark.parametrize("place", PLACES)
+def test_one_worker_may_log_the_norm_before_a_step_and_all_after_it(compute, place):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job)
+        for x, y in batches(job, 1):
+            compute(loss_of(model, x, y), params)
+            if job is None or job.is_first:
+                clip_grad_norm_(params, torch.inf)
+            optimizer.step()
+            clip_grad_norm_(params, torch.inf)
+        return weights(model)
+
+    check(script, optimizer_on=place)
 
 
 def alternating(first, second, clip="norm"):

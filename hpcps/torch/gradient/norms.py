@@ -1,6 +1,7 @@
 """The norm by which the members of a group compare their gradients, which unequal devices must round alike.
 
-It is the 1-norm, because different gradients still differ in it after they are clipped to the same 2-norm.
+It is the 1-norm, because different gradients still differ in it after they are clipped to the same 2-norm. Half the sum
+of the elements is added, because gradients that consist of signs differ only in that.
 """
 
 from __future__ import annotations
@@ -35,9 +36,10 @@ def partial_norms(gradients: Iterable[torch.Tensor | None]) -> list[torch.Tensor
         wide = torch.promote_types(dtype, torch.float32)
         if device.type == "cpu":  # there, torch's norm of a large tensor is wrong by several percent
             blocks = (block for each in alike for block in torch.split(each.flatten(), _BLOCK_NUMEL))
-            terms += [block.abs().sum(dtype=wide) for block in blocks]
+            terms += [block.abs().sum(dtype=wide) + block.sum(dtype=wide) / 2 for block in blocks]
         else:
             terms += torch._foreach_norm(alike, 1, dtype=wide)
+            terms.append(torch.stack([each.sum(dtype=wide) for each in alike]).sum() / 2)
     return terms
 
 

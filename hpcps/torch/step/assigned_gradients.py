@@ -7,7 +7,7 @@ agree on that moment, so a write counts even if it happens to leave one member's
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import compress, count
 
 import torch
@@ -49,9 +49,13 @@ class _Applied:
         """Count the next write only if it changes a value: one worker may clip to an infinite norm for a log line."""
         self._clipped_version = _version_of(gradient) + 1
 
+    def has_new_version(self, gradient: torch.Tensor) -> bool:
+        """Whether torch has counted a write other than by clipping. It counts none through ``.data``."""
+        return _version_of(gradient) > self._clipped_version
+
     def is_written(self, gradient: torch.Tensor) -> bool:
         """Whether the script has written to that gradient since."""
-        if _version_of(gradient) > self._clipped_version:
+        if self.has_new_version(gradient):
             return True
         return not ((_two_norm(gradient) == self._norm) & (_values_of(gradient).sum() == self._sum))
 
@@ -127,7 +131,9 @@ class AssignedGradients:
         owners = {id(source_of(param.grad)): index for index, param in enumerate(params) if param.grad is not None}
         indices = [owners.get(id(source_of(each))) for each in tensors]
         known = [index for index in indices if index is not None]
-        new = {id(params[index]) for index in self._find_new(known, counts_zeros=self._expects_gradient)}
+        written = self._find_new(known, counts_zeros=self._expects_gradient)
+        written_to_data = [index for index in written if not self._is_new(index, _Applied.has_new_version)]
+        new = {id(params[index]) for index in written}
         for model in self._models if new else ():
             if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
                 self.take(model)
@@ -137,7 +143,7 @@ class AssignedGradients:
             if state.phase is not Phase.REDUCED:
                 self._overwrites.clip_unreduced(known)
             return tensors
-        self._overwrites.clip_reduced(known)
+        self._overwrites.clip_reduced(known, written_to_data=written_to_data)
         gradients.finish_backward()
         if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
             raise DataError(
@@ -212,13 +218,13 @@ class AssignedGradients:
         records = (self._record_of(self._gradients.reducer.params[index]) for index in indices)
         return all(each is not None and each.is_zero for each in records)
 
-    def _is_new(self, index: int) -> bool:
+    def _is_new(self, index: int, is_written: Callable[[_Applied, torch.Tensor], bool] = _Applied.is_written) -> bool:
         """Whether the script has replaced a parameter's gradient, or is known to have changed an applied one."""
         if not self._gradients.collector.is_exposed(index):
             return True
         param = self._gradients.reducer.params[index]
         applied = self._record_of(param)
-        return applied is not None and param.grad is not None and applied.is_written(readable(param.grad))
+        return applied is not None and param.grad is not None and is_written(applied, readable(param.grad))
 
     def _record_of(self, param: torch.Tensor) -> _Applied | None:
         """Return what shows a write in place. Only scripts that assign gradients pay for that."""

@@ -5,7 +5,7 @@ measure it in two places: where torch clips an old gradient, and where an optimi
 stay on their devices until the next reduction, which waits for those anyway, and are compared in its summary.
 
 A write through ``.data`` that changes no value leaves no trace, so that member takes its new gradient for the old one
-and lets torch clip it unreduced. The summary shows this too: there, the others have reduced at that clipping.
+and lets torch clip it unreduced. The summary shows this too: it names a gradient that made another member reduce.
 """
 
 from __future__ import annotations
@@ -24,8 +24,7 @@ from hpcps.worker.step_agreement import UNMEASURED, norms_differ
 
 __all__ = ["OverwriteCheck"]
 
-_NO_CLIP = -1
-"""In a summary, a member whose reduction torch's clipping has not started."""
+_NO_WRITE = -1
 
 
 class OverwriteCheck(GradientHooks):
@@ -41,19 +40,21 @@ class OverwriteCheck(GradientHooks):
         """The group that has made those steps."""
         self._unreduced: set[int] = set()
         """Indices of the parameters that torch has clipped since the last step without starting a reduction."""
-        self._reducing_clip = _NO_CLIP
-        """The index of a parameter in the clipping that starts the next reduction."""
+        self._data_write = _NO_WRITE
+        """If clipping starts the next reduction, the index of a clipped gradient that was written through ``.data``."""
         self._has_missed_write = False
+        self._has_stepped_apart = False
+        """A summary has shown different stepped norms. The script may drop the gradient of that summary."""
         gradients.hooks.append(self)
 
     def clip_unreduced(self, indices: Collection[int]) -> None:
         """Record that torch clips the gradients of these parameters as they are."""
         self._unreduced.update(indices)
 
-    def clip_reduced(self, indices: Collection[int]) -> None:
+    def clip_reduced(self, indices: Collection[int], *, written_to_data: Collection[int]) -> None:
         """Record that a reduction starts because torch clips the gradients of these parameters."""
         self._unreduced.difference_update(indices)
-        self._reducing_clip = min(indices, default=_NO_CLIP)
+        self._data_write = min(written_to_data, default=_NO_WRITE)
 
     def after_step(self) -> None:
         """Forget the clipping that led to this step."""
@@ -81,17 +82,16 @@ class OverwriteCheck(GradientHooks):
         return {
             "clipped_norm": _take_norm(self._clipped),
             "stepped_norm": _take_norm(self._stepped),
-            "reducing_clip": self._reducing_clip,
+            "data_write": self._data_write,
         }
 
     def after_reduce(self) -> None:
         state = self._gradients.state
-        clips = set(state.last.facts["reducing_clip"].tolist()) - {_NO_CLIP}
-        is_later = not clips.isdisjoint(self._unreduced) or (bool(clips) and self._reducing_clip == _NO_CLIP)
         is_own = self._gradients.is_assigned and state.gradient.computed
-        self._has_missed_write = is_own and is_later and bool(self._unreduced)
+        self._has_missed_write = is_own and not self._unreduced.isdisjoint(state.last.facts["data_write"].tolist())
         self._unreduced.clear()
-        self._reducing_clip = _NO_CLIP
+        self._data_write = _NO_WRITE
+        self._has_stepped_apart |= norms_differ(state.last.facts["stepped_norm"].tolist())
 
     def check_step(self) -> None:
         """Raise `DataError` if the last summary shows that the members have clipped or applied different gradients."""
@@ -108,7 +108,7 @@ class OverwriteCheck(GradientHooks):
                 " place, and torch's clipping has used each worker's own values; write p.grad = gradient, or call"
                 " optimizer.clip_grad_norm_"
             )
-        self._check_stepped(facts["stepped_norm"].tolist())
+        self._check_stepped()
 
     def check_last_step(self) -> None:
         """Check a step that no reduction of the same group follows. Collective over the workers."""
@@ -117,10 +117,18 @@ class OverwriteCheck(GradientHooks):
         own = _take_norm(self._stepped)
         norms = self._client.gather([own], "the other workers' last step")[:, 0]
         if own != UNMEASURED:
-            self._check_stepped(norms[self._client.roles.workers.index(rank)] for rank in self._members)
+            workers = self._client.roles.workers
+            self._has_stepped_apart |= norms_differ(norms[workers.index(rank)] for rank in self._members)
+        self._check_stepped()
 
-    def _check_stepped(self, norms: Iterable[float]) -> None:
-        if norms_differ(norms):
+    def before_close(self) -> None:
+        """Run `check_last_step` once all workers are known to end the job."""
+        if self._num_optimizers > 1:
+            self._client.barrier()  # or the gather could pair with a job.sum that only some workers call
+            self.check_last_step()
+
+    def _check_stepped(self) -> None:
+        if self._has_stepped_apart:
             raise DataError(
                 f"cannot continue at rank {self._client.rank}: an optimizer has stepped with each worker's own"
                 " gradient, which the script had written over that of a backward pass; call its zero_grad() between"

@@ -319,7 +319,7 @@ class Steps:
     def before_close(self) -> None:
         """Run before the worker leaves the job. Collective over the workers."""
         self.site.before_close()
-        self._overwrites.check_last_step()
+        self._overwrites.before_close()
 
     def finish(self) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""
