@@ -83,12 +83,12 @@ class LinkProbe:
     done: Callable[[Bandwidth], None]
 
     def __post_init__(self) -> None:
-        self._began_s = time.monotonic()
         self._arrivals_s: list[float] = []
         self._num_sending = len(self.senders)
         for sender in self.senders:
-            for _ in range(_IN_FLIGHT):
-                self._post_read(sender, np.empty(self.piece_bytes, np.uint8))
+            for _ in range(_IN_FLIGHT):  # filled now, because page faults at the first receive can last a whole probe
+                self._post_read(sender, np.ones(self.piece_bytes, np.uint8))
+        self._began_s = time.monotonic()
 
     def _post_read(self, sender: int, piece: Bytes) -> None:
         self.transport.read(sender, self.stream, piece, partial(self._on_received, sender, piece))
@@ -109,7 +109,8 @@ class LinkProbe:
         later_s = [each for each in later_s if each >= _BURST_FRAC * self.seconds]
         # A slow link carries few messages while the senders send, and then drains their buffers at its rate.
         for steady_s in ([each for each in later_s if each <= self.seconds], later_s):
-            if len(steady_s) > 2 * _IN_FLIGHT:  # least squares, because messages of several senders arrive in bursts
+            # Messages arrive in bursts, so the fit needs several. One burst alone gives the rate of the callbacks.
+            if len(steady_s) > 2 * _IN_FLIGHT and steady_s[-1] - steady_s[0] >= _BURST_FRAC * self.seconds:
                 (slope_s, _), covariance = np.polyfit(np.arange(len(steady_s)), steady_s, 1, cov=True)
                 piece_s = max(1e-9, float(slope_s))
                 return Bandwidth(self.piece_bytes / piece_s, float(covariance[0, 0]) ** 0.5 / piece_s)
