@@ -21,6 +21,7 @@ from hpcps.comm.channel import Channel, Control, RequestHandle
 from hpcps.comm.start import open_channel
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ChannelError
+from hpcps.policy.chunk_placement import HostRates
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.reader import read_run
 from hpcps.transport import windows
@@ -28,6 +29,7 @@ from hpcps.transport.collectives import Collectives
 from hpcps.transport.tags import Stream
 from hpcps.transport.world import open_world
 from hpcps.worker.client import WorkerClient
+from hpcps.worker.link_survey import LinkSurvey
 from hpcps.worker.path_trials import choose_exchange, choose_push_transport, choose_shard_sums
 
 NUMEL, NUM_STEPS, BATCH = 30_000, 8, 12
@@ -120,8 +122,11 @@ def test_groups_reduce_on_their_sub_communicator_and_push_by_put(
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("reduce", ["mpi", "servers"])
 def test_workers_that_run_the_optimizer_use_the_collective_or_put_their_first_hop(
-    ranks: Ranks, tmp_path: Path, calls: Counter[str], reduce: str
+    ranks: Ranks, tmp_path: Path, calls: Counter[str], monkeypatch: pytest.MonkeyPatch, reduce: str
 ) -> None:
+    # A server whose link happens to measure as slow gets no chunk, and then nothing is put.
+    equal = HostRates(link_bytes_per_s=1e9)
+    monkeypatch.setattr(LinkSurvey, "rates", lambda _, topology, **options: [equal] * len(topology.hosts))
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     error = train(folder, comm={"mode": "rma", "reduce": reduce})
     everyone, plan = ranks.gather((error, calls))[1:], read_run(folder / "run").exchanges[0]
