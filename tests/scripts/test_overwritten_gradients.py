@@ -12,6 +12,7 @@ from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.norms import partial_norms, read_norm
+from hpcps.worker.step_agreement import norms_differ
 
 pytestmark = pytest.mark.slow
 
@@ -192,8 +193,30 @@ def test_the_check_of_the_last_step_does_not_pair_with_a_collective_of_one_worke
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.complex64])
 def test_the_compared_norm_of_a_large_gradient_is_accurate(dtype):
     gradient = torch.full((3000, 3000), 0.1, dtype=dtype)
-    expected = 1.5 * gradient.numel() * abs(gradient[0, 0].item())
+    expected = 2.5 * gradient.numel() * abs(gradient[0, 0].item())
     assert read_norm(partial_norms([gradient.T, None, gradient[:0]])) == pytest.approx(expected, rel=1e-5)
+
+
+NORMALIZATIONS = {
+    "signs": torch.sign,
+    "mostly positive signs": lambda gradient: (gradient + 1).sign(),
+    "unit norm": lambda gradient: gradient / gradient.norm(),
+}
+
+
+@pytest.mark.parametrize("normalization", NORMALIZATIONS)
+@pytest.mark.parametrize("num_tensors", [1, 100])
+def test_large_normalized_gradients_are_told_apart(normalization, num_tensors):
+    generator = torch.Generator().manual_seed(0)
+    gradients = (NORMALIZATIONS[normalization](torch.randn(10**7, generator=generator)) for _ in range(3))
+    assert norms_differ(read_norm(partial_norms(each.chunk(num_tensors))) for each in gradients)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_rounding_and_memory_layout_do_not_make_gradients_differ(dtype):
+    gradient = torch.randn(64, 64, 16, 16, generator=torch.Generator().manual_seed(0)).pow(3).to(dtype)
+    scaled = (gradient / 3, gradient.to(memory_format=torch.channels_last) * (1 / 3))
+    assert not norms_differ(read_norm(partial_norms([each])) for each in scaled)
 
 
 @pytest.mark.parametrize("place", PLACES)

@@ -1,7 +1,8 @@
 """The norm by which the members of a group compare their gradients, which unequal devices must round alike.
 
 It is the 1-norm, because different gradients still differ in it after they are clipped to the same 2-norm. Half the sum
-of the elements is added, because gradients that consist of signs differ only in that.
+of the elements is added, because gradients that consist of signs differ only in that. Both terms converge as normalized
+gradients grow, so a third one scales up a small sample of the elements, whose spread does not shrink with the size.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ __all__ = ["partial_norms", "read_norm", "stored_values"]
 
 _BLOCK_NUMEL = 1 << 18
 """The absolute values of a block stay in the CPU's cache."""
+_SAMPLE_NUMEL = 16
+"""Of each tensor, so that a tensor of zeros and a missing one count the same."""
 
 
 def stored_values(gradients: Iterable[torch.Tensor | None]) -> list[torch.Tensor]:
@@ -40,9 +43,15 @@ def partial_norms(gradients: Iterable[torch.Tensor | None]) -> list[torch.Tensor
         else:
             terms += torch._foreach_norm(alike, 1, dtype=wide)
             terms.append(torch.stack([each.sum(dtype=wide) for each in alike]).sum() / 2)
+        terms.append(torch.cat([_scaled_sample(each, wide) for each in alike]).clamp(min=0).sum())
     return terms
 
 
 def read_norm(terms: Sequence[torch.Tensor]) -> float:
     """Return the sum of `partial_norms`."""
     return float(sum(read_together(terms)))
+
+
+def _scaled_sample(values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    stride = values.numel() // _SAMPLE_NUMEL | 1  # odd, or the sample would often be one column
+    return values.flatten()[::stride].to(dtype) * stride
