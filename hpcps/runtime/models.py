@@ -114,7 +114,7 @@ def _attach(job: Job, steps: Steps) -> None:
     """Attach to the script's losses and layers, once earlier `Steps` have released them."""
     if job.num_workers == 1:
         return
-    watch_clipping(steps.assigned.before_clip)
+    watch_clipping(steps.assigned.before_clip, steps.assigned.after_clip)
     steps.gradients.losses.start(is_auto=all(model.loss == "auto" for model in steps.models))
     modules = torch.nn.ModuleList([model.module for model in steps.models]).modules()
     if layers := [module for module in modules if isinstance(module, torch.nn.SyncBatchNorm)]:

@@ -137,6 +137,6 @@ def test_a_script_that_assigns_nothing_computes_no_norms(settings, num_workers, 
         beside_pytorch.train(job, model, wrap(torch.optim.SGD(model.parameters(), lr=0.1), model, job))
 
     recorded = []
-    monkeypatch.setattr("hpcps.torch.step.assigned_gradients._Applied", recorded.append)
+    monkeypatch.setattr("hpcps.torch.step.assigned_gradients.GradientRecord", recorded.append)
     run_ranks(script, num_workers=num_workers, config=RunConfig(**settings))
     assert not recorded

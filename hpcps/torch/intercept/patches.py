@@ -51,6 +51,7 @@ class _Watchers(threading.local):
     current: BackwardWatcher | None = None
     on_return: Callable[[], None] | None = None
     clipping: ClipWatcher | None = None
+    on_clipped: Callable[[], None] | None = None
     on_export: Callable[[torch.Tensor], None] | None = None
     on_array: frozenset[Callable[[torch.Tensor], None]] = frozenset()
     is_fetching = False
@@ -91,21 +92,32 @@ def watch_backward_return(watcher: Callable[[], None]) -> None:
     _Watchers.on_return = staticmethod(watcher)
 
 
-def watch_clipping(watcher: ClipWatcher | None) -> None:
+class _ClipGroups(dict[Any, Any]):
+    """The gradients by device and dtype. torch's clipping functions do their work in a loop over its items."""
+
+    def items(self) -> Any:
+        yield from super().items()
+        if _watchers.on_clipped is not None:
+            _watchers.on_clipped()
+
+
+def watch_clipping(watcher: ClipWatcher | None, on_clipped: Callable[[], None] | None = None) -> None:
     """Let torch's clipping functions in this thread use ``watcher(gradients)`` for their gradients; None ends that.
 
-    The patch is in a helper that they all call, so it holds however the script has imported them.
+    They call ``on_clipped`` when they are done with those. The patch is in a helper that they all call, so it holds
+    however the script has imported them.
     """
     _watchers.clipping = None if watcher is None else uncompiled(watcher)
+    _watchers.on_clipped = None if on_clipped is None else uncompiled(on_clipped)
     module: Any = torch.nn.utils.clip_grad
     original = module._group_tensors_by_device_and_dtype
     if watcher is None or is_patched(module, "_group_tensors_by_device_and_dtype"):
         return
 
     def group(lists: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling() and _watchers.clipping is not None:
-            lists = [_watchers.clipping(lists[0]), *lists[1:]]
-        return original(lists, *args, **kwargs)
+        if torch.compiler.is_compiling() or _watchers.clipping is None:
+            return original(lists, *args, **kwargs)
+        return _ClipGroups(original([_watchers.clipping(lists[0]), *lists[1:]], *args, **kwargs))
 
     patch(module, "_group_tensors_by_device_and_dtype", lambda _: group)
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import compress, count
 
 import torch
-from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.discarded import DiscardedGradient, is_discarded
@@ -22,6 +21,7 @@ from hpcps.torch.gradient.parameter_hooks import ParameterHooks
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.torch.step.gradient_record import GradientRecord
 from hpcps.torch.step.overwrite_check import OverwriteCheck
 from hpcps.worker.step_state import Phase
 
@@ -30,47 +30,13 @@ __all__ = ["AssignedGradients", "has_gradient"]
 logger = logging.getLogger(__name__)
 
 
-class _Applied:
-    """Recognizes a gradient that a step has applied. Its norm also shows writes through ``.data``."""
-
-    def __init__(self, gradient: torch.Tensor) -> None:
-        self._tensor = TensorWeakRef(gradient)
-        self._version = _version_of(gradient)
-        self._clipped_version = self._version
-        self._norm = _two_norm(gradient)
-        self._sum = _values_of(gradient).sum()
-
-    @property
-    def is_zero(self) -> bool:
-        """Whether all its elements were 0."""
-        return not self._norm
-
-    def allow_clip(self, gradient: torch.Tensor) -> None:
-        """Count the next write only if it changes a value: one worker may clip to an infinite norm for a log line."""
-        self._clipped_version = _version_of(gradient) + 1
-
-    def has_new_version(self, gradient: torch.Tensor) -> bool:
-        """Whether torch has counted a write other than by clipping. It counts none through ``.data``."""
-        return _version_of(gradient) > self._clipped_version
-
-    def is_written(self, gradient: torch.Tensor) -> bool:
-        """Whether the script has written to that gradient since."""
-        if self.has_new_version(gradient):
-            return True
-        return not ((_two_norm(gradient) == self._norm) & (_values_of(gradient).sum() == self._sum))
-
-    def matches(self, gradient: torch.Tensor) -> bool:
-        """Whether this is that gradient, unchanged."""
-        is_same = gradient is self._tensor() and _version_of(gradient) == self._version
-        return is_same and bool(self._norm.isfinite() and _two_norm(gradient) == self._norm)
-
-
 class AssignedGradients:
     """Finds the assigned gradients of a job's ``models``."""
 
     def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel], overwrites: OverwriteCheck) -> None:
         self._gradients = gradients
         self._overwrites = overwrites
+        self._missed_writes = overwrites.missed_writes
         self._models = models
         self._has_checked = False
         self._has_assigned = False
@@ -83,7 +49,7 @@ class AssignedGradients:
         """Indices of the parameters that an optimizer's ``zero_grad`` has cleared since the gradient's first step."""
         self._gradients_before = 0
         """`StepState.num_gradients` when the batch began."""
-        self._applied: dict[int, _Applied] = {}
+        self._applied: dict[int, GradientRecord] = {}
         """By the ``id`` of the parameter."""
 
     def take(self, model: TrainedModel) -> None:
@@ -117,6 +83,7 @@ class AssignedGradients:
                 self._hooks.add_before(gradients.reducer.params, self._on_autograd)
             if state.can_apply(index):
                 self._assigned_late.add(index)
+            self._missed_writes.before_assigned()
             gradients.begin_assigned()
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
@@ -132,7 +99,7 @@ class AssignedGradients:
         indices = [owners.get(id(source_of(each))) for each in tensors]
         known = [index for index in indices if index is not None]
         written = self._find_new(known, counts_zeros=self._expects_gradient)
-        written_to_data = [index for index in written if not self._is_new(index, _Applied.has_new_version)]
+        written_to_data = [index for index in written if not self._is_new(index, GradientRecord.has_new_version)]
         new = {id(params[index]) for index in written}
         for model in self._models if new else ():
             if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
@@ -141,9 +108,9 @@ class AssignedGradients:
         if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
             self._note_clipped([params[index] for index in known])
             if state.phase is not Phase.REDUCED:
-                self._overwrites.clip_unreduced(known)
+                self._missed_writes.clip_unreduced(known, measures=self._has_assigned)
             return tensors
-        self._overwrites.clip_reduced(known, written_to_data=written_to_data)
+        self._missed_writes.clip_reduced(known, written_to_data=written_to_data)
         gradients.finish_backward()
         if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
             raise DataError(
@@ -152,6 +119,10 @@ class AssignedGradients:
             )
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
+
+    def after_clip(self) -> None:
+        """Run when torch has clipped the tensors of `before_clip`, or has computed their norms."""
+        self._missed_writes.after_clip()
 
     def zero_grad(self, indices: Iterable[int]) -> None:
         """Record that the script has cleared these parameters' part of a gradient that other optimizers may need."""
@@ -168,7 +139,7 @@ class AssignedGradients:
     def after_step(self) -> None:
         """Record them too if the script assigns gradients, or has stepped with the gradient of an earlier batch."""
         self._expects_gradient = False
-        self._overwrites.after_step()
+        self._missed_writes.forget()
         if len(self._gradients.state.gradient.applied) == 1:
             self._cleared.clear()
         if self._has_assigned or self._gradients.state.num_gradients == self._gradients_before:
@@ -218,7 +189,9 @@ class AssignedGradients:
         records = (self._record_of(self._gradients.reducer.params[index]) for index in indices)
         return all(each is not None and each.is_zero for each in records)
 
-    def _is_new(self, index: int, is_written: Callable[[_Applied, torch.Tensor], bool] = _Applied.is_written) -> bool:
+    def _is_new(
+        self, index: int, is_written: Callable[[GradientRecord, torch.Tensor], bool] = GradientRecord.is_written
+    ) -> bool:
         """Whether the script has replaced a parameter's gradient, or is known to have changed an applied one."""
         if not self._gradients.collector.is_exposed(index):
             return True
@@ -226,7 +199,7 @@ class AssignedGradients:
         applied = self._record_of(param)
         return applied is not None and param.grad is not None and is_written(applied, readable(param.grad))
 
-    def _record_of(self, param: torch.Tensor) -> _Applied | None:
+    def _record_of(self, param: torch.Tensor) -> GradientRecord | None:
         """Return what shows a write in place. Only scripts that assign gradients pay for that."""
         has_records = self._has_assigned and self._gradients.state.phase is Phase.APPLIED
         return self._applied.get(id(param)) if has_records else None
@@ -245,7 +218,7 @@ class AssignedGradients:
 
     def _record_applied(self) -> None:
         self._applied = {
-            id(param): _Applied(readable(gradient))
+            id(param): GradientRecord(readable(gradient))
             for param, gradient in self._find_assigned(includes_exposed=self._has_assigned)
             if not is_discarded(gradient)
         }
@@ -292,19 +265,6 @@ class AssignedGradients:
         ]
         found = (params[index].grad for index in self._find_new(indices, counts_zeros=True))
         return [each for each in found if each is not None]
-
-
-def _version_of(gradient: torch.Tensor) -> int:
-    return 0 if gradient.is_inference() else gradient._version
-
-
-def _values_of(gradient: torch.Tensor) -> torch.Tensor:
-    return gradient._values() if gradient.is_sparse else gradient.detach()
-
-
-def _two_norm(gradient: torch.Tensor) -> torch.Tensor:
-    norm: torch.Tensor = torch.linalg.vector_norm(_values_of(gradient))
-    return norm
 
 
 def _has_values(gradients: list[torch.Tensor]) -> bool:

@@ -3,14 +3,11 @@
 To notice such a write at once would cost a pass over the gradient in every step of every script. Instead the members
 measure it in two places: where torch clips an old gradient, and where an optimizer steps after another one. The norms
 stay on their devices until the next reduction, which waits for those anyway, and are compared in its summary.
-
-A write through ``.data`` that changes no value leaves no trace, so that member takes its new gradient for the old one
-and lets torch clip it unreduced. The summary shows this too: it names a gradient that made another member reduce.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 import torch
 
@@ -18,13 +15,12 @@ from hpcps.errors import DataError
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.norms import partial_norms, read_norm
+from hpcps.torch.step.missed_writes import MissedWriteCheck
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields
 from hpcps.worker.step_agreement import UNMEASURED, norms_differ
 
 __all__ = ["OverwriteCheck"]
-
-_NO_WRITE = -1
 
 
 class OverwriteCheck(GradientHooks):
@@ -34,31 +30,14 @@ class OverwriteCheck(GradientHooks):
         self._gradients = gradients
         self._client = client
         self._num_optimizers = num_optimizers
+        self.missed_writes = MissedWriteCheck(gradients)
         self._clipped: list[torch.Tensor] = []
         self._stepped: list[torch.Tensor] = []
         self._members = client.group.workers
         """The group that has made those steps."""
-        self._unreduced: set[int] = set()
-        """Indices of the parameters that torch has clipped since the last step without starting a reduction."""
-        self._data_write = _NO_WRITE
-        """If clipping starts the next reduction, the index of a clipped gradient that was written through ``.data``."""
-        self._has_missed_write = False
         self._has_stepped_apart = False
         """A summary has shown different stepped norms. The script may drop the gradient of that summary."""
         gradients.hooks.append(self)
-
-    def clip_unreduced(self, indices: Collection[int]) -> None:
-        """Record that torch clips the gradients of these parameters as they are."""
-        self._unreduced.update(indices)
-
-    def clip_reduced(self, indices: Collection[int], *, written_to_data: Collection[int]) -> None:
-        """Record that a reduction starts because torch clips the gradients of these parameters."""
-        self._unreduced.difference_update(indices)
-        self._data_write = min(written_to_data, default=_NO_WRITE)
-
-    def after_step(self) -> None:
-        """Forget the clipping that led to this step."""
-        self._unreduced.clear()
 
     def before_clip(self, params: Iterable[torch.Tensor]) -> None:
         """Measure a gradient of an earlier step that torch is about to clip. It matters if the next step takes it."""
@@ -73,7 +52,7 @@ class OverwriteCheck(GradientHooks):
     def leave_group(self) -> None:
         """Forget the clipped gradients, which say nothing about the members of another group."""
         self._clipped.clear()
-        self._unreduced.clear()
+        self.missed_writes.forget()
 
     def take_facts(self) -> Fields:
         """Return this member's numbers for the summary."""
@@ -82,26 +61,17 @@ class OverwriteCheck(GradientHooks):
         return {
             "clipped_norm": _take_norm(self._clipped),
             "stepped_norm": _take_norm(self._stepped),
-            "data_write": self._data_write,
+            **self.missed_writes.facts(),
         }
 
     def after_reduce(self) -> None:
         state = self._gradients.state
-        is_own = self._gradients.is_assigned and state.gradient.computed
-        self._has_missed_write = is_own and not self._unreduced.isdisjoint(state.last.facts["data_write"].tolist())
-        self._unreduced.clear()
-        self._data_write = _NO_WRITE
         self._has_stepped_apart |= norms_differ(state.last.facts["stepped_norm"].tolist())
 
     def check_step(self) -> None:
         """Raise `DataError` if the last summary shows that the members have clipped or applied different gradients."""
         facts = self._gradients.state.last.facts
-        if self._has_missed_write:
-            raise DataError(
-                f"cannot step at rank {self._client.rank}: torch has clipped this worker's own gradient and, on other"
-                " workers, the group's, as after a write to p.grad.data that changes no value; write p.grad = gradient,"
-                " or call optimizer.clip_grad_norm_"
-            )
+        self.missed_writes.check_step(self._client.rank)
         if norms_differ(facts["clipped_norm"].tolist()):
             raise DataError(
                 f"cannot step at rank {self._client.rank}: the script has overwritten the p.grad of a backward pass in"

@@ -396,6 +396,7 @@ class Steps:
     def _clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
         for hook in self.hooks:
             hook.check_clip(self.models.index(model))
+        self._overwrites.missed_writes.before_update()
         if model.sharded:
             return self.gradients.reducer.decisions.clip(max_norm)
         return torch.nn.utils.clip_grad_norm_(model.all_params, max_norm)
