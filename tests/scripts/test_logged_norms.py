@@ -1,19 +1,26 @@
-"""Scripts that write to ``p.grad.data``, and in which one worker clips the new gradient only to log its norm."""
+"""Scripts that assign their gradients, and in which one worker clips only to log the norm."""
 
 from __future__ import annotations
 
 import pytest
 import torch
-from assigning import copy_into_data
-from beside_pytorch import PLACES, batches, check, make_model, run, weights, wrap
+from assigning import copy_into, copy_into_data, replace
+from beside_pytorch import PLACES, batches, check, loader_of, make_model, run, weights, wrap
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
 from hpcps.errors import DataError
 
+
+def log_on_last(params, job):
+    if job is None or job.worker_index == 2:
+        clip_grad_norm_(params, torch.inf)
+
+
 OLD_CLIPS = {
-    "measured": lambda params: clip_grad_norm_(params, torch.inf),
-    "by norm": lambda params: clip_grad_norm_(params, 1e-3),
-    "by value": lambda params: clip_grad_value_(params, 1e-3),
+    "measured": lambda params, job: clip_grad_norm_(params, torch.inf),
+    "measured by another worker": log_on_last,
+    "by norm": lambda params, job: clip_grad_norm_(params, 1e-3),
+    "by value": lambda params, job: clip_grad_value_(params, 1e-3),
 }
 
 
@@ -39,14 +46,14 @@ def test_all_workers_may_clip_the_old_gradient(old_clip, when, new_clip, place):
         optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
         for index, (x, y) in enumerate(batches(job, 1)):
             if when == "before the write" and index:
-                OLD_CLIPS[old_clip](params)
+                OLD_CLIPS[old_clip](params, job)
             copy_into_data((model(x) - y).square().mean(), params)
             if job is None or job.is_first:
                 clip_grad_norm_(params, torch.inf)
             NEW_CLIPS[new_clip](optimizer, params, job)
             optimizer.step()
             if when == "after the step":
-                OLD_CLIPS[old_clip](params)
+                OLD_CLIPS[old_clip](params, job)
         return weights(model)
 
     check(script, optimizer_on=place)
@@ -113,5 +120,66 @@ def test_that_needs_no_loader(place):
 @pytest.mark.parametrize("place", PLACES)
 def test_a_write_that_changes_no_value_is_still_refused(old_clip, new_clip, place):
     """All workers but the first write the old gradient's value again."""
-    with pytest.raises(DataError, match="write p.grad = gradient"):
+    with pytest.raises(DataError, match="write p.grad = gradient|clip on all workers"):
         run(by_hand([7.0, 1.0, 1.0], old_clip=old_clip, new_clip=new_clip), optimizer_on=place)
+
+
+def test_it_is_refused_if_only_the_local_gradients_exceed_the_bounds():
+    def clip_and_clamp(param, is_first):
+        clip_grad_norm_(param, 0.8)
+        param.grad.data.clamp_(-0.5, 0.5)
+
+    with pytest.raises(DataError, match="write p.grad = gradient"):
+        run(by_hand([-2.0, 1.0, 1.0], old_clip=log_on_first, new_clip=clip_and_clamp))
+
+
+def scaled_after_logging(compute, new_clip, *, all_log=False, steps=range(5), batches=lambda job: batches(job, 1)):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
+        for index, (x, y) in enumerate(batches(job)):
+            compute((model(x) - y).square().mean(), params)
+            if index in steps and (all_log or job is None or job.is_first):
+                clip_grad_norm_(params, torch.inf)
+            for param in params:
+                param.grad.data.div_(2)
+            NEW_CLIPS[new_clip](optimizer, params, job)
+            optimizer.step()
+        return weights(model)
+
+    return script
+
+
+@pytest.mark.parametrize("compute", [replace, copy_into, copy_into_data])
+@pytest.mark.parametrize("new_clip", NEW_CLIPS)
+@pytest.mark.parametrize("place", PLACES)
+def test_scaling_is_refused_after_only_one_worker_has_logged(compute, new_clip, place):
+    check(scaled_after_logging(compute, new_clip, all_log=True), optimizer_on=place)
+    with pytest.raises(DataError, match="clip on all workers"):
+        run(scaled_after_logging(compute, new_clip), optimizer_on=place)
+
+
+@pytest.mark.parametrize("batches", [lambda job: batches(job, 1), loader_of], ids=["finish", "no finish"])
+@pytest.mark.parametrize("place", PLACES)
+def test_that_includes_the_last_step(batches, place):
+    with pytest.raises(DataError, match="clip on all workers"):
+        run(scaled_after_logging(replace, "by torch", steps=[4], batches=batches), optimizer_on=place)
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_one_worker_may_log_between_changes_once_all_have_clipped(place):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
+        for x, y in batches(job, 1):
+            replace((model(x) - y).square().mean(), params)
+            clip_grad_norm_(params, 0.1)
+            for param in params:
+                param.grad.div_(2)
+                log_on_last([param], job)
+            optimizer.step()
+        return weights(model)
+
+    check(script, optimizer_on=place)

@@ -104,8 +104,8 @@ class _ClipGroups(dict[Any, Any]):
 def watch_clipping(watcher: ClipWatcher | None, on_clipped: Callable[[], None] | None = None) -> None:
     """Let torch's clipping functions in this thread use ``watcher(gradients)`` for their gradients; None ends that.
 
-    They call ``on_clipped`` when they are done with those. The patch is in a helper that they all call, so it holds
-    however the script has imported them.
+    They call ``on_clipped`` after each pass over those, which computes their norms or clips them. The patch is in a
+    helper that they all call, so it holds however the script has imported them.
     """
     _watchers.clipping = None if watcher is None else uncompiled(watcher)
     _watchers.on_clipped = None if on_clipped is None else uncompiled(on_clipped)

@@ -88,41 +88,15 @@ class AssignedGradients:
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the tensors that torch is about to clip, with the group's gradient in place of each local one."""
-        gradients = self._gradients
-        state = self._gradients.state
-        gradients.local.take_changes()
-        is_settled = not state.syncs or (state.phase is Phase.REDUCED and self._is_complete())
-        if (is_settled and not gradients.local.is_exposed) or state.phase is Phase.BACKWARD:
-            return tensors
-        params = gradients.reducer.params
-        owners = {id(source_of(param.grad)): index for index, param in enumerate(params) if param.grad is not None}
-        indices = [owners.get(id(source_of(each))) for each in tensors]
-        known = [index for index in indices if index is not None]
-        written = self._find_new(known, counts_zeros=self._expects_gradient)
-        written_to_data = [index for index in written if not self._is_new(index, GradientRecord.has_new_version)]
-        new = {id(params[index]) for index in written}
-        for model in self._models if new else ():
-            if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
-                self.take(model)
-        is_accumulated = bool(new) and gradients.local.may_reduce
-        if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
-            self._note_clipped([params[index] for index in known])
-            if state.phase is not Phase.REDUCED:
-                self._missed_writes.clip_unreduced(known, measures=self._has_assigned)
-            return tensors
-        self._missed_writes.clip_reduced(known, written_to_data=written_to_data)
-        gradients.finish_backward()
-        if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
-            raise DataError(
-                "cannot clip a gradient from no_sync with torch's functions: another worker has gradients for further"
-                " parameters; call optimizer.clip_grad_norm_"
-            )
-        pooled = [None if index is None else params[index].grad for index in indices]
-        return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
+        self._missed_writes.before_clip()
+        tensors = self._reduce_for_clip(tensors)
+        self._overwrites.reduction_point.before_clip(tensors)
+        return tensors
 
     def after_clip(self) -> None:
         """Run when torch has clipped the tensors of `before_clip`, or has computed their norms."""
         self._missed_writes.after_clip()
+        self._overwrites.reduction_point.after_clip()
 
     def zero_grad(self, indices: Iterable[int]) -> None:
         """Record that the script has cleared these parameters' part of a gradient that other optimizers may need."""
@@ -168,6 +142,40 @@ class AssignedGradients:
     @uncompiled
     def _on_autograd(self, _: torch.Tensor) -> None:
         self._expects_gradient = True
+
+    def _reduce_for_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        gradients = self._gradients
+        state = self._gradients.state
+        gradients.local.take_changes()
+        is_settled = not state.syncs or (state.phase is Phase.REDUCED and self._is_complete())
+        if (is_settled and not gradients.local.is_exposed) or state.phase is Phase.BACKWARD:
+            return tensors
+        params = gradients.reducer.params
+        owners = {id(source_of(param.grad)): index for index, param in enumerate(params) if param.grad is not None}
+        indices = [owners.get(id(source_of(each))) for each in tensors]
+        known = [index for index in indices if index is not None]
+        written = self._find_new(known, counts_zeros=self._expects_gradient)
+        written_to_data = [index for index in written if not self._is_new(index, GradientRecord.has_new_version)]
+        new = {id(params[index]) for index in written}
+        for model in self._models if new else ():
+            if not new.isdisjoint(map(id, model.all_params)) and not gradients.abort_failed_backward():
+                self.take(model)
+        is_accumulated = bool(new) and gradients.local.may_reduce
+        if not (is_accumulated or (gradients.is_assigned and state.phase is Phase.LOCAL)):
+            self._note_clipped([params[index] for index in known])
+            if state.phase is not Phase.REDUCED:
+                self._missed_writes.clip_unreduced(known, measures=self._has_assigned)
+            return tensors
+        self._missed_writes.clip_reduced(known, written_to_data=written_to_data)
+        self._overwrites.reduction_point.starts_by_clip = not state.is_reduced
+        gradients.finish_backward()
+        if is_accumulated and not set(compress(count(), gradients.present)) <= set(owners.values()):
+            raise DataError(
+                "cannot clip a gradient from no_sync with torch's functions: another worker has gradients for further"
+                " parameters; call optimizer.clip_grad_norm_"
+            )
+        pooled = [None if index is None else params[index].grad for index in indices]
+        return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
 
     def _find_new(self, indices: list[int], *, counts_zeros: bool) -> list[int]:
         """Return the parameters that pass `_is_new`.

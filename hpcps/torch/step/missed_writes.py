@@ -3,19 +3,17 @@
 A write through ``.data`` that changes no value leaves no trace, so that member takes its new gradient for the old one
 and lets torch clip it unreduced. The summary shows this: it names a gradient whose clipping made another member reduce.
 
-A correct script looks similar if all members clip the old gradient, and one of them clips the new one to log its norm.
-It passes because three things hold: that member has clipped the old gradient at least as often as the others, they have
-overwritten it since, and it leaves the group's gradient as it is.
+A correct script looks similar if it clips the old gradient, and one member clips the new one to log its norm. So a
+member passes if it has overwritten the gradient after clipping it, unless it has clipped away values and that member
+has not. ``reduction_point.py`` then checks what follows the reduction.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection
 
 import torch
 
-from hpcps.errors import DataError
 from hpcps.torch.gradient.discarded import is_discarded
 from hpcps.torch.gradient.exposed import readable
 from hpcps.torch.gradient.group import GroupGradients
@@ -29,45 +27,49 @@ _NO_WRITE = -1
 
 
 class MissedWriteCheck(GradientHooks):
-    """What torch has clipped on one worker since the last step. Gradients are named by their parameter's index."""
+    """What torch has clipped on one worker since the last step. Gradients are named by their parameter's index.
+
+    Attributes:
+        has_missed_write: the last reduction may have taken a gradient that torch had clipped only on this member.
+    """
 
     def __init__(self, gradients: GroupGradients) -> None:
         self._gradients = gradients
-        self._num_unreduced: Counter[int] = Counter()
-        """How often torch has clipped each gradient without starting a reduction."""
-        self._clipping: Collection[int] = ()
-        """The gradients that it is clipping that way now."""
-        self._after_clip: dict[int, GradientRecord] = {}
+        self.has_missed_write = False
+        self._unreduced: set[int] = set()
+        """The gradients that torch has clipped without starting a reduction."""
+        self._changed: set[int] = set()
+        """Those whose values it has changed."""
         self._overwritten: set[int] = set()
-        """The gradients that the script has written through ``.data`` after their last such clipping."""
+        """Those that the script has written through ``.data`` after their last clipping."""
+        self._before_clip: dict[int, GradientRecord] = {}
+        """Those that torch is clipping now."""
+        self._after_clip: dict[int, GradientRecord] = {}
         self._data_write = _NO_WRITE
         """If clipping starts the next reduction, a clipped gradient that was written through ``.data``."""
-        self._num_clips_before = 0
-        """How often torch had clipped that gradient without starting a reduction."""
-        self._reduced: dict[int, GradientRecord] = {}
-        """The group's gradient, if this member clips it and another has clipped only before its write."""
-        self._has_missed_write = False
         gradients.hooks.append(self)
+
+    def before_clip(self) -> None:
+        """Run before any call of torch's clipping helper."""
+        self._before_clip = {}
 
     def clip_unreduced(self, indices: Collection[int], *, measures: bool) -> None:
         """Record that torch clips these gradients as they are. Only with ``measures`` can a later write be seen."""
-        self._num_unreduced.update(indices)
-        self._clipping = indices if measures else ()
-        for index in indices:
-            self._after_clip.pop(index, None)
+        self._unreduced.update(indices)
+        if measures:
+            self._before_clip = {index: GradientRecord(each) for index, each in self._held(indices).items()}
 
     def clip_reduced(self, indices: Collection[int], *, written_to_data: Collection[int]) -> None:
         """Record that a reduction starts because torch clips these gradients."""
+        self._unreduced.difference_update(indices)
         self._data_write = min(written_to_data, default=_NO_WRITE)
-        self._num_clips_before = self._num_unreduced[self._data_write]
-        self._overwritten.difference_update(indices)
-        for index in indices:
-            del self._num_unreduced[index]
 
     def after_clip(self) -> None:
         """Measure what torch has clipped."""
-        self._after_clip |= self._record(self._clipping)
-        self._clipping = ()
+        for index, gradient in self._held(self._before_clip).items():
+            self._after_clip[index] = GradientRecord(gradient)
+            if self._before_clip[index].has_new_values(gradient):
+                self._changed.add(index)
 
     def before_assigned(self) -> None:
         """Find the clipped gradients that the script has overwritten, before the reduction takes them."""
@@ -78,54 +80,25 @@ class MissedWriteCheck(GradientHooks):
 
     def facts(self) -> Fields:
         """Return this member's numbers for the summary."""
-        return {
-            "data_write": self._data_write,
-            "num_clips_before": self._num_clips_before,
-            "overwrote_clipped": self._data_write == _NO_WRITE and bool(self._overwritten),
-        }
+        return {"data_write": self._data_write, "changed_by_clip": self._data_write in self._changed}
 
     def after_reduce(self) -> None:
         state = self._gradients.state
         facts = state.last.facts
-        writes = zip(facts["data_write"].tolist(), facts["num_clips_before"].tolist(), strict=True)
+        writes = zip(facts["data_write"].tolist(), facts["changed_by_clip"].tolist(), strict=True)
         is_own = self._gradients.is_assigned and state.gradient.computed
-        self._has_missed_write = is_own and any(self._has_missed(int(index), int(count)) for index, count in writes)
-        clips_alone = self._data_write != _NO_WRITE and any(facts["overwrote_clipped"].tolist())
+        self.has_missed_write = is_own and any(
+            index not in self._overwritten or (index in self._changed and not is_changed)
+            for index, is_changed in writes
+            if index in self._unreduced
+        )
         self.forget()
-        if clips_alone:
-            self._reduced = self._record(range(len(self._gradients.reducer.params)))
-
-    def before_update(self) -> None:
-        """Run before an optimizer clips or applies the group's gradient, which it does on all members."""
-        held = self._held(self._reduced)
-        self._has_missed_write |= any(self._reduced[index].has_new_values(each) for index, each in held.items())
-        self._reduced.clear()
 
     def forget(self) -> None:
         """Forget the clipping so far, which says nothing about a later step or the members of another group."""
-        self._num_unreduced.clear()
-        self._after_clip.clear()
-        self._overwritten.clear()
+        for each in (self._unreduced, self._changed, self._overwritten, self._before_clip, self._after_clip):
+            each.clear()
         self._data_write = _NO_WRITE
-        self._reduced.clear()
-
-    def check_step(self, rank: int) -> None:
-        """Raise `DataError` if torch may have clipped different gradients on the members."""
-        self.before_update()
-        if self._has_missed_write:
-            raise DataError(
-                f"cannot step at rank {rank}: torch has clipped one worker's own gradient and, on other workers, the"
-                " group's, as after a write to p.grad.data that changes no value; write p.grad = gradient, or call"
-                " optimizer.clip_grad_norm_"
-            )
-
-    def _has_missed(self, index: int, num_clips_before: int) -> bool:
-        """Whether this member may have clipped its own values of a gradient that made another member reduce."""
-        num_clips = self._num_unreduced[index]
-        return num_clips > 0 and (num_clips > num_clips_before or index not in self._overwritten)
-
-    def _record(self, indices: Collection[int]) -> dict[int, GradientRecord]:
-        return {index: GradientRecord(each) for index, each in self._held(indices).items()}
 
     def _held(self, indices: Collection[int]) -> dict[int, torch.Tensor]:
         gradients = {index: self._gradients.reducer.params[index].grad for index in indices}

@@ -3,6 +3,8 @@
 To notice such a write at once would cost a pass over the gradient in every step of every script. Instead the members
 measure it in two places: where torch clips an old gradient, and where an optimizer steps after another one. The norms
 stay on their devices until the next reduction, which waits for those anyway, and are compared in its summary.
+
+`OverwriteCheck` also raises the errors of ``missed_writes.py`` and ``reduction_point.py``.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.norms import partial_norms, read_norm
 from hpcps.torch.step.missed_writes import MissedWriteCheck
+from hpcps.torch.step.reduction_point import ReductionPointCheck, reduced_apart
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields
 from hpcps.worker.step_agreement import UNMEASURED, norms_differ
@@ -31,12 +34,14 @@ class OverwriteCheck(GradientHooks):
         self._client = client
         self._num_optimizers = num_optimizers
         self.missed_writes = MissedWriteCheck(gradients)
+        self.reduction_point = ReductionPointCheck(gradients, num_optimizers=num_optimizers)
         self._clipped: list[torch.Tensor] = []
         self._stepped: list[torch.Tensor] = []
         self._members = client.group.workers
         """The group that has made those steps."""
         self._has_stepped_apart = False
         """A summary has shown different stepped norms. The script may drop the gradient of that summary."""
+        self._has_reduced_apart = False
         gradients.hooks.append(self)
 
     def before_clip(self, params: Iterable[torch.Tensor]) -> None:
@@ -45,7 +50,6 @@ class OverwriteCheck(GradientHooks):
 
     def before_second_optimizer(self, params: Iterable[torch.Tensor]) -> None:
         """Measure the gradient of an optimizer that steps after another one."""
-        self._members = self._client.group.workers
         if len(self._members) > 1:
             self._stepped += partial_norms(each.grad for each in params)
 
@@ -61,17 +65,26 @@ class OverwriteCheck(GradientHooks):
         return {
             "clipped_norm": _take_norm(self._clipped),
             "stepped_norm": _take_norm(self._stepped),
+            "starts_by_clip": self.reduction_point.starts_by_clip,
+            "reduction_point": self.reduction_point.take(),
             **self.missed_writes.facts(),
         }
 
     def after_reduce(self) -> None:
-        state = self._gradients.state
-        self._has_stepped_apart |= norms_differ(state.last.facts["stepped_norm"].tolist())
+        facts = self._gradients.state.last.facts
+        self._members = self._client.group.workers
+        self._has_stepped_apart |= norms_differ(facts["stepped_norm"].tolist())
+        self._has_reduced_apart |= reduced_apart(facts["reduction_point"].tolist())
 
     def check_step(self) -> None:
         """Raise `DataError` if the last summary shows that the members have clipped or applied different gradients."""
         facts = self._gradients.state.last.facts
-        self.missed_writes.check_step(self._client.rank)
+        if self.missed_writes.has_missed_write:
+            raise DataError(
+                f"cannot step at rank {self._client.rank}: torch has clipped this worker's own gradient and, on other"
+                " workers, the group's, as after a write to p.grad.data that changes no value; write p.grad = gradient,"
+                " or call optimizer.clip_grad_norm_"
+            )
         if norms_differ(facts["clipped_norm"].tolist()):
             raise DataError(
                 f"cannot step at rank {self._client.rank}: the script has overwritten the p.grad of a backward pass in"
@@ -82,22 +95,27 @@ class OverwriteCheck(GradientHooks):
 
     def check_last_step(self) -> None:
         """Check a step that no reduction of the same group follows. Collective over the workers."""
-        if self._num_optimizers == 1:
-            return
-        own = _take_norm(self._stepped)
-        norms = self._client.gather([own], "the other workers' last step")[:, 0]
-        if own != UNMEASURED:
-            workers = self._client.roles.workers
-            self._has_stepped_apart |= norms_differ(norms[workers.index(rank)] for rank in self._members)
+        own = [_take_norm(self._stepped), *self.reduction_point.take()]
+        rows = self._client.gather(own, "the other workers' last step")
+        members = rows[[self._client.roles.workers.index(rank) for rank in self._members]]
+        self._has_stepped_apart |= norms_differ(members[:, 0].tolist())
+        self._has_reduced_apart |= reduced_apart(members[:, 1:].tolist())
         self._check_stepped()
 
     def before_close(self) -> None:
-        """Run `check_last_step` once all workers are known to end the job."""
-        if self._num_optimizers > 1:
+        """Run `check_last_step` if all workers know that it is needed, once they are known to end the job."""
+        is_one_group = len(self._members) == len(self._client.roles.workers)
+        if self._num_optimizers > 1 or (is_one_group and self.reduction_point.is_pending):
             self._client.barrier()  # or the gather could pair with a job.sum that only some workers call
             self.check_last_step()
 
     def _check_stepped(self) -> None:
+        if self._has_reduced_apart:
+            raise DataError(
+                f"cannot continue at rank {self._client.rank}: only some workers have called torch's clipping, which"
+                " averages p.grad over the group, so the script's later change to p.grad has hit the average on those"
+                " workers and the local gradient on the others; clip on all workers, also for a log line"
+            )
         if self._has_stepped_apart:
             raise DataError(
                 f"cannot continue at rank {self._client.rank}: an optimizer has stepped with each worker's own"

@@ -148,6 +148,7 @@ class Steps:
         gradients = self.gradients
         self._take_gradient(model)
         gradients.finish_backward()
+        self._overwrites.reduction_point.before_step(filter(has_gradient, model.all_params))
         if gradients.state.last.is_partial:
             raise DataError(
                 f"cannot make this step at rank {self._rank}: a batch has no gradient on some workers, which cannot"
@@ -396,7 +397,6 @@ class Steps:
     def _clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
         for hook in self.hooks:
             hook.check_clip(self.models.index(model))
-        self._overwrites.missed_writes.before_update()
         if model.sharded:
             return self.gradients.reducer.decisions.clip(max_norm)
         return torch.nn.utils.clip_grad_norm_(model.all_params, max_norm)
@@ -449,6 +449,7 @@ class Steps:
     def _check_step(self, index: int) -> None:
         self.uncleared.check_step()
         self._overwrites.check_step()
+        self._overwrites.reduction_point.before_step(filter(has_gradient, self.models[index].all_params))
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
