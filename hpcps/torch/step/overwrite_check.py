@@ -98,6 +98,7 @@ class OverwriteCheck(GradientHooks):
         own = [_take_norm(self._stepped), *self.reduction_point.take()]
         rows = self._client.gather(own, "the other workers' last step")
         members = rows[[self._client.roles.workers.index(rank) for rank in self._members]]
+        self._members = self._client.group.workers
         self._has_stepped_apart |= norms_differ(members[:, 0].tolist())
         self._has_reduced_apart |= reduced_apart(members[:, 1:].tolist())
         self._check_stepped()
@@ -112,9 +113,9 @@ class OverwriteCheck(GradientHooks):
     def _check_stepped(self) -> None:
         if self._has_reduced_apart:
             raise DataError(
-                f"cannot continue at rank {self._client.rank}: only some workers have called torch's clipping, which"
-                " averages p.grad over the group, so the script's later change to p.grad has hit the average on those"
-                " workers and the local gradient on the others; clip on all workers, also for a log line"
+                f"cannot continue at rank {self._client.rank}: the workers have stepped with different gradients, and"
+                " only some have called torch's clipping. It averages p.grad over the group, so a later change may hit"
+                " the average on those and the local gradient on the others; clip on all workers, also for a log line"
             )
         if self._has_stepped_apart:
             raise DataError(
