@@ -138,5 +138,7 @@ def test_a_script_that_assigns_nothing_computes_no_norms(settings, num_workers, 
 
     recorded = []
     monkeypatch.setattr("hpcps.torch.step.assigned_gradients.GradientRecord", recorded.append)
+    monkeypatch.setattr("hpcps.torch.step.missed_writes.GradientRecord", recorded.append)
+    monkeypatch.setattr("hpcps.torch.step.reduction_point.partial_norms", recorded.append)
     run_ranks(script, num_workers=num_workers, config=RunConfig(**settings))
     assert not recorded

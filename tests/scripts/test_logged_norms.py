@@ -6,8 +6,10 @@ import pytest
 import torch
 from assigning import copy_into, copy_into_data, replace
 from beside_pytorch import PLACES, batches, check, loader_of, make_model, run, weights, wrap
+from ranks import run_ranks
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 
+from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
 
 
@@ -108,19 +110,19 @@ def test_that_needs_no_loader(place):
 
 
 @pytest.mark.parametrize(
-    ("old_clip", "new_clip"),
+    ("old_clip", "new_clip", "remedy"),
     [
-        (log_on_first, clip_on_all),
-        (log_on_first, clip_and_add_noise),
-        (log_on_first, normalize),
-        (log_on_first, normalize_data),
-        (lambda param, is_first: None, normalize_data),
+        (log_on_first, clip_on_all, "write p.grad = gradient"),
+        (log_on_first, clip_and_add_noise, "clip on all workers"),
+        (log_on_first, normalize, "write p.grad = gradient"),
+        (log_on_first, normalize_data, "clip on all workers"),
+        (lambda param, is_first: None, normalize_data, "clip on all workers"),
     ],
 )
 @pytest.mark.parametrize("place", PLACES)
-def test_a_write_that_changes_no_value_is_still_refused(old_clip, new_clip, place):
+def test_a_write_that_changes_no_value_is_still_refused(old_clip, new_clip, remedy, place):
     """All workers but the first write the old gradient's value again."""
-    with pytest.raises(DataError, match="write p.grad = gradient|clip on all workers"):
+    with pytest.raises(DataError, match=remedy):
         run(by_hand([7.0, 1.0, 1.0], old_clip=old_clip, new_clip=new_clip), optimizer_on=place)
 
 
@@ -183,3 +185,133 @@ def test_one_worker_may_log_between_changes_once_all_have_clipped(place):
         return weights(model)
 
     check(script, optimizer_on=place)
+
+
+def in_order(*actions, compute=replace, batches=lambda job: batches(job, 1)):
+    """Between the assignment and the step, each action gets the parameters and the worker's index, or None."""
+
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
+        for x, y in batches(job):
+            compute((model(x) - y).square().mean(), params)
+            for action in actions:
+                action(params, job.worker_index if job else None)
+            optimizer.step()
+        return weights(model)
+
+    return script
+
+
+def log_on(worker):
+    return lambda params, index: index in (worker, None) and clip_grad_norm_(params, torch.inf)
+
+
+def log_each_on_first(params, index):
+    for param in params:
+        log_on(0)(param, index)
+
+
+def clip(params, index):
+    clip_grad_norm_(params, 0.1)
+
+
+def halve(view, part=slice(None)):
+    return lambda params, index: [view(param.grad).div_(2) for param in params[part]]
+
+
+def add_noise(view):
+    def action(params, index):
+        generator = torch.Generator().manual_seed(index or 0)
+        for param in params:
+            view(param.grad).add_(torch.randn(param.shape, generator=generator), alpha=0.01)
+
+    return action
+
+
+VIEWS = {"grad": lambda gradient: gradient, "data": lambda gradient: gradient.data}
+
+
+def run_on(num_workers, script, **settings):
+    return run_ranks(script, num_workers=num_workers, config=RunConfig(**settings), timeout_s=20).results
+
+
+@pytest.mark.parametrize("view", VIEWS.values(), ids=VIEWS)
+@pytest.mark.parametrize("logs", [[], [log_on(0)], [log_on(2)], [log_each_on_first]], ids=["no", "0", "2", "each"])
+def test_the_workers_may_add_their_own_noise_once_all_have_clipped(view, logs, caplog):
+    script = in_order(clip, add_noise(view), *logs)
+    torch.testing.assert_close(run_on(3, script, optimizer_on="servers"), [script(None)] * 3)
+    assert caplog.text.count("draw any noise from the same seed") == 3
+
+
+def test_they_may_change_it_again_after_one_has_logged():
+    script = in_order(clip, add_noise(VIEWS["grad"]), log_on(1), halve(VIEWS["grad"]))
+    torch.testing.assert_close(run_on(3, script, optimizer_on="servers"), [script(None)] * 3)
+
+
+@pytest.mark.parametrize("view", VIEWS.values(), ids=VIEWS)
+@pytest.mark.parametrize("place", PLACES)
+def test_equal_changes_and_clips_get_no_warning(view, place, caplog):
+    check(in_order(clip, halve(view), clip), optimizer_on=place)
+    assert "p.grad" not in caplog.text
+
+
+@pytest.mark.parametrize("view", VIEWS.values(), ids=VIEWS)
+@pytest.mark.parametrize("place", PLACES)
+def test_scaling_is_refused_if_each_of_two_workers_logs_at_its_own_point(view, place):
+    with pytest.raises(DataError, match="clip on all workers"):
+        run_on(2, in_order(log_on(0), halve(view), log_on(1)), optimizer_on=place)
+
+
+@pytest.mark.parametrize("first", VIEWS.values(), ids=VIEWS)
+@pytest.mark.parametrize("second", VIEWS.values(), ids=VIEWS)
+@pytest.mark.parametrize("part", [slice(None), slice(1, None)], ids=["the same", "another"])
+def test_a_second_change_does_not_hide_the_first(first, second, part):
+    with pytest.raises(DataError, match="clip on all workers"):
+        run(in_order(log_on(0), halve(first, slice(1)), clip, halve(second, part)))
+
+
+def test_one_worker_may_log_gradients_that_are_views_of_one_tensor():
+    def assign_views(loss, params):
+        flat = torch.cat([each.flatten() for each in torch.autograd.grad(loss, params)])
+        for param, part in zip(params, flat.split([each.numel() for each in params]), strict=True):
+            param.grad = part.view_as(param)
+
+    script = in_order(clip, add_noise(VIEWS["data"]), log_each_on_first, compute=assign_views)
+    torch.testing.assert_close(run_on(3, script, optimizer_on="servers"), [script(None)] * 3)
+
+
+@pytest.mark.parametrize("view", VIEWS.values(), ids=VIEWS)
+@pytest.mark.parametrize("place", PLACES)
+def test_a_clamp_acts_on_the_gradients_that_are_still_local_and_gets_a_warning(view, place, caplog):
+    """No worker can see that the bound, which the average stays within, has changed a local gradient."""
+
+    def log_and_clamp(param, is_first):
+        log_on_first(param, is_first)
+        view(param.grad).clamp_(-2, 2)
+
+    results = run(by_hand([3.0, 4.0, -5.0], old_clip=lambda *_: None, new_clip=log_and_clamp), optimizer_on=place)
+    expected = by_hand([3.0, 2.0, -2.0], old_clip=lambda *_: None, new_clip=lambda *_: None)(None)
+    torch.testing.assert_close(results, [expected] * 3)
+    assert caplog.text.count("clip on all workers") == 3
+
+
+@pytest.mark.parametrize("mode", ["hybrid", "async"])
+def test_the_last_step_of_several_groups_is_checked_without_finish(mode):
+    def script_with(*actions):
+        def script(job):
+            model = make_model()
+            params = list(model.parameters())
+            optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
+            replace(model(torch.arange(4)).square().mean(), params)
+            for action in actions:
+                action(params, job.worker_index)
+            optimizer.step()
+
+        return script
+
+    settings = {"sync_mode": mode, "sync_group_size": 2}
+    run_on(4, script_with(log_on(0)), **settings)
+    with pytest.raises(DataError, match="clip on all workers"):
+        run_on(4, script_with(log_on(0), halve(VIEWS["grad"])), **settings)

@@ -18,7 +18,7 @@ from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.norms import partial_norms, read_norm
 from hpcps.torch.step.missed_writes import MissedWriteCheck
-from hpcps.torch.step.reduction_point import ReductionPointCheck, reduced_apart
+from hpcps.torch.step.reduction_point import ReductionPointCheck
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields
 from hpcps.worker.step_agreement import UNMEASURED, norms_differ
@@ -41,7 +41,6 @@ class OverwriteCheck(GradientHooks):
         """The group that has made those steps."""
         self._has_stepped_apart = False
         """A summary has shown different stepped norms. The script may drop the gradient of that summary."""
-        self._has_reduced_apart = False
         gradients.hooks.append(self)
 
     def before_clip(self, params: Iterable[torch.Tensor]) -> None:
@@ -66,7 +65,7 @@ class OverwriteCheck(GradientHooks):
             "clipped_norm": _take_norm(self._clipped),
             "stepped_norm": _take_norm(self._stepped),
             "starts_by_clip": self.reduction_point.starts_by_clip,
-            "reduction_point": self.reduction_point.take(),
+            **self.reduction_point.take_facts(),
             **self.missed_writes.facts(),
         }
 
@@ -74,7 +73,6 @@ class OverwriteCheck(GradientHooks):
         facts = self._gradients.state.last.facts
         self._members = self._client.group.workers
         self._has_stepped_apart |= norms_differ(facts["stepped_norm"].tolist())
-        self._has_reduced_apart |= reduced_apart(facts["reduction_point"].tolist())
 
     def check_step(self) -> None:
         """Raise `DataError` if the last summary shows that the members have clipped or applied different gradients."""
@@ -93,29 +91,37 @@ class OverwriteCheck(GradientHooks):
             )
         self._check_stepped()
 
-    def check_last_step(self) -> None:
-        """Check a step that no reduction of the same group follows. Collective over the workers."""
-        own = [_take_norm(self._stepped), *self.reduction_point.take()]
-        rows = self._client.gather(own, "the other workers' last step")
-        members = rows[[self._client.roles.workers.index(rank) for rank in self._members]]
+    def before_step(self, params: Iterable[torch.Tensor]) -> None:
+        """Measure the gradient that an optimizer is about to use, if the members have to compare it."""
+        self.reduction_point.before_step(params)
+
+    def check_last_step(self, *, everyone: bool = True) -> None:
+        """Check a step that no reduction of the same group follows. Collective over the workers, or over the group."""
+        own = {"stepped_norm": _take_norm(self._stepped), **self.reduction_point.take_facts()}
+        rows = self._client.gather_named("the other workers' last step", everyone=everyone, **own)
+        if everyone:
+            rows = rows[[self._client.roles.workers.index(rank) for rank in self._members]]
         self._members = self._client.group.workers
-        self._has_stepped_apart |= norms_differ(members[:, 0].tolist())
-        self._has_reduced_apart |= reduced_apart(members[:, 1:].tolist())
+        self._has_stepped_apart |= norms_differ(rows["stepped_norm"].tolist())
+        self.reduction_point.compare(rows)
         self._check_stepped()
 
     def before_close(self) -> None:
-        """Run `check_last_step` if all workers know that it is needed, once they are known to end the job."""
+        """Run `check_last_step` among the workers that know that it is needed, once they are known to end the job."""
         is_one_group = len(self._members) == len(self._client.roles.workers)
         if self._num_optimizers > 1 or (is_one_group and self.reduction_point.is_pending):
             self._client.barrier()  # or the gather could pair with a job.sum that only some workers call
             self.check_last_step()
+        elif self.reduction_point.is_pending:
+            self.check_last_step(everyone=False)
 
     def _check_stepped(self) -> None:
-        if self._has_reduced_apart:
+        if self.reduction_point.has_reduced_apart:
             raise DataError(
-                f"cannot continue at rank {self._client.rank}: the workers have stepped with different gradients, and"
-                " only some have called torch's clipping. It averages p.grad over the group, so a later change may hit"
-                " the average on those and the local gradient on the others; clip on all workers, also for a log line"
+                f"cannot continue at rank {self._client.rank}: the workers have stepped with different gradients."
+                " torch's clipping averages an assigned p.grad over the group, so if only some workers call it, a later"
+                " change hits the average on those and the local gradient on the others; clip on all workers, also for"
+                " a log line, and make the same changes on all"
             )
         if self._has_stepped_apart:
             raise DataError(

@@ -5,31 +5,52 @@ reduces before the others. If the script then scales ``p.grad``, that member sca
 their own.
 
 After such a reduction, each member measures the gradient that it steps with, plus what clipping has removed from it.
-That is the reduced gradient with the script's own changes, so clipping for a log line does not affect it. Members that
-have clipped equally often have reduced at the same point, and their changes, such as random noise, may differ.
+That is the reduced gradient with the script's own changes, so clipping for a log line does not affect it. Random noise
+also makes these norms differ, but then every member has changed the reduced gradient equally often.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import logging
+from collections.abc import Iterable
 
 import torch
 
+from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.gradient.discarded import is_discarded
+from hpcps.torch.gradient.exposed import readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
-from hpcps.torch.gradient.norms import partial_norms, read_norm
+from hpcps.torch.gradient.norms import partial_norms
+from hpcps.torch.step.gradient_record import version_of
+from hpcps.worker.columns import Fields, Rows
 from hpcps.worker.step_agreement import UNMEASURED, norms_differ
 from hpcps.worker.step_state import Phase
 
-__all__ = ["ReductionPointCheck", "reduced_apart"]
+__all__ = ["ReductionPointCheck"]
+
+logger = logging.getLogger(__name__)
+
+_UNEQUAL_CLIPS = (
+    "only some workers call torch's clipping at one point of the script. It averages an assigned p.grad over the group,"
+    " so a later change, such as clamp_, may hit the average on those and the local gradient on the others; clip on all"
+    " workers, also for a log line"
+)
+_UNEQUAL_CHANGES = (
+    "the workers have changed p.grad in different ways after clipping had averaged it; make the same change on all"
+    " workers, and draw any noise from the same seed"
+)
 
 
 class ReductionPointCheck(GradientHooks):
     """What one worker has done with a gradient whose reduction some member has started by clipping.
 
+    Gradients are named by their parameter's index.
+
     Attributes:
         starts_by_clip: this member starts the next reduction by clipping.
         is_pending: the members have yet to compare such a gradient. It is the same on all of them.
+        has_reduced_apart: a comparison has found a change between their reductions.
     """
 
     def __init__(self, gradients: GroupGradients, *, num_optimizers: int) -> None:
@@ -37,46 +58,103 @@ class ReductionPointCheck(GradientHooks):
         self._num_optimizers = num_optimizers
         self.starts_by_clip = False
         self.is_pending = False
-        self._clipping: list[torch.Tensor] = []
-        self._inputs: list[list[torch.Tensor]] = []
-        """The terms of the norm before each call of torch's clipping helper."""
-        self._outputs: list[list[torch.Tensor]] = []
-        self._stepped: list[torch.Tensor] = []
+        self.has_reduced_apart = False
+        self._warned: set[str] = set()
+        self._reset()
         gradients.hooks.append(self)
 
+    def _reset(self) -> None:
+        self._clipping: list[int] = []
+        self._num_clips = 0
+        self._has_stepped = False
+        self._norms: dict[int, torch.Tensor] = {}
+        """The terms of each gradient's last measurement."""
+        self._terms: list[torch.Tensor] = []
+        """They sum to the norm that the members compare."""
+        self._versions: dict[int, int] = {}
+        self._num_writes = 0
+        """The script's writes since the reduction, as torch has counted them."""
+        self._written: set[int] = set()
+        """The gradients that have had such a write since their last measurement."""
+        self._data_changes: list[torch.Tensor] = []
+        """The sizes of those that have changed without one, as through ``.data``. Sizes keep a tiny tensor, whose noise
+        one member may round away, within the tolerance."""
+
     def before_clip(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Measure the tensors that torch is about to clip."""
-        self._clipping = [each for each in tensors if each.numel()] if self._measures() else []
-        if self._clipping:
-            self._inputs.append(partial_norms(self._clipping))
-            self._outputs.append(self._inputs[-1])
+        """Measure the gradients that torch is about to clip."""
+        self._clipping = self._find_changes(tensors)
+        self._num_clips += bool(self._clipping)
 
     def after_clip(self) -> None:
         """Measure them again."""
-        if self._clipping:
-            self._outputs[-1] = partial_norms(self._clipping)
+        if not self._clipping:
+            return
+        held = self._held()
+        for index in self._clipping:
+            self._norms[index] = torch.stack(partial_norms([held[index]]))
+            self._terms.append(-self._norms[index].sum())
+        # Views of one tensor share their version, so the clipping may have changed that of any gradient.
+        self._versions = {index: version_of(each) for index, each in held.items()}
+        self._clipping = []
 
     def before_step(self, params: Iterable[torch.Tensor]) -> None:
         """Measure the gradient that an optimizer is about to use."""
         self._clipping = []
-        if self._measures():
-            self._stepped += partial_norms(each.grad for each in params)
+        self._has_stepped |= bool(self._find_changes(each.grad for each in params))
 
-    def take(self) -> list[float]:
-        """Return how often this member has clipped, and its norm. Both are `UNMEASURED` if it has not stepped."""
-        numbers = [UNMEASURED, UNMEASURED]
-        if self._stepped:
-            removed = _read(self._inputs) - _read(self._outputs)
-            numbers = [len(self._inputs), read_norm(self._stepped) + removed]
-        for each in (self._clipping, self._inputs, self._outputs, self._stepped):
-            each.clear()
+    def take_facts(self) -> Fields:
+        """Return this member's numbers for `compare`."""
+        values = read_together([*self._terms, *self._data_changes])
+        facts = {
+            "changed_norm": float(sum(values[: len(self._terms)])) if self._has_stepped else UNMEASURED,
+            "num_data_changes": float(sum(values[len(self._terms) :])),
+            "num_writes": self._num_writes,
+            "num_clips": self._num_clips,
+        }
+        self._reset()
         self.is_pending = False
-        return numbers
+        return facts
+
+    def compare(self, rows: Rows) -> None:
+        """Set `has_reduced_apart` from the members' `take_facts`, or warn if they neither show nor exclude it."""
+        rows = rows[rows["changed_norm"] != UNMEASURED]
+        values_differ = norms_differ(rows["changed_norm"].tolist())
+        counts_differ = len(set(rows["num_writes"].tolist())) > 1 or norms_differ(rows["num_data_changes"].tolist())
+        if values_differ and counts_differ:
+            self.has_reduced_apart = True
+        elif values_differ:
+            self._warn(_UNEQUAL_CHANGES)
+        elif counts_differ or len(set(rows["num_clips"].tolist())) > 1:
+            # A change that leaves the average as it is has acted only on local gradients, as it would without clipping.
+            self._warn(_UNEQUAL_CLIPS)
 
     def after_reduce(self) -> None:
-        by_clip = self._gradients.state.last.facts["starts_by_clip"]
-        self.is_pending = len(by_clip) > 1 and bool(by_clip.any())
+        facts = self._gradients.state.last.facts
+        self.is_pending = len(facts) > 1 and bool(facts["starts_by_clip"].any())
         self.starts_by_clip = False
+        self.compare(facts)
+
+    def _find_changes(self, tensors: Iterable[torch.Tensor | None]) -> list[int]:
+        """Count the script's changes, add the norms of these gradients to the terms, and return their indices."""
+        if not self._measures():
+            return []
+        held = self._held()
+        versions = {index: version_of(each) for index, each in held.items()}
+        for index, version in versions.items():
+            if num_writes := version - self._versions.get(index, version):
+                self._num_writes += num_writes
+                self._written.add(index)
+        self._versions = versions
+        given = set(map(id, tensors))
+        indices = [index for index in held if id(self._gradients.reducer.params[index].grad) in given]
+        for index in indices if self._norms else held:  # the first call follows the reduction at once
+            before = self._norms.get(index)
+            now = self._norms[index] = torch.stack(partial_norms([held[index]]))
+            if before is not None and before.shape == now.shape and index not in self._written:
+                self._data_changes.append((now != before).any() * held[index].numel())
+            self._written.discard(index)
+        self._terms += [self._norms[index].sum() for index in indices]
+        return indices
 
     def _measures(self) -> bool:
         state = self._gradients.state
@@ -84,12 +162,11 @@ class ReductionPointCheck(GradientHooks):
             return False
         return state.phase is Phase.REDUCED or any(map(state.can_apply, range(self._num_optimizers)))
 
+    def _held(self) -> dict[int, torch.Tensor]:
+        gradients = {index: param.grad for index, param in enumerate(self._gradients.reducer.params) if param.numel()}
+        return {index: readable(each) for index, each in gradients.items() if not (each is None or is_discarded(each))}
 
-def reduced_apart(rows: Iterable[Sequence[float]]) -> bool:
-    """Whether the members have changed the gradient between their reductions, given each one's `take`."""
-    measured = [row for row in rows if row[0] != UNMEASURED]
-    return len({num_clips for num_clips, _ in measured}) > 1 and norms_differ(norm for _, norm in measured)
-
-
-def _read(norms: list[list[torch.Tensor]]) -> float:
-    return read_norm([term for terms in norms for term in terms]) if norms else 0.0
+    def _warn(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            logger.warning(message)
