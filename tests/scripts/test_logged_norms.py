@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from assigning import copy_into, copy_into_data, replace
@@ -315,3 +317,51 @@ def test_the_last_step_of_several_groups_is_checked_without_finish(mode):
     run_on(4, script_with(log_on(0)), **settings)
     with pytest.raises(DataError, match="clip on all workers"):
         run_on(4, script_with(log_on(0), halve(VIEWS["grad"])), **settings)
+
+
+def test_a_change_of_all_gradients_does_not_hide_that_of_a_tiny_one():
+    def script(job):
+        model = torch.nn.ParameterList([torch.zeros(10_000), torch.zeros(1)])
+        optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.1), model, job, loss="mean")
+        for param in model:
+            param.grad = torch.ones_like(param)
+        log_on(0)(list(model), job.worker_index)
+        model[1].grad.data.mul_(100)
+        clip(list(model), job.worker_index)
+        halve(VIEWS["data"])(list(model), job.worker_index)
+        optimizer.step()
+
+    with pytest.raises(DataError, match="clip on all workers"):
+        run_on(3, script)
+
+
+def without_sync(*actions):
+    def script(job):
+        model = make_model()
+        params = list(model.parameters())
+        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
+        for x, y in batches(job, 1):
+            optimizer.zero_grad()
+            with optimizer.no_sync() if job else nullcontext():
+                (model(x) - y).square().mean().backward()
+            for action in actions:
+                action(params, job.worker_index if job else None)
+            optimizer.step()
+        return weights(model)
+
+    return script
+
+
+def test_a_replaced_gradient_counts_as_one_change():
+    def halve_by_replacing(params, index):
+        params[0].grad = params[0].grad / 2
+
+    def add_noise_by_replacing(params, index):
+        generator = torch.Generator().manual_seed(index or 0)
+        for param in params:
+            param.grad = param.grad + torch.randn(param.shape, generator=generator) / 100
+
+    script = without_sync(clip, log_on(0), add_noise_by_replacing)
+    torch.testing.assert_close(run_on(3, script, optimizer_on="servers"), [script(None)] * 3)
+    with pytest.raises(DataError, match="clip on all workers"):
+        run(without_sync(log_on(0), halve_by_replacing, halve(VIEWS["grad"], slice(1, 4))))

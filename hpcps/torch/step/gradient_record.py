@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch.utils.weak import TensorWeakRef
 
-__all__ = ["GradientRecord", "version_of"]
+__all__ = ["GradientRecord", "Version"]
 
 
 class GradientRecord:
@@ -13,7 +13,7 @@ class GradientRecord:
 
     def __init__(self, gradient: torch.Tensor) -> None:
         self._tensor = TensorWeakRef(gradient)
-        self._version = version_of(gradient)
+        self._version = _version_of(gradient)
         self._clipped_version = self._version
         self._norm = _two_norm(gradient)
         self._sum = _values_of(gradient).sum()
@@ -25,11 +25,11 @@ class GradientRecord:
 
     def allow_clip(self, gradient: torch.Tensor) -> None:
         """Count the next write only if it changes a value: one worker may clip to an infinite norm for a log line."""
-        self._clipped_version = version_of(gradient) + 1
+        self._clipped_version = _version_of(gradient) + 1
 
     def has_new_version(self, gradient: torch.Tensor) -> bool:
         """Whether torch has counted a write other than by clipping. It counts none through ``.data``."""
-        return version_of(gradient) > self._clipped_version
+        return _version_of(gradient) > self._clipped_version
 
     def has_new_values(self, gradient: torch.Tensor) -> bool:
         """Whether the norm or the sum of the elements has changed."""
@@ -41,12 +41,23 @@ class GradientRecord:
 
     def matches(self, gradient: torch.Tensor) -> bool:
         """Whether this is that gradient, unchanged."""
-        is_same = gradient is self._tensor() and version_of(gradient) == self._version
+        is_same = gradient is self._tensor() and _version_of(gradient) == self._version
         return is_same and bool(self._norm.isfinite() and _two_norm(gradient) == self._norm)
 
 
-def version_of(gradient: torch.Tensor) -> int:
-    """Return how many writes in place torch has counted."""
+class Version:
+    """Which tensor a gradient was at one moment, and how many writes torch had counted. It reads no values."""
+
+    def __init__(self, gradient: torch.Tensor) -> None:
+        self._tensor = TensorWeakRef(gradient)
+        self._version = _version_of(gradient)
+
+    def count_writes(self, gradient: torch.Tensor) -> int:
+        """Return how many writes torch has counted since. Another tensor counts as one."""
+        return _version_of(gradient) - self._version if gradient is self._tensor() else 1
+
+
+def _version_of(gradient: torch.Tensor) -> int:
     return 0 if gradient.is_inference() else gradient._version
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from itertools import compress
 
 import torch
 
@@ -22,7 +23,7 @@ from hpcps.torch.gradient.exposed import readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
 from hpcps.torch.gradient.norms import partial_norms
-from hpcps.torch.step.gradient_record import version_of
+from hpcps.torch.step.gradient_record import Version
 from hpcps.worker.columns import Fields, Rows
 from hpcps.worker.step_agreement import UNMEASURED, norms_differ
 from hpcps.worker.step_state import Phase
@@ -32,9 +33,9 @@ __all__ = ["ReductionPointCheck"]
 logger = logging.getLogger(__name__)
 
 _UNEQUAL_CLIPS = (
-    "only some workers call torch's clipping at one point of the script. It averages an assigned p.grad over the group,"
-    " so a later change, such as clamp_, may hit the average on those and the local gradient on the others; clip on all"
-    " workers, also for a log line"
+    "only some workers run a call of torch's clipping. If it is a step's first, it averages their assigned p.grad, so a"
+    " later change such as clamp_ hits the average on those and the local gradient on the others; clip on all workers,"
+    " also for a log line"
 )
 _UNEQUAL_CHANGES = (
     "the workers have changed p.grad in different ways after clipping had averaged it; make the same change on all"
@@ -71,14 +72,13 @@ class ReductionPointCheck(GradientHooks):
         """The terms of each gradient's last measurement."""
         self._terms: list[torch.Tensor] = []
         """They sum to the norm that the members compare."""
-        self._versions: dict[int, int] = {}
+        self._versions: dict[int, Version] = {}
         self._num_writes = 0
         """The script's writes since the reduction, as torch has counted them."""
         self._written: set[int] = set()
         """The gradients that have had such a write since their last measurement."""
-        self._data_changes: list[torch.Tensor] = []
-        """The sizes of those that have changed without one, as through ``.data``. Sizes keep a tiny tensor, whose noise
-        one member may round away, within the tolerance."""
+        self._data_changes: list[tuple[torch.Tensor, int]] = []
+        """For each measurement of another gradient, whether it had changed, as through ``.data``, and its size."""
 
     def before_clip(self, tensors: Iterable[torch.Tensor]) -> None:
         """Measure the gradients that torch is about to clip."""
@@ -86,15 +86,16 @@ class ReductionPointCheck(GradientHooks):
         self._num_clips += bool(self._clipping)
 
     def after_clip(self) -> None:
-        """Measure them again."""
+        """Measure them again, unless torch has only computed their norms."""
         if not self._clipping:
             return
         held = self._held()
         for index in self._clipping:
-            self._norms[index] = torch.stack(partial_norms([held[index]]))
+            if held[index].is_inference() or self._versions[index].count_writes(held[index]):
+                self._norms[index] = torch.stack(partial_norms([held[index]]))
             self._terms.append(-self._norms[index].sum())
         # Views of one tensor share their version, so the clipping may have changed that of any gradient.
-        self._versions = {index: version_of(each) for index, each in held.items()}
+        self._versions = {index: Version(each) for index, each in held.items()}
         self._clipping = []
 
     def before_step(self, params: Iterable[torch.Tensor]) -> None:
@@ -104,10 +105,11 @@ class ReductionPointCheck(GradientHooks):
 
     def take_facts(self) -> Fields:
         """Return this member's numbers for `compare`."""
-        values = read_together([*self._terms, *self._data_changes])
+        values = read_together([*self._terms, *(has_changed for has_changed, _ in self._data_changes)])
+        sizes = compress((size for _, size in self._data_changes), values[len(self._terms) :])
         facts = {
             "changed_norm": float(sum(values[: len(self._terms)])) if self._has_stepped else UNMEASURED,
-            "num_data_changes": float(sum(values[len(self._terms) :])),
+            "changed_numel": sum(sizes),
             "num_writes": self._num_writes,
             "num_clips": self._num_clips,
         }
@@ -119,12 +121,16 @@ class ReductionPointCheck(GradientHooks):
         """Set `has_reduced_apart` from the members' `take_facts`, or warn if they neither show nor exclude it."""
         rows = rows[rows["changed_norm"] != UNMEASURED]
         values_differ = norms_differ(rows["changed_norm"].tolist())
-        counts_differ = len(set(rows["num_writes"].tolist())) > 1 or norms_differ(rows["num_data_changes"].tolist())
-        if values_differ and counts_differ:
+        clips_differ = _differ(rows["num_clips"].tolist())
+        # One member may round away the noise in a tiny tensor. That is tolerated if nothing else is suspect.
+        sizes_differ = _differ if clips_differ else norms_differ
+        changes_differ = _differ(rows["num_writes"].tolist()) or sizes_differ(rows["changed_numel"].tolist())
+        if values_differ and changes_differ:
             self.has_reduced_apart = True
-        elif values_differ:
+            return
+        if values_differ:
             self._warn(_UNEQUAL_CHANGES)
-        elif counts_differ or len(set(rows["num_clips"].tolist())) > 1:
+        if clips_differ or changes_differ:
             # A change that leaves the average as it is has acted only on local gradients, as it would without clipping.
             self._warn(_UNEQUAL_CLIPS)
 
@@ -139,19 +145,18 @@ class ReductionPointCheck(GradientHooks):
         if not self._measures():
             return []
         held = self._held()
-        versions = {index: version_of(each) for index, each in held.items()}
-        for index, version in versions.items():
-            if num_writes := version - self._versions.get(index, version):
+        for index, version in self._versions.items():
+            if index in held and (num_writes := version.count_writes(held[index])):
                 self._num_writes += num_writes
                 self._written.add(index)
-        self._versions = versions
+        self._versions = {index: Version(each) for index, each in held.items()}
         given = set(map(id, tensors))
         indices = [index for index in held if id(self._gradients.reducer.params[index].grad) in given]
         for index in indices if self._norms else held:  # the first call follows the reduction at once
             before = self._norms.get(index)
             now = self._norms[index] = torch.stack(partial_norms([held[index]]))
             if before is not None and before.shape == now.shape and index not in self._written:
-                self._data_changes.append((now != before).any() * held[index].numel())
+                self._data_changes.append(((now != before).any(), held[index].numel()))
             self._written.discard(index)
         self._terms += [self._norms[index].sum() for index in indices]
         return indices
@@ -170,3 +175,7 @@ class ReductionPointCheck(GradientHooks):
         if message not in self._warned:
             self._warned.add(message)
             logger.warning(message)
+
+
+def _differ(numbers: Iterable[float]) -> bool:
+    return len(set(numbers)) > 1
