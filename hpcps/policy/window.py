@@ -137,13 +137,14 @@ class WindowPolicy:
     def decide(self, facts: WindowFacts) -> WindowDecision:
         """Evaluate one window. Call this after every arrival, after a group leaves, and at the deadline."""
         arrived = facts.num_arrived
-        # Without a delay, a group that is ahead waits for another shard, so a late group could never catch up.
-        live = facts.num_live - (facts.num_ahead if facts.is_change and not self._max_delay_frac else 0)
+        waits = self._config.deadline != "none" or facts.level >= WAIT_LONG
+        # A group that is ahead may itself wait for the late one: to regroup or, without a delay, for another shard.
+        # Only the short grace period is therefore spent on its next push.
+        live = facts.num_live - (facts.num_ahead if facts.is_change and (waits or not self._max_delay_frac) else 0)
         if arrived == 0:
             return WindowDecision(close=False, deadline_s=None, reason="nothing arrived")
         if arrived >= live:
             return WindowDecision(close=True, deadline_s=None, reason=f"all {live} live groups have pushed")
-        waits = self._config.deadline != "none" or facts.level >= WAIT_LONG
         quorum = min(live, max(1, math.ceil(self._config.quorum_frac * live - ROUNDING))) if waits else 1
         due_s, how = self._due(facts)
         stuck_s = facts.opened_s + _stuck_s(facts) if facts.lapped or facts.is_change else math.inf

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +22,8 @@ import hpcps.torch as ht
 SAMPLES, BATCH, EPOCHS = 403, 8, 6
 EXPLODES, RECOVERS = 40, 80
 """Steps of a worker from and to which its loss is bad."""
+STALLS = 30
+"""The step in which the first worker may stall, so that the others are ahead when the level rises."""
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +33,7 @@ def excepthook(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
 
 
-def train(folder: Path, **settings: object) -> tuple[list[list[int]], np.ndarray] | None:
+def train(folder: Path, *, stall_s: float, **settings: object) -> tuple[list[list[int]], np.ndarray] | None:
     """Run the job: the samples that a worker used in each epoch, and its parameters; None on a server."""
     inputs = torch.randn(SAMPLES, 3, generator=torch.Generator().manual_seed(4), dtype=torch.float64)
     data = torch.utils.data.TensorDataset(torch.arange(SAMPLES), inputs)
@@ -44,6 +47,8 @@ def train(folder: Path, **settings: object) -> tuple[list[list[int]], np.ndarray
                 used.append([])
                 for numbers, x in loader:
                     used[-1] += numbers[: job.loop.batch.assignment.count].tolist()
+                    if job.is_first and job.num_steps == STALLS:
+                        time.sleep(stall_s)
                     optimizer.zero_grad()
                     (model(x) ** 2).mean().backward()
                     optimizer.step()
@@ -63,12 +68,17 @@ def events(folder: Path, name: str) -> list[dict[str, object]]:
 @pytest.mark.slow
 @pytest.mark.full(ci=1)
 @pytest.mark.mpi(min_size=3)
-@pytest.mark.parametrize(("mode", "sync_mode"), [("messages", "async"), ("auto", "hybrid")])
-def test_a_diverging_run_switches_to_sync_and_back(ranks: Ranks, tmp_path: Path, mode: str, sync_mode: str) -> None:
+@pytest.mark.parametrize(
+    ("mode", "sync_mode", "stall_s"), [("messages", "async", 0.0), ("auto", "hybrid", 0.0), ("auto", "hybrid", 0.4)]
+)
+def test_a_diverging_run_switches_to_sync_and_back(
+    ranks: Ranks, tmp_path: Path, mode: str, sync_mode: str, stall_s: float
+) -> None:
     num_servers = 2 if ranks.size > 3 else 1
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     outcome = train(
         folder,
+        stall_s=stall_s,
         server_num=num_servers,
         sync_mode=sync_mode,
         sync_group_size=1,

@@ -483,6 +483,23 @@ def test_without_a_delay_a_late_change_gets_an_immediate_response() -> None:
     assert closes(protocol.on_push(change(0, 2, base=1), "a", now_s=18.0)) == [(1.0, 2, True)]
 
 
+@pytest.mark.parametrize(
+    ("window", "level"),
+    [(WindowConfig(), 1), (WindowConfig(), 2), (WindowConfig(), 3), (WindowConfig(deadline="fixed", quorum_frac=1), 0)],
+)
+def test_a_late_change_does_not_wait_for_a_group_that_is_ahead(window: WindowConfig, level: int) -> None:
+    """That group may never push again: it waits for the late one, to regroup or to finish."""
+    protocol = server(window)
+    for clock, pushed_s, closed_s in [(1, 0.0, 10.0), (2, 11.0, 150.0)]:
+        protocol.on_push(change(0, clock, base=clock - 1), "a", now_s=pushed_s)
+        assert closes(protocol.on_timer(now_s=closed_s)) == [(0.5, 1, True)]
+    protocol.set_sync_level(level, now_s=200.0)
+    assert closes(protocol.on_push(change(1, 1, base=0), "b", now_s=201.0)) == [(0.5, 1, True)]
+    assert closes(protocol.on_push(change(1, 2, base=3), "b", now_s=202.0)) == [(0.5, 1, True)]
+    assert closes(protocol.on_push(change(1, 3, base=4), "b", now_s=203.0)) == []
+    assert closes(protocol.on_push(change(0, 3, base=2), "a", now_s=204.0)) == [(1.0, 2, True)]
+
+
 def test_each_shard_has_its_own_end_which_moves_with_it() -> None:
     protocol, other = server(WindowConfig(), keys=2), server(WindowConfig(), keys=0)
     protocol.on_push(change(0, 1), "a", now_s=0.0)
