@@ -97,6 +97,19 @@ def test_a_stream_that_differs_is_refused(name: str, mode: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
+def test_a_worker_passes_an_empty_stream_only_if_all_have_one(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its next collective would otherwise pair with one of the others' first step."""
+    config = RunConfig(sync_mode=mode, sync_group_size=2)
+    assert run_ranks(lambda job: count(job, Log(range(0))), num_workers=3, config=config).results == [0, 0, 0]
+    summed = []
+    monkeypatch.setattr(Job, "sum", lambda job, total: summed.append(total))
+    with pytest.raises(DataError, match=REFUSAL):
+        run_ranks(lambda job: count(job, Log(DIFFERENT["empty"](job.worker_index))), num_workers=3, config=config)
+    assert not summed
+
+
+@pytest.mark.slow
 def test_all_workers_can_catch_the_refusal() -> None:
     def worker(job: Job) -> float:
         with pytest.raises(DataError, match=REFUSAL):
