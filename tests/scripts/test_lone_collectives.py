@@ -56,7 +56,8 @@ def test_a_collective_in_a_batch_that_one_worker_skips(skipped, moment, call, pl
 
 
 def test_the_error_names_both_workers():
-    script = script_of(after=lambda job, index: index == 2 and job.is_first and job.mean(1.0))
+    # The other group calls it too. If it trained on, its next epoch could be the first sign of the fault.
+    script = script_of(after=lambda job, index: index == 2 and job.worker_index != 1 and job.mean(1.0))
     config = RunConfig(sync_mode="hybrid", sync_group_size=2)
     with pytest.raises(DataError, match="at rank 1: it adds up numbers, while rank 2 waits for its gradient"):
         run_ranks(script, num_workers=4, config=config, timeout_s=20)
