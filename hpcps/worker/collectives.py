@@ -102,7 +102,10 @@ class WorkerCollectives:
 
     def gather_group(self, row: Sequence[float], what: str) -> Array:
         """All-gather one row per member. In a group of all workers this counts as a collective of all workers."""
-        return self.gather(row, what, everyone=len(self.grouping.groups) == 1)
+        if len(self.grouping.groups) == 1:
+            self.announce_collective()
+        # On the communicator of all workers it could pair with the job.sum of a worker that takes no step.
+        return self.gather(row, what, everyone=False)
 
     def gather_bytes(self, data: bytes, what: str) -> list[bytes]:
         """All-gather data of any length from each worker."""

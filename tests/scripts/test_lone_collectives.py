@@ -42,7 +42,7 @@ def script_of(*, skips=lambda job, index: False, before=None, after=None):
     return script
 
 
-@pytest.mark.parametrize("skipped", [1, 3, 7])
+@pytest.mark.parametrize("skipped", [0, 1, 3, 7])
 @pytest.mark.parametrize("moment", ["before", "after"])
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("place", PLACES)

@@ -65,10 +65,6 @@ class StreamCheck:
             self.flush()
         else:  # after a mere peek the order may still change, for example by set_epoch
             self._client.control.send_to_coordinator(dataclasses.replace(sketch, fields={}, is_early=True))
-        stepper = self._loop.stepper
-        if not position and self._epoch.trains and stepper is not None and not stepper.num_gradients:
-            # If only this stream is empty, the script's next collective would pair with one of the others' first step.
-            self._client.barrier()
 
     def flush(self) -> None:
         """Send the reports that have been held back."""

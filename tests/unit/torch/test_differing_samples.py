@@ -98,15 +98,19 @@ def test_a_stream_that_differs_is_refused(name: str, mode: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
-def test_a_worker_passes_an_empty_stream_only_if_all_have_one(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its next collective would otherwise pair with one of the others' first step."""
+def test_one_worker_may_peek_at_a_stream_that_is_empty_on_all(mode: str) -> None:
+    def worker(job: Job) -> float:
+        model = torch.nn.Linear(1, 1)
+        ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        loader = ht.DistributedLoader(Log(range(0)), 30, job, collate_fn=len)
+        if job.is_first:
+            assert next(iter(loader), None) is None
+        if mode != "async":  # there the first batch forms the groups, which waits for all workers
+            job.barrier()
+        return job.sum(sum(loader))
+
     config = RunConfig(sync_mode=mode, sync_group_size=2)
-    assert run_ranks(lambda job: count(job, Log(range(0))), num_workers=3, config=config).results == [0, 0, 0]
-    summed = []
-    monkeypatch.setattr(Job, "sum", lambda job, total: summed.append(total))
-    with pytest.raises(DataError, match=REFUSAL):
-        run_ranks(lambda job: count(job, Log(DIFFERENT["empty"](job.worker_index))), num_workers=3, config=config)
-    assert not summed
+    assert run_ranks(worker, num_workers=3, config=config).results == [0, 0, 0]
 
 
 @pytest.mark.slow
