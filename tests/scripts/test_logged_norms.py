@@ -15,9 +15,12 @@ from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
 
 
+def log_on(worker):
+    return lambda params, index: index in (worker, None) and clip_grad_norm_(params, torch.inf)
+
+
 def log_on_last(params, job):
-    if job is None or job.worker_index == 2:
-        clip_grad_norm_(params, torch.inf)
+    log_on(2)(params, job.worker_index if job else None)
 
 
 OLD_CLIPS = {
@@ -189,25 +192,29 @@ def test_one_worker_may_log_between_changes_once_all_have_clipped(place):
     check(script, optimizer_on=place)
 
 
-def in_order(*actions, compute=replace, batches=lambda job: batches(job, 1)):
-    """Between the assignment and the step, each action gets the parameters and the worker's index, or None."""
+def in_order(*actions, compute=replace):
+    """Between the gradient and the step, each action gets the parameters and the worker's index, or None.
+
+    With ``compute=None``, a backward pass under ``no_sync`` gives the gradient.
+    """
 
     def script(job):
         model = make_model()
         params = list(model.parameters())
         optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
-        for x, y in batches(job):
-            compute((model(x) - y).square().mean(), params)
+        for x, y in batches(job, 1):
+            if compute is None:
+                optimizer.zero_grad()
+                with optimizer.no_sync() if job else nullcontext():
+                    (model(x) - y).square().mean().backward()
+            else:
+                compute((model(x) - y).square().mean(), params)
             for action in actions:
                 action(params, job.worker_index if job else None)
             optimizer.step()
         return weights(model)
 
     return script
-
-
-def log_on(worker):
-    return lambda params, index: index in (worker, None) and clip_grad_norm_(params, torch.inf)
 
 
 def log_each_on_first(params, index):
@@ -335,23 +342,6 @@ def test_a_change_of_all_gradients_does_not_hide_that_of_a_tiny_one():
         run_on(3, script)
 
 
-def without_sync(*actions):
-    def script(job):
-        model = make_model()
-        params = list(model.parameters())
-        optimizer = wrap(torch.optim.SGD(params, lr=0.1), model, job, loss="mean")
-        for x, y in batches(job, 1):
-            optimizer.zero_grad()
-            with optimizer.no_sync() if job else nullcontext():
-                (model(x) - y).square().mean().backward()
-            for action in actions:
-                action(params, job.worker_index if job else None)
-            optimizer.step()
-        return weights(model)
-
-    return script
-
-
 def test_a_replaced_gradient_counts_as_one_change():
     def halve_by_replacing(params, index):
         params[0].grad = params[0].grad / 2
@@ -361,7 +351,7 @@ def test_a_replaced_gradient_counts_as_one_change():
         for param in params:
             param.grad = param.grad + torch.randn(param.shape, generator=generator) / 100
 
-    script = without_sync(clip, log_on(0), add_noise_by_replacing)
+    script = in_order(clip, log_on(0), add_noise_by_replacing, compute=None)
     torch.testing.assert_close(run_on(3, script, optimizer_on="servers"), [script(None)] * 3)
     with pytest.raises(DataError, match="clip on all workers"):
-        run(without_sync(log_on(0), halve_by_replacing, halve(VIEWS["grad"], slice(1, 4))))
+        run(in_order(log_on(0), halve_by_replacing, halve(VIEWS["grad"], slice(1, 4)), compute=None))

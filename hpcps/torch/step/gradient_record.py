@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 import torch
 from torch.utils.weak import TensorWeakRef
 
-__all__ = ["GradientRecord", "Version"]
+from hpcps.torch.gradient.discarded import is_discarded
+from hpcps.torch.gradient.exposed import readable
+
+__all__ = ["GradientRecord", "Version", "held_gradients"]
+
+
+def held_gradients(params: Sequence[torch.Tensor], indices: Iterable[int]) -> dict[int, torch.Tensor]:
+    """Return the readable gradients of the parameters with these indices, except missing and discarded ones."""
+    gradients = {index: params[index].grad for index in indices}
+    return {index: readable(each) for index, each in gradients.items() if not (each is None or is_discarded(each))}
 
 
 class GradientRecord:
     """A gradient as it was at one moment, such as after a step. Its norm also shows writes through ``.data``."""
 
     def __init__(self, gradient: torch.Tensor) -> None:
-        self._tensor = TensorWeakRef(gradient)
-        self._version = _version_of(gradient)
-        self._clipped_version = self._version
+        self._version = Version(gradient)
+        self._clipped_version = _version_of(gradient)
         self._norm = _two_norm(gradient)
         self._sum = _values_of(gradient).sum()
 
@@ -41,7 +51,7 @@ class GradientRecord:
 
     def matches(self, gradient: torch.Tensor) -> bool:
         """Whether this is that gradient, unchanged."""
-        is_same = gradient is self._tensor() and _version_of(gradient) == self._version
+        is_same = not self._version.count_writes(gradient)
         return is_same and bool(self._norm.isfinite() and _two_norm(gradient) == self._norm)
 
 

@@ -14,11 +14,9 @@ from collections.abc import Collection
 
 import torch
 
-from hpcps.torch.gradient.discarded import is_discarded
-from hpcps.torch.gradient.exposed import readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
-from hpcps.torch.step.gradient_record import GradientRecord
+from hpcps.torch.step.gradient_record import GradientRecord, held_gradients
 from hpcps.worker.columns import Fields
 
 __all__ = ["MissedWriteCheck"]
@@ -101,5 +99,4 @@ class MissedWriteCheck(GradientHooks):
         self._data_write = _NO_WRITE
 
     def _held(self, indices: Collection[int]) -> dict[int, torch.Tensor]:
-        gradients = {index: self._gradients.reducer.params[index].grad for index in indices}
-        return {index: readable(each) for index, each in gradients.items() if not (each is None or is_discarded(each))}
+        return held_gradients(self._gradients.reducer.params, indices)

@@ -91,10 +91,6 @@ class OverwriteCheck(GradientHooks):
             )
         self._check_stepped()
 
-    def before_step(self, params: Iterable[torch.Tensor]) -> None:
-        """Measure the gradient that an optimizer is about to use, if the members have to compare it."""
-        self.reduction_point.before_step(params)
-
     def check_last_step(self, *, everyone: bool = True) -> None:
         """Check a step that no reduction of the same group follows. Collective over the workers, or over the group."""
         own = {"stepped_norm": _take_norm(self._stepped), **self.reduction_point.take_facts()}

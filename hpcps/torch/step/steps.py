@@ -148,7 +148,7 @@ class Steps:
         gradients = self.gradients
         self._take_gradient(model)
         gradients.finish_backward()
-        self._overwrites.before_step(filter(has_gradient, model.all_params))
+        self._overwrites.reduction_point.before_step(filter(has_gradient, model.all_params))
         if gradients.state.last.is_partial:
             raise DataError(
                 f"cannot make this step at rank {self._rank}: a batch has no gradient on some workers, which cannot"
@@ -449,7 +449,7 @@ class Steps:
     def _check_step(self, index: int) -> None:
         self.uncleared.check_step()
         self._overwrites.check_step()
-        self._overwrites.before_step(filter(has_gradient, self.models[index].all_params))
+        self._overwrites.reduction_point.before_step(filter(has_gradient, self.models[index].all_params))
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
