@@ -182,8 +182,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._steps.zero_grad(self._model)
 
     @uncompiled
+    def average_gradients(self) -> None:
+        """Average ``p.grad`` over the group now, so that later changes to it act as in one process.
+
+        Call it on every worker, after the script has assigned all gradients of a step. After a backward pass outside
+        `no_sync` it is not needed. With ``loss="sum"`` it sums.
+        """
+        self._steps.assigned.note_explicit(self._model)
+        self._steps.reduce(self._model)
+
+    @uncompiled
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:
         """Clip the global norm of the group's mean gradient, between backward and step; return the unclipped norm."""
+        self._steps.reduce(self._model)
         return self._steps.clip(self._model, max_norm)
 
     @uncompiled

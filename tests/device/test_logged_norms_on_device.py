@@ -40,3 +40,20 @@ def test_a_change_is_refused_only_if_it_hits_a_local_gradient(dtype):
     assert train(dtype, all_clip=True) == 2 * [[-3.0, -3.0]]
     with pytest.raises(DataError, match="clip on all workers"):
         train(dtype, all_clip=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["workers", "servers"])
+def test_a_clamp_after_average_gradients_acts_on_the_average(place):
+    def worker(job):
+        model = nn.ParameterList([torch.zeros(2)]).to(device_of(job))
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.5), model, job, loss="mean")
+        for _ in range(2):
+            model[0].grad = torch.full_like(model[0], [3.0, -5.0][job.worker_index])
+            optimizer.average_gradients()
+            model[0].grad.data.clamp_(-2, 2)
+            optimizer.step()
+        job.finish()
+        return model[0].cpu().tolist()
+
+    assert run_ranks(worker, num_workers=2, config=RunConfig(optimizer_on=place)).results == 2 * [[1.0, 1.0]]

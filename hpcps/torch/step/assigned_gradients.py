@@ -2,6 +2,9 @@
 
 No hook sees them, so the group reduces them when they are first used: by a step, or by clipping. All members must
 agree on that moment, so a write counts even if it happens to leave one member's values as they were.
+
+A change before that moment, such as ``p.grad.clamp_()``, acts on the local gradient, unlike in one process. It looks
+like a part of the assignment, so a script gets a warning unless it names the moment by ``average_gradients``.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.gradient_record import GradientRecord
 from hpcps.torch.step.overwrite_check import OverwriteCheck
+from hpcps.worker.client import WorkerClient
 from hpcps.worker.step_state import Phase
 
 __all__ = ["AssignedGradients", "has_gradient"]
@@ -33,12 +37,22 @@ logger = logging.getLogger(__name__)
 class AssignedGradients:
     """Finds the assigned gradients of a job's ``models``."""
 
-    def __init__(self, gradients: GroupGradients, models: Sequence[TrainedModel], overwrites: OverwriteCheck) -> None:
+    def __init__(
+        self,
+        gradients: GroupGradients,
+        models: Sequence[TrainedModel],
+        overwrites: OverwriteCheck,
+        client: WorkerClient,
+    ) -> None:
         self._gradients = gradients
+        self._client = client
         self._overwrites = overwrites
         self._missed_writes = overwrites.missed_writes
         self._models = models
         self._has_checked = False
+        self._has_warned = False
+        self._explicit: set[int] = set()
+        """Indices of the optimizers whose ``average_gradients`` the script has called since their last step."""
         self._has_assigned = False
         self._assigned_late: set[int] = set()
         """Indices of the optimizers whose gradient the script has ever assigned after another optimizer's step."""
@@ -79,12 +93,18 @@ class AssignedGradients:
                 if isinstance(param.grad, DiscardedGradient):
                     param.grad = param.grad.resolve()  # raises unless the script has overwritten it
             self._has_assigned |= not state.is_restored
+            if not (index in self._explicit or state.is_restored):
+                self._warn_implicit()
             if self._has_assigned:
                 self._hooks.add_before(gradients.reducer.params, self._on_autograd)
             if state.can_apply(index):
                 self._assigned_late.add(index)
             self._missed_writes.before_assigned()
             gradients.begin_assigned()
+
+    def note_explicit(self, model: TrainedModel) -> None:
+        """Record that the script itself has the gradient of a model's next step reduced, and so needs no warning."""
+        self._explicit.add(self._models.index(model))
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the tensors that torch is about to clip, with the group's gradient in place of each local one."""
@@ -114,6 +134,7 @@ class AssignedGradients:
         """Record them too if the script assigns gradients, or has stepped with the gradient of an earlier batch."""
         self._expects_gradient = False
         self._missed_writes.forget()
+        self._explicit.difference_update(self._gradients.state.gradient.applied)
         if len(self._gradients.state.gradient.applied) == 1:
             self._cleared.clear()
         if self._has_assigned or self._gradients.state.num_gradients == self._gradients_before:
@@ -166,6 +187,8 @@ class AssignedGradients:
             if state.phase is not Phase.REDUCED:
                 self._missed_writes.clip_unreduced(known, measures=self._has_assigned)
             return tensors
+        if is_accumulated:
+            self._warn_implicit()
         self._missed_writes.clip_reduced(known, written_to_data=written_to_data)
         self._overwrites.reduction_point.starts_by_clip = not state.is_reduced
         gradients.finish_backward()
@@ -176,6 +199,17 @@ class AssignedGradients:
             )
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
+
+    def _warn_implicit(self) -> None:
+        members = self._client.group.workers
+        if self._has_warned or len(members) == 1 or self._client.rank != members[0]:
+            return
+        self._has_warned = True
+        logger.warning(
+            "step() or clipping averages a p.grad that the script has assigned, kept from an earlier step or"
+            " accumulated under no_sync. A change before that, such as clamp_, acts on each worker's own gradient; call"
+            " optimizer.average_gradients() on all workers before you change, clip or apply the gradient"
+        )
 
     def _find_new(self, indices: list[int], *, counts_zeros: bool) -> list[int]:
         """Return the parameters that pass `_is_new`.

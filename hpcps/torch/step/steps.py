@@ -94,7 +94,7 @@ class Steps:
             sums_loss=models[0].sums_loss,
         )
         self._overwrites = OverwriteCheck(self.gradients, worker.client, num_optimizers=len(models))
-        self.assigned = AssignedGradients(self.gradients, self.models, self._overwrites)
+        self.assigned = AssignedGradients(self.gradients, self.models, self._overwrites, worker.client)
         self.uncleared = UnclearedGradients(self.gradients, worker.rank)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
         self._keep_sparse()
@@ -117,12 +117,19 @@ class Steps:
         self.uncleared.forget_reads()
         self.find_parameters()
 
-    def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
-        """Clip the norm of a model's reduced gradient, and return the norm before clipping."""
+    def reduce(self, model: TrainedModel) -> None:
+        """Make sure that a model's gradient is reduced."""
         self._check_not_lost()
         if not self._take_gradient(model):
             self.gradients.finish_backward()
-        return self._clip(model, max_norm)
+
+    def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
+        """Clip the norm of a model's reduced gradient, and return the norm before clipping."""
+        for hook in self.hooks:
+            hook.check_clip(self.models.index(model))
+        if model.sharded:
+            return self.gradients.reducer.decisions.clip(max_norm)
+        return torch.nn.utils.clip_grad_norm_(model.all_params, max_norm)
 
     def step(self, model: TrainedModel, run: Callable[[], object], *, max_grad_norm: float | None) -> None:
         """Step a model with the group's gradient; ``run`` is the local step, used if workers run the optimizer."""
@@ -135,7 +142,7 @@ class Steps:
             self._overwrites.before_second_optimizer(filter(has_gradient, model.all_params))
         if is_reduced or self._finish_gradient():
             if max_grad_norm is not None and gradients.state.gradient.computed:
-                self._clip(model, max_grad_norm)
+                self.clip(model, max_grad_norm)
             self._apply(index, run)
         if not gradients.state.gradient.computed:
             self._miss_batch()
@@ -155,7 +162,7 @@ class Steps:
                 " know how often the optimizer calls its closure; skip a batch on all workers with job.any(flag)"
             )
         if max_grad_norm is not None:
-            self._clip(model, max_grad_norm)
+            self.clip(model, max_grad_norm)
         if loss is None or self.worker.num_workers == 1:
             return loss
         weight = gradients.state.gradient.weight
@@ -393,13 +400,6 @@ class Steps:
         """Drop the gradients that no step has applied, including accumulated ones."""
         if not (self.gradients.abort_failed_backward() or self.gradients.state.phase is Phase.APPLIED):
             self.gradients.start_step()
-
-    def _clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
-        for hook in self.hooks:
-            hook.check_clip(self.models.index(model))
-        if model.sharded:
-            return self.gradients.reducer.decisions.clip(max_norm)
-        return torch.nn.utils.clip_grad_norm_(model.all_params, max_norm)
 
     def _finish_gradient(self) -> bool:
         """Complete the reduction; return False if the other members drop the step."""
