@@ -185,11 +185,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def average_gradients(self) -> None:
         """Average ``p.grad`` over the group now, so that later changes to it act as in one process.
 
-        Call it on every worker, after the script has assigned all gradients of a step. After a backward pass outside
-        `no_sync` it is not needed. With ``loss="sum"`` it sums.
+        Call it on every worker, after the script has assigned all gradients of a step. With ``loss="sum"`` it sums.
+        A backward pass outside `no_sync` averages by itself, so call `zero_grad` between it and an assignment.
+
+        Raises:
+            DataError: the gradients are assigned and sharded. The next step or `Job.finish` also raises it if the
+                workers have stepped with different gradients.
         """
-        self._steps.assigned.note_explicit(self._model)
-        self._steps.reduce(self._model)
+        with self._steps.assigned.explicit_reduction(self._model):
+            self._steps.reduce(self._model)
 
     @uncompiled
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:

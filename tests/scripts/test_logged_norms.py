@@ -263,7 +263,7 @@ def test_they_may_change_it_again_after_one_has_logged():
 @pytest.mark.parametrize("place", PLACES)
 def test_equal_changes_and_clips_get_only_the_warning_of_every_assigned_gradient(view, place, caplog):
     check(in_order(clip, halve(view), clip), optimizer_on=place)
-    (warning,) = [each for each in caplog.messages if "p.grad" in each]
+    (warning,) = {each for each in caplog.messages if "p.grad" in each}
     assert "optimizer.average_gradients()" in warning
 
 

@@ -96,6 +96,8 @@ class LocalGradients:
         self, collector: Collector, hooks: Sequence[GradientHooks], restart: Callable[[], None], share: StepShare
     ) -> None:
         self.is_exposed = False
+        self.is_changed = False
+        """The script has changed the values of the exposed gradient."""
         self._collector = collector
         self._state = collector.state
         self._hooks = hooks
@@ -176,6 +178,7 @@ class LocalGradients:
         if not self.is_exposed:
             return
         self.is_exposed = False
+        self.is_changed = False
         self._is_overwritten = False
         for index in list(self._proxies):
             self._release(index)
@@ -195,6 +198,7 @@ class LocalGradients:
         values = given.resolve() if isinstance(given, GradientProxy) else given.to_dense()
         before = self._read(index)
         if not torch.equal(values, before):  # reading alone must not round the buffer
+            self.is_changed = True
             add_weighted_(reducer.view(index), values, self._factor, is_first=True)
             if not values.any() and before.isfinite().all():  # replacing NaN repairs a batch, which still counts
                 self._is_overwritten = True

@@ -10,7 +10,8 @@ like a part of the assignment, so a script gets a warning unless it names the mo
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import compress, count
 
 import torch
@@ -20,6 +21,7 @@ from hpcps.torch.gradient.discarded import DiscardedGradient, is_discarded
 from hpcps.torch.gradient.exposed import readable
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.local import is_buffered, source_of
+from hpcps.torch.gradient.norms import stored_values
 from hpcps.torch.gradient.parameter_hooks import ParameterHooks
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.intercept.autograd import uncompiled
@@ -51,7 +53,8 @@ class AssignedGradients:
         self._models = models
         self._has_checked = False
         self._has_warned = False
-        self._explicit: set[int] = set()
+        self._is_explicit = False
+        self._final: set[int] = set()
         """Indices of the optimizers whose ``average_gradients`` the script has called since their last step."""
         self._has_assigned = False
         self._assigned_late: set[int] = set()
@@ -83,6 +86,8 @@ class AssignedGradients:
             # A restored gradient is reduced for all optimizers at once, like that of a backward pass.
             params = gradients.reducer.params if state.is_restored else model.all_params
             is_assigned = made_none and any(map(has_gradient, params))
+        if gradients.local.is_changed:
+            self._warn_implicit(param.grad for param in model.all_params if has_gradient(param))
         if is_assigned and model.sharded:
             raise DataError(
                 "cannot use gradients that the script has assigned to p.grad with gradients='sharded'; pass"
@@ -93,8 +98,9 @@ class AssignedGradients:
                 if isinstance(param.grad, DiscardedGradient):
                     param.grad = param.grad.resolve()  # raises unless the script has overwritten it
             self._has_assigned |= not state.is_restored
-            if not (index in self._explicit or state.is_restored):
-                self._warn_implicit()
+            if not state.is_restored:
+                self._warn_implicit(param.grad for param in model.all_params if has_gradient(param))
+            self._final.discard(index)
             if self._has_assigned:
                 self._hooks.add_before(gradients.reducer.params, self._on_autograd)
             if state.can_apply(index):
@@ -102,9 +108,24 @@ class AssignedGradients:
             self._missed_writes.before_assigned()
             gradients.begin_assigned()
 
-    def note_explicit(self, model: TrainedModel) -> None:
-        """Record that the script itself has the gradient of a model's next step reduced, and so needs no warning."""
-        self._explicit.add(self._models.index(model))
+    @contextmanager
+    def explicit_reduction(self, model: TrainedModel) -> Iterator[None]:
+        """Mark the reduction in this context as the script's own choice, after which a write is no new assignment."""
+        index = self._models.index(model)
+        self._final.discard(index)
+        self._is_explicit = True
+        try:
+            yield
+        finally:
+            self._is_explicit = False
+        if self._gradients.state.gradient.computed:
+            self._final.add(index)
+
+    def is_final(self, model: TrainedModel) -> bool:
+        """Whether a model's unapplied gradient comes from `explicit_reduction`."""
+        index = self._models.index(model)
+        state = self._gradients.state
+        return index in self._final and (state.phase is Phase.REDUCED or state.can_apply(index))
 
     def before_clip(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the tensors that torch is about to clip, with the group's gradient in place of each local one."""
@@ -127,6 +148,7 @@ class AssignedGradients:
         """Record the assigned gradients that remain from a step, to tell them from those of the batch that begins."""
         self._gradients_before = self._gradients.state.num_gradients
         self._expects_gradient = True
+        self._final.clear()
         if self._gradients.state.phase is Phase.APPLIED:
             self._record_applied()
 
@@ -134,7 +156,7 @@ class AssignedGradients:
         """Record them too if the script assigns gradients, or has stepped with the gradient of an earlier batch."""
         self._expects_gradient = False
         self._missed_writes.forget()
-        self._explicit.difference_update(self._gradients.state.gradient.applied)
+        self._final.difference_update(self._gradients.state.gradient.applied)
         if len(self._gradients.state.gradient.applied) == 1:
             self._cleared.clear()
         if self._has_assigned or self._gradients.state.num_gradients == self._gradients_before:
@@ -187,8 +209,6 @@ class AssignedGradients:
             if state.phase is not Phase.REDUCED:
                 self._missed_writes.clip_unreduced(known, measures=self._has_assigned)
             return tensors
-        if is_accumulated:
-            self._warn_implicit()
         self._missed_writes.clip_reduced(known, written_to_data=written_to_data)
         self._overwrites.reduction_point.starts_by_clip = not state.is_reduced
         gradients.finish_backward()
@@ -200,16 +220,17 @@ class AssignedGradients:
         pooled = [None if index is None else params[index].grad for index in indices]
         return [own if each is None else each for own, each in zip(tensors, pooled, strict=True)]
 
-    def _warn_implicit(self) -> None:
-        members = self._client.group.workers
-        if self._has_warned or len(members) == 1 or self._client.rank != members[0]:
+    def _warn_implicit(self, gradients: Iterable[torch.Tensor | None]) -> None:
+        """Warn once that a change may have hit these local gradients. Zeros only stand for a skipped batch."""
+        if self._is_explicit or self._has_warned or len(self._client.group.workers) == 1:
             return
-        self._has_warned = True
-        logger.warning(
-            "step() or clipping averages a p.grad that the script has assigned, kept from an earlier step or"
-            " accumulated under no_sync. A change before that, such as clamp_, acts on each worker's own gradient; call"
-            " optimizer.average_gradients() on all workers before you change, clip or apply the gradient"
-        )
+        self._has_warned = _has_values(stored_values(gradients))
+        if self._has_warned:
+            logger.warning(
+                "p.grad holds this worker's own gradient until step() or clipping averages it, so a change such as"
+                " clamp_ acts differently than in one process; call optimizer.average_gradients() on all workers, right"
+                " after the last assignment or backward pass of a step"
+            )
 
     def _find_new(self, indices: list[int], *, counts_zeros: bool) -> list[int]:
         """Return the parameters that pass `_is_new`.
@@ -295,7 +316,7 @@ class AssignedGradients:
         cleared = self._cleared if state.phase is Phase.APPLIED else set()
         # The reduction may have taken a gradient that an earlier step had left, and that the script overwrites now.
         is_late = state.phase is Phase.APPLIED and self._models.index(model) in self._assigned_late
-        may_be_stale = (gradients.is_assigned or is_late) and not state.sums_loss
+        may_be_stale = (gradients.is_assigned or is_late) and not (state.sums_loss or self.is_final(model))
         if state.last.is_partial or (self._is_complete() and not (cleared or may_be_stale)):
             return []  # after a partial reduction, members without samples wait for the step
         own = set(map(id, model.all_params))

@@ -138,8 +138,8 @@ class Steps:
         index = self.models.index(model)
         is_reduced = self._take_gradient(model)
         self._metrics.begin_update()
-        if is_reduced:
-            self._overwrites.before_second_optimizer(filter(has_gradient, model.all_params))
+        if is_reduced or self.assigned.is_final(model):
+            self._overwrites.measure_step(filter(has_gradient, model.all_params))
         if is_reduced or self._finish_gradient():
             if max_grad_norm is not None and gradients.state.gradient.computed:
                 self.clip(model, max_grad_norm)
@@ -449,7 +449,7 @@ class Steps:
     def _check_step(self, index: int) -> None:
         self.uncleared.check_step()
         self._overwrites.check_step()
-        self._overwrites.reduction_point.before_step(filter(has_gradient, self.models[index].all_params))
+        self._overwrites.before_apply(filter(has_gradient, self.models[index].all_params), self.site.on_servers)
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
