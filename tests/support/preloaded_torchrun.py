@@ -53,4 +53,24 @@ def _run(words: list[str], folder: Path, environ: dict[str, str]) -> None:
     os.dup2(output, 1)
     os.dup2(output, 2)
     torch.set_num_threads(1)
-    torch.distributed.run.main(["--run-path", "--start-method=fork", *words])
+    words = ["--run-path", "--start-method=fork", *words]
+    _start_ranks_together(int(torch.distributed.run.parse_args(words).nproc_per_node))
+    torch.distributed.run.main(words)
+
+
+def _start_ranks_together(num_ranks: int) -> None:
+    """Keep each rank from running its script until torchrun has forked the last one.
+
+    When a rank connects to torchrun's store, a thread of torchrun looks up its host name. A rank that is forked during
+    that lookup inherits the locked mutex of glibc's resolver, and hangs in its own first lookup.
+    """
+    import torch.distributed.run
+
+    all_forked = multiprocessing.get_context("fork").Barrier(num_ranks)
+    run_script = torch.distributed.run.run_script_path
+
+    def run_after_last_fork(*words: str) -> None:
+        all_forked.wait()
+        run_script(*words)
+
+    torch.distributed.run.run_script_path = run_after_last_fork
