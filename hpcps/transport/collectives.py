@@ -27,6 +27,22 @@ _REDUCTIONS = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, 
 """Datatype and operation by item size."""
 
 
+class _Reduction(MPI.Request):
+    """The request of a reduction, which keeps its buffers alive as mpi4py's other requests do.
+
+    After a rank is lost, only the requests outlive the job, and MPI may still complete the survivors' reductions.
+    """
+
+    buffers: tuple[object, ...]
+
+    @classmethod
+    def holding(cls, request: MPI.Request, *buffers: object) -> _Reduction:
+        """Return a request that replaces ``request``."""
+        reduction = cls(request)
+        reduction.buffers = buffers
+        return reduction
+
+
 class Collectives:
     """The bucket reductions of one worker. ``reduced_bytes`` counts what it has passed to them."""
 
@@ -95,7 +111,7 @@ class Collectives:
             request = self._comm.Ireduce(source, own, root=root_index)
         else:
             request = self._comm.Ireduce(own, None, root=root_index)
-        self._requests.add(request, partial(self._on_complete, scratch, done))
+        self._requests.add(_Reduction.holding(request, source, own), partial(self._on_complete, scratch, done))
 
     def _on_complete(self, scratch: Bytes | None, done: Callable[[], None], _: MPI.Status) -> None:
         self._num_inflight -= 1
@@ -126,7 +142,8 @@ class WorkerComms:
     def allreduce(self, buffer: Array, *, everyone: bool) -> MPI.Request:
         """Start an in-place sum of floats, or bitwise OR of bytes, over the group or over all workers."""
         datatype, op = _REDUCTIONS[buffer.itemsize]
-        return (self._all if everyone else self.group).Iallreduce(MPI.IN_PLACE, [buffer, datatype], op=op)
+        comm = self._all if everyone else self.group
+        return _Reduction.holding(comm.Iallreduce(MPI.IN_PLACE, [buffer, datatype], op=op), buffer)
 
     def broadcast(self, buffer: Bytes, *, root: int) -> MPI.Request:
         """Start a broadcast to all workers from the worker with index ``root``."""

@@ -229,7 +229,7 @@ class MpiTransport(Transport):
 
     def _drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> Operation:
         control = self._world.control
-        yield from _completion(control.Ibarrier())
+        yield from self._completion(control.Ibarrier())
         self.streams.close()
         self._engine.stop_writes()
         discard_messages()
@@ -237,11 +237,12 @@ class MpiTransport(Transport):
             self.windows.drain()
         while not self.messenger.is_idle or self._is_writing():
             yield False
-        yield from _completion(control.Ibarrier())
+        yield from self._completion(control.Ibarrier())
         # A message that arrives after its receive was cancelled stays in the MPI library, where it disturbs the next
         # communicator that reuses the freed one's id. So receive everything that was sent first.
         expected = np.zeros_like(self.messenger.sent)
-        yield from _completion(control.Ialltoall([self.messenger.sent, 1, MPI.INT64_T], [expected, 1, MPI.INT64_T]))
+        exchange = control.Ialltoall([self.messenger.sent, 1, MPI.INT64_T], [expected, 1, MPI.INT64_T])
+        yield from self._completion(exchange)
         while (self.messenger.received < expected).any():
             yield False
         self.requests.cancel()
@@ -249,6 +250,13 @@ class MpiTransport(Transport):
         if self.windows is not None:
             self.windows.free()
         done()
+
+    def _completion(self, request: MPI.Request) -> Operation:
+        """Wait for a request. It joins the pending ones, whose buffers `abandon` keeps alive."""
+        statuses: list[MPI.Status] = []
+        self.requests.add(request, statuses.append)
+        while not statuses:
+            yield False
 
     def close(self) -> None:
         self._close_wakeups(has_stopped=self.progress.stop(_STOP_S))
@@ -313,11 +321,6 @@ class MpiTransport(Transport):
             logger.info("a rank may be lost: %s", error)
             error = RankLost()
         self._on_error(error)
-
-
-def _completion(request: MPI.Request) -> Operation:
-    while not request.Test():
-        yield False
 
 
 def _once(when: Callable[[], bool], function: Callable[[], None]) -> Operation:
