@@ -15,8 +15,10 @@ STOPPED_SERVER = """
 import os, signal
 from pathlib import Path
 from mpi4py import MPI
+from hpcps.runtime.process import PROCESS
 
-MPI.COMM_WORLD.Barrier()
+PROCESS.job.barrier()  # the server answers it; one that is still starting counts as a running script
+MPI.COMM_WORLD.Barrier()  # both workers have that answer
 for pid in filter(str.isdigit, os.listdir("/proc")):
     try:
         variables = set(Path("/proc", pid, "environ").read_bytes().split(b"\\0"))
