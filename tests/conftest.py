@@ -1,4 +1,4 @@
-"""The options ``--tier`` and ``--passed-dir`` (see tiers.py and passed_tests.py), and fixtures for all suites."""
+"""Fixtures for all suites."""
 
 from __future__ import annotations
 
@@ -6,31 +6,8 @@ import gc
 import sys
 from collections.abc import Generator, Iterator
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
-from passed_tests import PassedTests
-from tiers import TIERS, limit_examples, select_tier
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=TIERS, default="full", help="run only that tier; `make test` runs quick")
-    parser.addoption("--passed-dir", help="record passed tests there and leave them out later; for `make test-full`")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    if folder := config.getoption("passed_dir"):
-        config.pluginmanager.register(PassedTests(config, Path(folder).resolve()))
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("tier") == "full":
-        return
-    kept = select_tier(items, config.getoption("tier"))
-    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-    items[:] = [item for item in items if item in kept]
-    for item in items:
-        limit_examples(item)
 
 
 def _force_servers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,7 +25,7 @@ def on_servers(monkeypatch: pytest.MonkeyPatch) -> None:
     _force_servers(monkeypatch)
 
 
-@pytest.fixture(params=["auto", pytest.param("servers", marks=pytest.mark.full)])
+@pytest.fixture(params=["auto", pytest.param("servers", marks=pytest.mark.slow)])
 def both_places(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """For tests of what holds wherever the optimizer runs."""
     if request.param == "servers":

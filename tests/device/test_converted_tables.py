@@ -27,7 +27,7 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, device: str) -> di
     return {name: value.cpu() for name, value in model.state_dict().items()}
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [partial(ht.RowWiseAdagrad, weight_decay=0.1), partial(ht.FTRL, l1=0.01)])
 @pytest.mark.parametrize("converted_on", ["cpu", KIND, "meta"])
 def test_it_trains_as_on_the_cpu(converted_on: str, make: partial[torch.optim.Optimizer]) -> None:

@@ -47,7 +47,7 @@ def test_nccl_sums_wait_for_the_end_of_a_ddp_scripts_backward(monkeypatch, is_dd
     assert run_ranks(worker, num_workers=2, config=config).results == [(overlaps, True, [1.5])] * 2
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "copy_s", "free_bytes", "keeps_torch"),
     [

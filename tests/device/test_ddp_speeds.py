@@ -12,14 +12,26 @@ import standin
 from launching import RunMpi
 
 SCRIPT = Path(__file__).with_name("ddp_script.py")
-QUICK = ("item accumulation all_reduce", "scaler SyncBatchNorm", "adapter handle checkpointing", "micro_batches")
-FULL = ("plain", "item", "scaler", "accumulation", "SyncBatchNorm", "future", "barrier", "exchange item accumulation")
+CASES = (
+    "item accumulation all_reduce",
+    "scaler SyncBatchNorm",
+    "adapter handle checkpointing",
+    "micro_batches",
+    "plain",
+    "item",
+    "scaler",
+    "accumulation",
+    "SyncBatchNorm",
+    "future",
+    "barrier",
+    "exchange item accumulation",
+)
 WAIT_ON_THE_HOST = {"item", "scaler", "SyncBatchNorm", "barrier", "exchange", "micro_batches"}
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("mock_device")
-@pytest.mark.parametrize("case", [*QUICK, *(pytest.param(each, marks=pytest.mark.full) for each in FULL)])
+@pytest.mark.parametrize("case", CASES)
 def test_sizes_follow_the_true_speeds(case: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     habits = case.split()
     runner = RunMpi(tmp_path)

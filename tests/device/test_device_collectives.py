@@ -31,7 +31,6 @@ def gpu_aware(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("gpu_aware")
 @pytest.mark.parametrize("place", ["workers", "servers"])
 @pytest.mark.parametrize("is_aware", [False, True])

@@ -13,7 +13,6 @@ CASES = covering({**HABITS, "precision": ("float32", "scaler")})
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize("case", CASES, ids=text)
 def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]) -> None:

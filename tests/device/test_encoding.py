@@ -36,7 +36,6 @@ def config(*rules: str, **options: Any) -> RunConfig:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("rule", "turn"), [("fp16", 0), ("bf16", 1), ("int8", 0), ("onebit", 1), ("topk:0.1", 0)])
 @pytest.mark.parametrize(("num_workers", "mode", "overlap"), [(1, "async", 0), (2, "sync", 1), (2, "hybrid", 0)])
 def test_every_codec_in_every_mode(rule: str, turn: int, num_workers: int, mode: str, overlap: int) -> None:
@@ -63,7 +62,6 @@ def test_a_codec_switch_by_auto_gives_the_same_residual(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @mock_device
 @pytest.mark.parametrize(("rule", "elem_bytes"), [("fp16", 2), ("int8", 1 + 1 / 256)])
 def test_host_device_transfers_per_step(rule: str, elem_bytes: float) -> None:
@@ -95,7 +93,6 @@ def from_device(mock_device: None, monkeypatch: pytest.MonkeyPatch) -> list[int]
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("rule", ["fp16", "int8", "topk:0.3"])
 def test_payloads_are_sent_from_the_device(from_device: list[int], rule: str) -> None:
     expected, got = both(config(f"*={rule}"), CHANGES["nothing"])
@@ -103,7 +100,7 @@ def test_payloads_are_sent_from_the_device(from_device: list[int], rule: str) ->
     assert from_device
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("from_device")
 @pytest.mark.parametrize(("comm", "crosses"), [({}, False), ({"gpu_aware": False}, True), ({"checksum": True}, True)])
 def test_only_headers_are_copied_when_payloads_are_sent_from_the_device(comm: dict[str, Any], crosses: bool) -> None:

@@ -35,7 +35,6 @@ FLAGS = "--worker-num 2 --heterogeneous off --comm-mode messages --compression 0
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.usefixtures("mock_device")
 def test_encoded_and_plain_chunks_keep_their_bits(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)

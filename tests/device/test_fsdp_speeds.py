@@ -15,7 +15,6 @@ SCRIPT = Path(__file__).with_name("fsdp_script.py")
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize(("case", "least", "most"), [("speed", 46, 50), ("memory", 36, 42)])
 def test_sizes_follow_the_true_speeds_within_the_memory(

@@ -40,7 +40,6 @@ USED = "GPUs of this host sum gradients by NCCL"
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("num_workers", [2, 3])
 def test_script_variants_give_the_same_result(name: str, num_workers: int, caplog: pytest.LogCaptureFixture) -> None:
@@ -51,7 +50,6 @@ def test_script_variants_give_the_same_result(name: str, num_workers: int, caplo
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("rule", ["fp16", "int8", "topk:0.1"])
 @pytest.mark.parametrize("where", ["device", "host"])
 def test_codecs(rule: str, where: str) -> None:
@@ -61,7 +59,6 @@ def test_codecs(rule: str, where: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("case", covering({**HABITS, **TOGETHER}), ids=text)
 def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]) -> None:
     check(case, device="standin")
@@ -166,7 +163,6 @@ def test_host_device_transfers_per_step() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("what", ["gradients", "sums"])
@@ -209,7 +205,6 @@ def test_a_different_summation_order_is_detected(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("trouble", ["available", "NcclCommunicator", "NCCL_SUM"])
 def test_a_failure_of_one_member_makes_all_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, trouble: str, both_places: str

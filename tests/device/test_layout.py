@@ -36,7 +36,7 @@ def trained(job: Job | None, model: nn.Module, points: torch.Tensor, forward: An
     return [param.detach().cpu() for param in model.parameters()]
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("num_workers", [0, 2], ids=["one process", "two workers"])
 def test_every_parameter_is_aligned(num_workers: int, dtype: torch.dtype) -> None:
@@ -73,7 +73,7 @@ def test_only_the_device_has_gaps(sizes: list[int], offsets: list[int], num_copi
     assert torch.equal(values, -torch.arange(1.0, sum(sizes) + 1))
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("saves_on", "resumes_on"), [("cpu", KIND), (KIND, "cpu")])
 def test_a_checkpoint_has_no_gaps(tmp_path: Path, saves_on: str, resumes_on: str) -> None:
     def run(device: str, num_epochs: int, name: str) -> list[torch.Tensor]:

@@ -23,7 +23,7 @@ MOST = 11
 BATCH, NUM_BATCHES = 32, 40
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_batch_that_does_not_fit_is_discarded_and_the_next_are_smaller(mode: str) -> None:
@@ -78,7 +78,6 @@ def adagrad_job(job: Job | None, *, device: str, beside_bytes: int, how: str) ->
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize(
     ("how", "fits"), [("no step", True), ("made", True), ("made", False), ("loaded", True), ("loaded", False)]

@@ -58,7 +58,7 @@ def ddp(rank: Rank) -> list[int]:
     return rank.sizes
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize("script", [native, ddp])
 def test_no_batch_exceeds_the_memory(script: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ SAMPLE_BYTES = 90 * MiB
 """The mock device has 1 GiB."""
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("mock_device")
 @pytest.mark.parametrize("num_loading", [0, 1])
 def test_each_device_finds_its_size_without_running_out_of_memory(num_loading: int) -> None:

@@ -28,14 +28,12 @@ def check(outcome, expected, library):
     return events
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("local_steps", ["off", 2])
 def test_the_communicator_follows_the_groups(monkeypatch, local_steps):
     found = run(monkeypatch, GROUPINGS, reduce="torch", device="standin", local_steps=local_steps)
     assert {tuple(event["hosts"][0]) for event in check(*found, "nccl")} == {(1, 2), (1, 2, 3), (1, 3)}
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("factor", "library"), [(1e9, "nccl"), (1e-9, "")])
 def test_each_group_makes_the_trial_once(monkeypatch, factor, library):
     measure = path_trials._time_against_torch

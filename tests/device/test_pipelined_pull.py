@@ -9,7 +9,6 @@ from test_training import KIND, ROUNDING
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=3)
 @pytest.mark.parametrize(
     "name", ["clamps the first", "constructor", "evaluates", "kept state_dict", "replaces", "kept assignment", "dlpack"]
 )

@@ -22,7 +22,6 @@ def config_of(place: str) -> RunConfig:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("place", ["workers", "servers"])
 def test_workers_on_devices(place: str) -> None:
     with registered():

@@ -50,7 +50,6 @@ def both(config: RunConfig, *, num_workers: int = 2, num_servers: int = 1, **opt
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("rule", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("mode", ["sync", "hybrid"])
 def test_every_kind_of_push_gives_the_cpu_result(rule: str, mode: str) -> None:

@@ -51,7 +51,7 @@ def train(job: Job, device: str, *, ids_on: str, habit: str = "") -> list[torch.
     return [model.rows.rows(every), model.bags.rows(every), *(each.detach().cpu() for each in model.dense.parameters())]
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("ids_on", ["cpu", KIND])
 @pytest.mark.parametrize("habit", ["", "accumulates"])
 @pytest.mark.parametrize("num_workers", [1, 2])

@@ -21,7 +21,6 @@ def device_of(job):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("is_dense", [True, False])
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_rows_and_dense_parameters_count_every_step(group_size, is_dense):

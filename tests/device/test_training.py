@@ -107,7 +107,6 @@ SMALL = RunConfig(comm=CommConfig(shard_bytes=1024))
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", CHANGES)
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.usefixtures("both_places")
@@ -117,7 +116,6 @@ def test_script_variants_give_the_cpu_result(name: str, num_workers: int) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("config", "options"),
     [
@@ -140,7 +138,6 @@ def test_all_settings_give_the_cpu_result(config: RunConfig, options: dict[str, 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "options",
     [{}, {"dtype": torch.bfloat16}, {"gradients": "owned"}, {"loss": "sum"}],
@@ -158,7 +155,6 @@ def test_one_process_trains_on_the_device(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_the_script_has_a_default_device(num_workers: int, both_places: str) -> None:
     """It is the script's alone: what hpcps keeps on the host stays there, and a server in the same process too."""
@@ -183,7 +179,6 @@ def test_the_script_has_a_default_device(num_workers: int, both_places: str) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_a_resumed_job_restores_the_device_rng(tmp_path: Path, num_workers: int) -> None:
     generator = None if KIND == "cuda" else accelerator().generator
@@ -218,7 +213,6 @@ def test_a_resumed_job_restores_the_device_rng(tmp_path: Path, num_workers: int)
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize("missing", ["for the gradient to be whole", "for the copy"])
 @pytest.mark.usefixtures("on_servers")
@@ -233,7 +227,7 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, missing: st
     assert not all(map(torch.equal, got[0], expected[0]))
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.usefixtures("simulated")
 @pytest.mark.parametrize(("mode", "sums"), [("sync", "mock_device"), ("sync", "nccl"), ("async", "mock_device")])
 @pytest.mark.parametrize("habit", ["", "reads the gradient", "accumulates"])
@@ -338,7 +332,6 @@ def crossed(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @mock_device
 @pytest.mark.parametrize(("num_workers", "num_layers", "overlap"), [(1, 6, 0), (1, 60, 1), (2, 6, 1), (2, 60, 0)])
 @pytest.mark.usefixtures("on_servers")
@@ -372,7 +365,6 @@ def test_the_host_may_overwrite_data_that_has_been_sent(monkeypatch: pytest.Monk
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("options", [{}, {"amsgrad": True}, {"foreach": False}], ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.usefixtures("both_places")
@@ -426,7 +418,6 @@ def test_one_process_makes_no_host_device_transfers() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", ["nothing", "clamps weights", "scales p.grad.data"])
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_local_steps(name: str, group_size: int) -> None:
@@ -437,7 +428,6 @@ def test_local_steps(name: str, group_size: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("name", ["nothing", "clips", "scales p.grad.data", "replaces p.grad"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.usefixtures("both_places")

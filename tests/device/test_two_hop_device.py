@@ -56,7 +56,6 @@ def on_host(config: RunConfig, **options: Any) -> list[Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("sums", ["host", "nccl"])
 def test_each_host_sums_by_itself_first(
@@ -104,7 +103,6 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @mock_device
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.252)])
 def test_only_payloads_are_copied_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,7 +162,7 @@ def activity() -> int:
     return torch.cuda.memory_stats(SPARE).get("allocation.all.allocated", 0) if KIND == "cuda" else counts()[1]
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["fp16", "int8", "onebit", "topk:0.1"])
 @pytest.mark.parametrize("checksum", [False, True])
 def test_a_server_responds_from_its_device(codec: str, checksum: bool) -> None:
@@ -201,7 +199,6 @@ def test_auto_refuses_a_device_with_other_payloads(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", ["int8", "topk:0.1"])
 def test_the_host_takes_over_while_the_device_is_full(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every seventh allocation for a response fails, so each place is hit; no bit changes."""
@@ -272,7 +269,6 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("late")
 @pytest.mark.parametrize(
     "missing", ["", "torch.device.responses.is_event_done", "torch.reduce.chunk_transfers.ChunkTransfers.publish_sums"]

@@ -48,7 +48,6 @@ def test_links_of_the_repository_lead_to_pages(tmp_path: Path) -> None:
     assert "fonts.g" not in (site / "index.html").read_text()
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("target", ["../examples/gone.py", "../README.md#gone", "index.md", "page.md.in"])
 def test_a_broken_link_fails_the_build(tmp_path: Path, target: str) -> None:
     with pytest.raises(Abort, match="1 warnings in strict mode"):

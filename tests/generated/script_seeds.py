@@ -1,4 +1,4 @@
-"""The seeds of each tier, and what those of CI must cover together."""
+"""The seeds of the suite, and what the first of them must cover together."""
 
 from __future__ import annotations
 
@@ -7,12 +7,17 @@ from collections.abc import Callable
 from script_choices import DIMENSIONS, Choices, Permission
 from script_losses import LOSSES
 
-__all__ = ["CI_SEEDS", "COMBINATIONS", "FULL_SEEDS"]
+__all__ = ["COMBINATIONS", "COVERING_SEEDS", "NUM_SCRIPTS", "seeds"]
 
-CI_SEEDS = (15, 24, 58, 124, 134, 165, 169, 226, 253, 290, 448, 453, 686, 820, 1007, 1683, 2462, 5430, 6157, 6731)
+COVERING_SEEDS = (15, 24, 58, 124, 134, 165, 169, 226, 253, 290, 448, 453, 686, 820, 1007, 1683, 2462, 5430, 6157, 6731)
 """A cover of all values of all dimensions, and of `COMBINATIONS`."""
-FULL_SEEDS = tuple(seed for seed in range(500) if seed not in CI_SEEDS)[: 500 - len(CI_SEEDS)]
-"""What the full tier adds."""
+NUM_SCRIPTS = 60
+"""The size of the suite, unless ``HPCPS_GENERATED_SCRIPTS`` gives another."""
+
+
+def seeds(count: int) -> list[int]:
+    """The covering seeds, and then the smallest others."""
+    return [*COVERING_SEEDS, *(seed for seed in range(count) if seed not in COVERING_SEEDS)][:count]
 
 
 def _must_cut(choices: Choices) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -9,17 +10,12 @@ import pytest
 from script_checks import faults, summary
 from script_choices import choose
 from script_runs import run_both
-from script_seeds import CI_SEEDS, FULL_SEEDS
+from script_seeds import NUM_SCRIPTS, seeds
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in CI_SEEDS),
-        *(pytest.param(seed, marks=pytest.mark.full) for seed in FULL_SEEDS),
-    ],
-)
+@pytest.mark.parametrize("seed", seeds(int(os.environ.get("HPCPS_GENERATED_SCRIPTS", NUM_SCRIPTS))))
 def test_a_script_is_right_and_balanced(seed: int, tmp_path: Path) -> None:
     choices = choose(seed)
     if choices.device == "mock" and not shutil.which("g++"):

@@ -12,7 +12,7 @@ from script_choices import DIMENSIONS, NUM_EPOCHS, STEPS_PER_EPOCH, Choices, cho
 from script_losses import LOSSES
 from script_parts import definitions
 from script_runs import Result, Run
-from script_seeds import CI_SEEDS, COMBINATIONS, FULL_SEEDS
+from script_seeds import COMBINATIONS, COVERING_SEEDS, seeds
 from script_source import source, with_imports
 
 from hpcps.core.events import BY_COUNT
@@ -37,15 +37,15 @@ BASE = dataclasses.replace(
 MOVES = "balancing whole micro-batches: 8 per step"
 
 
-def test_the_tiers_have_20_and_500_different_scripts() -> None:
-    texts = {source(choose(seed)) for seed in (*CI_SEEDS, *FULL_SEEDS)}
-    assert (len(CI_SEEDS), len(texts)) == (20, 500)
+def test_500_seeds_give_different_scripts() -> None:
+    texts = {source(choose(seed)) for seed in seeds(500)}
+    assert (len(COVERING_SEEDS), len(texts)) == (20, 500)
     for text in texts:
         compile(text, "train.py", "exec")
 
 
-def test_the_scripts_of_ci_cover_every_value_and_combination() -> None:
-    scripts = [choose(seed) for seed in CI_SEEDS]
+def test_the_first_scripts_cover_every_value_and_combination() -> None:
+    scripts = [choose(seed) for seed in COVERING_SEEDS]
     for name, values in DIMENSIONS.items():
         assert {getattr(each, name) for each in scripts} == set(values), name
     assert [name for name, holds in COMBINATIONS.items() if not any(map(holds, scripts))] == []
@@ -58,7 +58,7 @@ def define(choices: Choices, monkeypatch: pytest.MonkeyPatch) -> dict:
     return names
 
 
-@pytest.mark.parametrize("seed", CI_SEEDS)
+@pytest.mark.parametrize("seed", COVERING_SEEDS)
 def test_a_wrong_weight_is_far_beyond_the_tolerance(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     choices = choose(seed)
     names = define(choices, monkeypatch)

@@ -74,7 +74,7 @@ def built(monkeypatch) -> Rig:
     return make_rig("built")
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", list(Codec))
 def test_codecs_run_through_the_extension(built, codec):
     numel = 2500

@@ -29,7 +29,6 @@ def nvcc_archs() -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("arch", nvcc_archs() or [pytest.param("", marks=pytest.mark.skip(reason="no nvcc on PATH"))])
 def test_nvcc_compiles_the_kernels(tmp_path, arch):
     source = tmp_path / "all.cu"
@@ -58,7 +57,6 @@ def test_nvcc_compiles_the_launchers(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.skipif(NVCC is None, reason="no nvcc on PATH")
 @pytest.mark.parametrize(
     ("settings", "message"),
@@ -133,7 +131,6 @@ def nvrtc_compile(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.skipif(NVRTC is None, reason="no NVRTC; pip install nvidia-cuda-nvrtc-cu12 (or -cu13)")
 @pytest.mark.parametrize("arch", ["compute_70", "sm_75", "sm_80", "sm_90", "sm_120"])
 def test_nvrtc_compiles_the_text_for_cupy(arch):

@@ -99,7 +99,7 @@ def check_encode(rig: Rig, codec: Codec, x: np.ndarray, residual: np.ndarray | N
     return expected
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("numel", SIZES)
 @pytest.mark.parametrize("codec", CODECS)
 def test_encode_has_the_bits_of_the_cpu(rig, codec, numel):
@@ -109,7 +109,7 @@ def test_encode_has_the_bits_of_the_cpu(rig, codec, numel):
             check_encode(rig, codec, x, given_residual, keep=keep_of(codec, numel))
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_encode_of_special_values(rig, codec):
     for numel in (23, 700, 5000):
@@ -121,7 +121,7 @@ def test_encode_of_special_values(rig, codec):
         check_encode(rig, codec, np.zeros(numel, np.float32), np.zeros(numel, np.float32), keep=keep)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [1, 2, 3])
 @pytest.mark.parametrize("codec", CODECS)
 def test_payloads_may_have_any_alignment(rig, codec, offset):
@@ -137,7 +137,7 @@ def test_payloads_may_have_any_alignment(rig, codec, offset):
     assert same_bits(rig.to_host(device), expected)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("keep", [1, 2, 49, 50, 51, 200, 999, 1000])
 def test_topk_of_ties_takes_the_first(rig, keep):
     rng = np.random.default_rng(keep)
@@ -176,7 +176,7 @@ MIXES = [
 ]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("assign", [False, True])
 @pytest.mark.parametrize("codecs", MIXES, ids=lambda codecs: "-".join(codec.name.lower() for codec in codecs))
 def test_sums_have_the_bits_of_the_cpu(rig, codecs, assign):
@@ -192,7 +192,7 @@ def test_sums_have_the_bits_of_the_cpu(rig, codecs, assign):
             assert same_bits(rig.to_host(acc), expected)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_decode_gives_the_values(rig, codec):
     for numel in (0, 1, 300, 4097):
@@ -204,7 +204,7 @@ def test_decode_gives_the_values(rig, codec):
         assert same_bits(rig.to_host(out), expected)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_random_bytes_are_refused_or_decoded_as_on_the_cpu(rig, codec):
     rng = np.random.default_rng(11)
@@ -254,7 +254,7 @@ TOPK_FAULTS = [
 ]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("payload", "message"), TOPK_FAULTS)
 def test_damaged_topk_payloads_are_refused_before_any_effect(rig, payload, message):
     damaged, start = np.frombuffer(payload, np.uint8), np.arange(10, dtype=np.float32)

@@ -55,7 +55,7 @@ PROBES = [
 ]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("cupy", "message"), PROBES)
 def test_probe_names_the_first_cause_and_the_remedy(monkeypatch, cupy, message):
     monkeypatch.setitem(sys.modules, "cupy", cupy)  # None: importing it fails

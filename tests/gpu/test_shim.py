@@ -34,7 +34,6 @@ def test_only_one_file_has_barriers():
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("line", [-1, *SYNCS])
 def test_a_missing_barrier_is_noticed(shim_rig, line):
     """In a process of its own, since a wrong kernel may write anywhere."""
@@ -82,7 +81,7 @@ WRONG = [
 ]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("args", "message"), WRONG)
 def test_wrong_arguments_are_refused(shim_rig, args, message):
     with pytest.raises(TypeError, match=message):

@@ -35,7 +35,6 @@ TORCHRUN = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.parametrize("launcher", [HPCPS, [*HPCPS, "--ddp"], TORCHRUN], ids=["adapter", "ddp", "torchrun"])
 def test_lengths_may_differ(run_mpi, launcher):
     command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", *launcher, run_mpi.script(SCRIPT)]

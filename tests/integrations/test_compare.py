@@ -76,7 +76,6 @@ for x, y in loader:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("inputs", "verdict"), [("x", "agrees"), ("x + torch.randn_like(x)", "DIFFERS")])
 def test_a_token_mean_is_checked_against_the_pooled_gradient(run_mpi, inputs, verdict):
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs=inputs)))
@@ -118,7 +117,6 @@ def test_compare_prints_none_for_a_center_that_is_divided_by_the_local_size(run_
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("name", "baseline"), [("digits", "equal batches, MPI allreduce"), ("with_ddp", "torch DDP")])
 def test_compare_takes_scripts_for_hpcps(run_mpi, name, baseline):
     output = compare(run_mpi, "--batches=12", str(ROOT / "examples" / f"{name}.py"))
@@ -142,7 +140,6 @@ for x, y in loader:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("casts", "verdict"), [(False, "agrees ("), (True, "agrees within the rounding of 16-bit")])
 def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict):
     output = compare(run_mpi, run_mpi.script(HEAD + STEP.format(line="copy.deepcopy(layers)", casts=casts)))

@@ -76,7 +76,6 @@ def test_join_lets_ranks_make_different_numbers_of_steps(run_mpi):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("flags", [["--ddp"], []], ids=["unchanged", "adapter"])
 def test_a_compiled_model(run_mpi, flags):
     text = HEAD.replace("dist.init", "from hpcps.integrations.ddp import balance, weighted\ndist.init") + (
@@ -169,7 +168,6 @@ COMPILED = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("flag", COMPILED)
 def test_few_graphs_while_speeds_change(run_mpi, flag):
     command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", flag]
@@ -207,7 +205,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("loop", ["plain", pytest.param("trainer", marks=pytest.mark.full)])
+@pytest.mark.parametrize("loop", ["plain", pytest.param("trainer", marks=pytest.mark.slow)])
 def test_the_first_rank_of_a_script_in_hybrid_mode_saves_the_merged_model(run_mpi, loop):
     flags = ["--ddp", "--sync-mode=hybrid", "--sync-group-size=1", "--capacity-prior=3:1"]
     job = run_mpi.launch(3, *flags, run_mpi.script(HEAD + HYBRID), loop, timeout_s=200)

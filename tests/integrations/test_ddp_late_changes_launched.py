@@ -36,7 +36,7 @@ for step in range(12):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["eager", pytest.param("aot_eager", marks=pytest.mark.full)])
+@pytest.mark.parametrize("backend", ["eager", pytest.param("aot_eager", marks=pytest.mark.slow)])
 def test_a_late_count_and_a_side_effect_in_the_last_step(run_mpi, backend):
     command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", "--ddp"]
     speeds = ["--capacity-prior=3:1", "--set=capacity.rebalance=off", "--set=capacity.warmup_steps=1000"]

@@ -25,7 +25,7 @@ COMMANDS = {
 
 def cases(quick, *others):
     """Each is a key of `COMMANDS` and arguments of the script."""
-    return pytest.mark.parametrize("case", [quick, *(pytest.param(each, marks=pytest.mark.full) for each in others)])
+    return pytest.mark.parametrize("case", [quick, *(pytest.param(each, marks=pytest.mark.slow) for each in others)])
 
 
 def start(run_mpi, case):

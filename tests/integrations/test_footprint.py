@@ -17,7 +17,7 @@ SCRIPT = Path(__file__).parent / "scripts" / "footprint.py"
     [
         pytest.param("", Use.DDP | Use.BALANCING, marks=pytest.mark.slow),
         pytest.param("--heterogeneous=off", Use.DDP, marks=pytest.mark.slow),
-        pytest.param("--heterogeneous=off --sync-mode=hybrid", Use.DDP | Use.HYBRID, marks=pytest.mark.full),
+        pytest.param("--heterogeneous=off --sync-mode=hybrid", Use.DDP | Use.HYBRID, marks=pytest.mark.slow),
     ],
     ids=["balanced", "off", "hybrid"],
 )

@@ -17,7 +17,7 @@ SCRIPTS = Path(__file__).parent / "scripts"
 FRAMEWORKS = ("ddp", "accelerate", "trainer", "lightning")
 IN_CI = {("ddp", "unchanged", "3:1"), ("trainer", "adapter", "3:1")}
 CASES = [
-    pytest.param(name, way, speeds, marks=() if (name, way, speeds) in IN_CI else pytest.mark.full)
+    pytest.param(name, way, speeds, marks=() if (name, way, speeds) in IN_CI else pytest.mark.slow)
     for name in FRAMEWORKS
     for speeds in ("3:1", "3:2:1")
     for way in ("unchanged", "adapter")
@@ -76,7 +76,7 @@ def test_parameters_equal_those_of_torchrun(run_mpi, torchrun, name, way, speeds
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
-@pytest.mark.parametrize("speeds", ["3:1", pytest.param("3:2:1", marks=pytest.mark.full)])
+@pytest.mark.parametrize("speeds", ["3:1", pytest.param("3:2:1", marks=pytest.mark.slow)])
 def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun(run_mpi, torchrun, speeds):
     num_workers = speeds.count(":") + 1
     flags = [f"--worker-num={num_workers}", f"--emulate-speeds={speeds}", "--emulate-sample-s=0.005"]
@@ -131,7 +131,6 @@ def test_side_effects_between_micro_batches_are_torchruns(run_mpi, torchrun):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_the_example_of_an_adapter_is_balanced(run_mpi, name):
     flags = ["--worker-num=2", "--emulate-speeds=3:1", "--emulate-sample-s=0.003"]

@@ -125,8 +125,8 @@ def test_a_failed_job_restarts_as_under_torchrun(run_mpi):
     "line",
     [
         "mp.spawn(train, args=(word,), nprocs=2)",
-        pytest.param("subprocess.run(torchrun, check=True)", marks=pytest.mark.full),
-        pytest.param("assert os.system(' '.join(torchrun)) == 0", marks=pytest.mark.full),
+        pytest.param("subprocess.run(torchrun, check=True)", marks=pytest.mark.slow),
+        pytest.param("assert os.system(' '.join(torchrun)) == 0", marks=pytest.mark.slow),
     ],
 )
 def test_the_workers_become_the_ranks_of_one_parent(run_mpi, line):
@@ -155,7 +155,6 @@ def test_a_launcher_may_replace_the_process(run_mpi):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("flags", ["--cpu", "--multi_gpu --num_processes 2"])
 def test_accelerate_launch_trains_on_the_workers(run_mpi, flags):
     words = f"--worker-num 2 accelerate launch {flags} train.py x".split()
@@ -163,7 +162,6 @@ def test_accelerate_launch_trains_on_the_workers(run_mpi, flags):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("line", "text"),
     [
@@ -192,7 +190,6 @@ def test_the_command_in_a_refusal_works(run_mpi):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("line", "text"),
     [
@@ -206,7 +203,6 @@ def test_a_failed_rank_ends_the_job(run_mpi, line, text):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("line", "started"),
     [

@@ -85,7 +85,7 @@ def test_ranks_of_a_host_read_each_others_memory_or_none_does(ranks: Ranks, monk
 # --- control messages ------------------------------------------------------------------------------------
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_control_messages_of_all_sizes_arrive_in_order_both_ways(ranks: Ranks, mode: str) -> None:
@@ -188,8 +188,7 @@ def serve_slowly(channel: Channel, workers: tuple[int, ...]) -> None:
             push.release()
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @MODES
 @HOSTS
@@ -207,7 +206,6 @@ def test_slow_server_loses_nothing_and_sees_no_payload_change(ranks: Ranks, mode
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize(("is_built", "interface"), [(False, ""), (True, "eth0"), (True, "")])
 def test_payloads_for_other_hosts_are_sent_from_a_device(
@@ -247,7 +245,6 @@ class Hang:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi
 @pytest.mark.parametrize(
     ("enter", "reason"),
@@ -301,7 +298,7 @@ def test_messages_wait_at_their_sender_while_the_server_is_full(ranks: Ranks) ->
 # --- responses -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @MODES
 @HOSTS

@@ -25,8 +25,7 @@ def bulk_message_of(source: int, number: int) -> tuple[bytes, Bytes]:
     return struct.pack("<iIq", number, zlib.crc32(body), size) * (number % 3), body
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=3)
 @MODES
 def test_bulk_messages_of_all_sizes_arrive_intact_and_in_order_both_ways(ranks: Ranks, mode: str) -> None:

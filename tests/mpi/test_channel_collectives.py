@@ -14,7 +14,7 @@ from hpcps.comm.channel import Channel
 from hpcps.transport.chunking import pieces
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("all_members", [False, True])
 @pytest.mark.parametrize("dtype", ["float32", "float64"])

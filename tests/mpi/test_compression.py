@@ -71,7 +71,6 @@ def train(folder: Path, *, epochs: int, **settings: object) -> Outcome | None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("rule", ["*=fp16", "*=int8", "*=onebit", "*=topk:0.05", "*=auto"])
 @MODES
@@ -116,7 +115,6 @@ def test_nothing_is_lost_and_the_reported_volume_is_correct(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_an_emulated_link_delays_transfers(ranks: Ranks, tmp_path: Path, mode: str) -> None:

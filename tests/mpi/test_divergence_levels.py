@@ -66,7 +66,6 @@ def events(folder: Path, name: str) -> list[dict[str, object]]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize(
     ("mode", "sync_mode", "stall_s"), [("messages", "async", 0.0), ("auto", "hybrid", 0.0), ("auto", "hybrid", 0.4)]

@@ -60,7 +60,6 @@ def train(folder: Path, *, num_epochs: int, **settings: object) -> torch.Tensor 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("mode", ["auto", "messages", "rma"])
 def test_tables_train_as_in_one_process(

@@ -23,7 +23,6 @@ def gradient_of(rank: int, number: int) -> np.ndarray:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize(("mode", "hosts"), [("auto", 0), ("auto", 2), ("auto", 4), ("messages", 0), ("rma", 4)])

@@ -109,7 +109,6 @@ def check_finals(left: list[Left]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("sync_mode", ["sync", "async"])
@@ -146,7 +145,6 @@ def test_training_continues_while_shards_migrate(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=4)
 @MODES
 def test_a_third_server_joins_two_that_are_the_bottleneck(ranks: Ranks, tmp_path: Path, mode: str) -> None:
@@ -170,8 +168,7 @@ def test_a_third_server_joins_two_that_are_the_bottleneck(ranks: Ranks, tmp_path
     ranks.check(check)
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 @MODES
 def test_a_server_is_drained(ranks: Ranks, tmp_path: Path, mode: str) -> None:

@@ -91,7 +91,7 @@ def train(folder: Path, *, owned: bool = False, epochs: int = 1, **settings: Any
         return None
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize(
     ("settings", "num_groups", "collective"),
@@ -139,7 +139,6 @@ def test_workers_that_run_the_optimizer_use_the_collective_or_put_their_first_ho
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("place", ["workers", "servers"])
 @pytest.mark.parametrize("reduce", ["mpi", "servers"])

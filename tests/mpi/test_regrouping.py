@@ -96,7 +96,6 @@ def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize(
     ("mode", "overlap", "rules", "num_servers"),

@@ -34,7 +34,7 @@ def test_each_pair_of_hosts_is_measured(ranks: Ranks, ranks_a_host: int) -> None
     ranks.check(check)
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_hosts", [0, 1, 8, 9, 10, 251])
 def test_every_host_is_probed_once_and_few_take_turns(num_hosts: int) -> None:
     pairs = probe_pairs(range(1, num_hosts + 1), 0)

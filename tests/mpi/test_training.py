@@ -106,8 +106,7 @@ def on_one_process(outcomes: list[Outcome], optimizer: str) -> np.ndarray:
     return flat(model)
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("num_servers", [1, 2])
 @pytest.mark.parametrize(("optimizer", "place"), [("sgd", "auto"), ("adam", "auto"), ("adam", "servers")])
@@ -142,8 +141,7 @@ def test_sync_with_uneven_batch_sizes_equals_one_process(
     ranks.check(check)
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("sync_mode", ["sync", "async", "hybrid"])

@@ -85,7 +85,7 @@ def undisturbed() -> dict[int, list[object]]:
     return {}
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.timeout(400)  # each death costs a start of all ranks
 @pytest.mark.parametrize("number", range(-(-KILLS // KILLS_A_JOB)))
 def test_killed_ranks_change_nothing(run_mpi: RunMpi, undisturbed: dict[int, list[object]], number: int) -> None:

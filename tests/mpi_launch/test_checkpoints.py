@@ -41,7 +41,6 @@ def wait_for_script(run_mpi: RunMpi) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "how",
     [
@@ -93,7 +92,7 @@ with ht.init() as job:
 """
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("epochs", ["job.epochs(1)", "range(1)"])
 def test_a_signal_ends_what_cannot_be_saved(run_mpi: RunMpi, epochs: str) -> None:
     """No step follows at which it could be acted on."""
@@ -126,7 +125,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_job_that_saved_itself_does_not_wait_for_its_dataloader_workers(run_mpi: RunMpi) -> None:
     words = [sys.executable, "-m", "hpcps", "run", "--checkpoint-dir", "saved", run_mpi.script(WITH_READERS)]
     job = run_mpi.finish(*run_mpi.start(words))
@@ -157,7 +156,7 @@ for name in ("one", "two"):
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_paths_follow_the_script_and_flags_follow_the_shell(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(2, "--log-dir=logs", run_mpi.script(SWEEP))
     assert job.rc == 0, job.output

@@ -47,7 +47,6 @@ print(f"right with {len(job.loop.client.grouping.groups)} groups")
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.parametrize("num_workers", [3, 1])
 def test_tables_with_local_steps_and_evaluation(run_mpi, num_workers):
     pytest.importorskip("torchmetrics")

@@ -83,7 +83,6 @@ def test_three_days(run_mpi: RunMpi, monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(last["user.evicted_ids"]) and len(last["shop.ids"]) == 9
 
 
-@pytest.mark.full
 def test_a_new_stream_in_a_finished_directory_fails_the_launch(run_mpi: RunMpi) -> None:
     script = """
 import torch

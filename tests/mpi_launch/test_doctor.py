@@ -38,7 +38,7 @@ def test_two_ranks_give_one_report_and_leave_nothing(run_mpi: RunMpi) -> None:
     assert job.wait_until_gone(5.0) == []
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_kernels_that_one_rank_lacks_are_found(run_mpi: RunMpi) -> None:
     job = run_mpi.mpirun(2, run_mpi.script(PLANTED))
     assert job.rc == 1 and "Traceback" not in job.output, job.output
@@ -48,14 +48,14 @@ def test_kernels_that_one_rank_lacks_are_found(run_mpi: RunMpi) -> None:
     assert [each["remedy"] for each in found["findings"] if each["line"] == "kernels"] == ["unset it"]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_wait_for_an_unresponsive_rank_times_out(run_mpi: RunMpi) -> None:
     job = run_mpi.mpirun(2, run_mpi.script(SILENT), timeout_s=40.0)
     assert job.rc != 0
     assert "hpcps doctor: cannot reach all ranks: no response for 5 s; open all TCP ports between" in job.output
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", ["0", "2"])
 def test_ranks_that_do_not_see_each_other(run_mpi: RunMpi, rank: str) -> None:
     environ = {"SLURM_JOB_ID": "1", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": rank}

@@ -10,7 +10,7 @@ from launching import ROOT, RunMpi
 CTR = str(ROOT / "examples" / "ctr.py")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_it_beats_a_logistic_regression(run_mpi: RunMpi) -> None:
     """The clicks are drawn so that words act in pairs."""
     found = []

@@ -81,7 +81,7 @@ def launch(run_mpi: RunMpi, text: str, *flags: str, num_ranks: int = 3) -> Job:
     return run_mpi.finish(*run_mpi.start(words, {"HPCPS_EXIT_TIMEOUT_S": str(LIMIT_S)}), timeout_s=90)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_ddp_job_ends_without_its_server(run_mpi: RunMpi) -> None:
     job = launch(run_mpi, STOPPED_SERVER, "--ddp")
     assert job.rc == 0 and "is still serving; ranks 1 on" in job.output, job.output
@@ -95,7 +95,7 @@ def test_a_native_script_runs_to_its_end_if_the_job_does_not_close(run_mpi: RunM
     assert job.wait_until_gone(10) == []
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_stall_in_mpi_finalize_keeps_the_exit_code(run_mpi: RunMpi) -> None:
     job = launch(run_mpi, FINALIZE)
     assert job.rc == 3 and "MPI_Finalize; ending it with exit code 3" in job.output, job.output
@@ -110,13 +110,13 @@ def test_a_launcher_that_crashes_at_the_end_keeps_the_exit_code(run_mpi: RunMpi)
     assert job.rc == 85, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_process_that_keeps_the_output_open_does_not_keep_the_job(run_mpi: RunMpi) -> None:
     job = launch(run_mpi, OPEN_OUTPUT, num_ranks=1)
     assert job.rc == 0 and "all ranks have exited, but the launcher has not" in job.output, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "flags"),
     [

@@ -34,7 +34,6 @@ def first_traceback(output: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("place", "rank"),
     [("loop", 2), ("dataset", 3), ("server", 0)],
@@ -48,7 +47,6 @@ def test_exception_shows_its_traceback_and_ends_all(run_mpi: RunMpi, place: str,
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("rank", "name"), [(0, "server 0"), (2, "worker 1")])
 def test_a_killed_rank_is_named(run_mpi: RunMpi, rank: int, name: str) -> None:
     job = run_mpi.launch(3, SCRIPT, "killed", str(rank))
@@ -60,7 +58,7 @@ def test_a_killed_rank_is_named(run_mpi: RunMpi, rank: int, name: str) -> None:
         assert "hpcps launch: a rank was ended by SIGKILL" in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_hang_ends_with_the_location_of_each_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(3, "--set", "comm.deadline_s=12", SCRIPT, "hangs", "1")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
@@ -69,7 +67,7 @@ def test_a_hang_ends_with_the_location_of_each_rank(run_mpi: RunMpi) -> None:
     assert "cannot continue: no rank has made progress for" in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["before_init", "open_logs"])
 def test_exception_before_the_rank_has_joined_ends_all(run_mpi: RunMpi, place: str) -> None:
     job = run_mpi.launch(4, SCRIPT, place, "2")
@@ -77,7 +75,7 @@ def test_exception_before_the_rank_has_joined_ends_all(run_mpi: RunMpi, place: s
     assert f"[rank 2] RuntimeError: planned failure in {place} on rank 2" in job.output
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("place", "rank"), [("loop", 2), ("server", 0), ("before_init", 1)])
 def test_script_under_plain_mpirun_ends_the_same_way(run_mpi: RunMpi, place: str, rank: int) -> None:
     if place == "before_init" and mpi_family(os.environ) == "mpich":
@@ -90,7 +88,6 @@ def test_script_under_plain_mpirun_ends_the_same_way(run_mpi: RunMpi, place: str
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("by", ["launch", "mpirun"])
 def test_exit_code_of_a_worker_ends_all(run_mpi: RunMpi, by: str) -> None:
     start: Callable[..., Job] = run_mpi.launch if by == "launch" else run_mpi.mpirun
@@ -99,7 +96,7 @@ def test_exit_code_of_a_worker_ends_all(run_mpi: RunMpi, by: str) -> None:
     assert "[rank 1] SystemExit: 3" in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_models_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(4, SCRIPT, "other_model", "3")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
@@ -111,7 +108,7 @@ def test_models_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
     ), job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_datasets_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(4, SCRIPT, "other_dataset", "2")
     assert job.rc != 0 and job.wait_until_gone(GONE_S) == []
@@ -124,7 +121,6 @@ def test_datasets_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("by", "number"), [("launch", signal.SIGINT), ("launch", signal.SIGTERM), ("mpirun", signal.SIGTERM)]
 )
@@ -141,7 +137,7 @@ def test_signal_to_the_launcher_leaves_nothing_behind(run_mpi: RunMpi, by: str, 
     assert job.wait_until_gone(GONE_S) == []
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_nothing_survives_a_launcher_that_was_killed(run_mpi: RunMpi) -> None:
     child, mark = run_mpi.start([sys.executable, "-m", "hpcps", "launch", "-n", "3", SCRIPT, "nowhere", "0"])
     wait_until_training(run_mpi, ranks=(1, 2))

@@ -94,7 +94,6 @@ def kill_in_turn(run_mpi: RunMpi, victims: list[int], *flags: str, num_ranks: in
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @needs_open_mpi
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("victims", [[2], [0], [3, 1]], ids=["a worker", "the server", "two workers"])
@@ -109,7 +108,7 @@ def test_the_surviving_ranks_resume(run_mpi: RunMpi, victims: list[int]) -> None
     assert job.wait_until_gone(5.0) == []
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @needs_open_mpi
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("number", range(-(-KILLS // 10)))
@@ -127,7 +126,7 @@ def test_the_survivors_resume_whichever_rank_dies_and_whenever(run_mpi: RunMpi, 
     assert mode != "sync" or float(found[1]) == float(found[3]) == -3.0
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @needs_open_mpi
 @pytest.mark.timeout(240)
 def test_in_memory_checkpoints_save_steps_that_are_not_on_disk(run_mpi: RunMpi) -> None:

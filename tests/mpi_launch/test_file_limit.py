@@ -12,7 +12,7 @@ with ht.init():
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_low_hard_limit_is_refused_and_the_named_one_suffices(run_mpi):
     def run(hard):
         return run_mpi.finish(*run_mpi.start(mpirun_words(3, run_mpi.script(SCRIPT), str(hard))))

@@ -10,7 +10,7 @@ from launching import ROOT, RunMpi
 PATHS = runpy.run_path(str(ROOT / "tests" / "gpu" / "check.py"))["PATHS"]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PATHS)
 def test_a_path_equals_plain_pytorch(run_mpi: RunMpi, name: str) -> None:
     job = run_mpi.launch(3, "--server-num", "1", *PATHS[name], str(ROOT / "tests" / "gpu" / "pooled_batch.py"))

@@ -21,7 +21,6 @@ with hpcps.init() as job:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "environ",
     [
@@ -55,7 +54,7 @@ def test_a_script_without_a_launcher_is_a_world_of_one(run_mpi: RunMpi) -> None:
     assert not (run_mpi.folder / "hpcps-run").exists()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "said"), [("auto", "shared memory"), ("messages", "messages")])
 def test_digits_finishes_with_both_launch_methods(run_mpi: RunMpi, mode: str, said: str) -> None:
     job = run_mpi.launch(3, "--comm-mode", mode, "--log-dir", "logs", DIGITS, "--epochs", "4")
@@ -131,7 +130,7 @@ def test_typo_is_refused_before_anything_starts(run_mpi: RunMpi) -> None:
     assert "--sync-mode" in job.output and "Traceback" not in job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_speeds_that_do_not_fit_the_workers_end_every_rank(run_mpi: RunMpi) -> None:
     job = run_mpi.launch(3, "--emulate-speeds", "3:2:1", DIGITS)
     assert job.rc != 0

@@ -90,7 +90,6 @@ else:
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.parametrize("kind", ["ddp", "native"])
 def test_moving_averages_get_the_groups_mean_and_state_of_a_rank_stays(run_mpi, tmp_path, kind):
     flags = ["--sync-mode=hybrid", "--sync-group-size=1", "--heterogeneous=off", *["--ddp"] * (kind == "ddp")]
@@ -122,7 +121,7 @@ for x in DataLoader(data, 8, sampler=DistributedSampler(data)):
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_master_weights_that_undo_the_merges_end_the_job(run_mpi):
     flags = ["--ddp", "--sync-mode=hybrid", "--sync-group-size=1", "--local-steps=8"]
     job = run_mpi.launch(3, *flags, run_mpi.script(MASTER_WEIGHTS), timeout_s=100)

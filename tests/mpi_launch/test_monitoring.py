@@ -53,7 +53,6 @@ with hpcps.init(log={"progress_s": 0.2}) as job:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     "start",
     [
@@ -107,7 +106,7 @@ def check_order(path: Path, *, error_us: float) -> None:
         assert any(since_us <= each["ts"] <= until_us for each in applies)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     run_mpi: RunMpi, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -135,7 +134,7 @@ def test_a_probe_measures_saves_nothing_else_and_gives_a_prior(
     assert "need one that hpcps probe saved" in capsys.readouterr().err
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "epochs", "said"),
     [

@@ -85,8 +85,8 @@ def test_a_ddp_script_has_a_world_of_its_workers(run_mpi: RunMpi) -> None:
     ("text", "num_jobs"),
     [
         pytest.param(JOBS, 2, id="jobs", marks=pytest.mark.slow),
-        pytest.param(LATE, 1, id="late", marks=pytest.mark.full),
-        pytest.param(EARLY, 1, id="early", marks=pytest.mark.full),
+        pytest.param(LATE, 1, id="late", marks=pytest.mark.slow),
+        pytest.param(EARLY, 1, id="early", marks=pytest.mark.slow),
     ],
 )
 def test_a_native_script_has_the_workers_inside_its_job(run_mpi: RunMpi, text: str, num_jobs: int) -> None:
@@ -94,20 +94,20 @@ def test_a_native_script_has_the_workers_inside_its_job(run_mpi: RunMpi, text: s
     assert job.rc == 0 and job.output.count("trained 800") == 2 * num_jobs, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_script_under_plain_mpirun_may_finalize_by_itself(run_mpi: RunMpi) -> None:
     job = run_mpi.mpirun(3, run_mpi.script(TRAIN + JOBS))
     assert job.rc == 0 and job.output.count("trained 800") == 4, job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_an_abort_of_the_script_ends_all_ranks(run_mpi: RunMpi) -> None:
     text = "from mpi4py.MPI import COMM_WORLD as world\nworld.Abort(7) if world.rank else world.recv()\n"
     job = run_mpi.launch(3, "--ddp", run_mpi.script(text))
     assert job.rc == 7 and job.wait_until_gone(10) == [], job.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_thread_level_that_is_too_low_for_the_script_is_refused(run_mpi: RunMpi) -> None:
     words = [sys.executable, "-m", "hpcps", "launch", "-n", "3", "--ddp", run_mpi.script("from mpi4py import MPI")]
     job = run_mpi.finish(*run_mpi.start(words, {"MPI4PY_RC_THREAD_LEVEL": "serialized"}))

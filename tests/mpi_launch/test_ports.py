@@ -51,7 +51,7 @@ def results(output: str) -> list[float]:
     return [float(line.split()[-1]) for line in output.splitlines() if line.startswith("result ")]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "num_ranks"), [("classifier", 1), ("language", 3), ("adversarial", 3)])
 def test_a_port_changes_six_lines_at_most(run_mpi: RunMpi, name: str, num_ranks: int) -> None:
     plain = PLAIN / f"{name}.py"

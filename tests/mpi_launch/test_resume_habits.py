@@ -9,7 +9,7 @@ import resume_loops
 from launching import RunMpi
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_ranks", "first_seed"), [(1, 0), (3, 20), (4, 40)])
 def test_a_resumed_run_is_the_uninterrupted_run(run_mpi: RunMpi, num_ranks: int, first_seed: int) -> None:
     words = resume_loops.__file__, str(first_seed), str(first_seed + 12)

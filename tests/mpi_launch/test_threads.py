@@ -19,7 +19,7 @@ THREADS_LINE = re.compile(
 )
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("given", ["", "3"])
 def test_threads_of_servers_and_workers(run_mpi: RunMpi, given: str) -> None:
     script = run_mpi.script(SCRIPT)

@@ -44,7 +44,7 @@ def random_bytes(seed: int, length: int) -> np.ndarray:
     return np.random.default_rng(seed).integers(0, 256, length, dtype=np.uint8)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [*range(70), 1000, 16 * 16384 - 1, 16 * 16384, 16 * 16384 + 17, 300_001])
 def test_every_length_follows_the_definition(checksum, length):
     data = random_bytes(length, length)
@@ -60,7 +60,7 @@ VALUES = [
 ]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("data", "want"), VALUES)
 def test_known_values_stay(checksum, data, want):
     """Written out, so that a change of the algorithm, which breaks mixed versions, cannot go unseen."""

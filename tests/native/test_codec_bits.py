@@ -36,7 +36,6 @@ def reference_digests() -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.skipif(not kernels.available(), reason=kernels.fallback_reason() or "built kernels are there")
 @pytest.mark.parametrize("setting", ["portable", "auto"])
 def test_built_kernels_have_the_bits_of_numpy(setting):
@@ -66,7 +65,6 @@ def test_all_patterns_of_16_bits_decode_like_a_cast(codecs, codec):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 def test_random_patterns_encode_like_the_cast_of_numpy(codecs):
     """Beyond the range the cast gives infinity and the codec the largest half."""
     x = np.random.default_rng(3).integers(0, 2**32, 2_000_000, dtype=np.uint32).view(np.float32)
@@ -88,7 +86,7 @@ def test_every_half_and_the_middle_between_two_is_rounded_to_even(codecs):
     assert np.array_equal(payload, np.concatenate([np.arange(0x7C00), even, even + 0x8000]))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", LOSSY)
 def test_a_zero_residual_changes_no_payload(codecs, text):
     """Adding -0 changes no number; adding +0 would turn -0 into +0."""
@@ -141,7 +139,7 @@ def test_fp32_of_float64_keeps_finite_values_finite_and_the_rest_in_the_residual
     assert np.array_equal(bits(acc), bits(1 + got * (1 / 3)))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", CODECS)
 def test_payloads_and_outputs_may_have_any_alignment(codecs, text):
     x, spec = values("normal", 1000), CodecSpec.parse(text)

@@ -50,7 +50,7 @@ def is_accepted(codecs, codec: int, payload: np.ndarray, numel: int) -> bool:
     return True
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", CODECS)
 @pytest.mark.parametrize("change", [-NUMEL, -8, -4, -2, -1, 1, 2, 4, 8, NUMEL])
 def test_a_payload_of_another_length_is_refused(codecs, text, change):
@@ -59,7 +59,7 @@ def test_a_payload_of_another_length_is_refused(codecs, text, change):
     assert not is_accepted(codecs, number(text), wrong, NUMEL)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", CODECS)
 def test_an_empty_payload_is_refused_and_an_empty_array_takes_only_its_own(codecs, text):
     empty = np.zeros(0, dtype=np.uint8)
@@ -79,7 +79,7 @@ LENGTHS = {
 }
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", LENGTHS)
 def test_the_error_gives_the_actual_and_the_expected_size(codecs, text):
     payload = np.zeros(11, dtype=np.uint8)
@@ -121,7 +121,7 @@ DAMAGED = {
 }
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", DAMAGED)
 def test_a_damaged_topk_payload_is_refused_with_the_reason(codecs, case):
     payload, reason = DAMAGED[case]
@@ -150,7 +150,6 @@ def test_every_gap_at_the_end_of_its_digits_is_read(codecs):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 def test_random_bytes_never_corrupt_memory(codecs):
     """With and without a header that fits; acc stands between two canaries that must not change."""
     rng = np.random.default_rng(11)
@@ -176,7 +175,7 @@ def test_random_bytes_never_corrupt_memory(codecs):
     assert (guarded[-32:] == 7).all()
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["int8", "onebit", "topk:0.05"])
 def test_flipped_bits_are_refused_or_decoded(codecs, text):
     """A flip that keeps the form is another payload; it must not be refused by one call and taken by the other."""
@@ -192,7 +191,6 @@ def test_flipped_bits_are_refused_or_decoded(codecs, text):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("numel", [40, 300])
 def test_every_implementation_refuses_the_same_payloads(numel):
     if not native.available():

@@ -88,7 +88,7 @@ def decoded_by_definition(spec: CodecSpec, v: list[float]) -> list[float]:
     return v
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [kind.__name__ for kind in KINDS])
 @pytest.mark.parametrize("text", CODECS)
 def test_decoded_values_and_residuals_follow_the_definition(codecs, text, kind):
@@ -104,7 +104,7 @@ def test_decoded_values_and_residuals_follow_the_definition(codecs, text, kind):
     assert np.array_equal(residual, np.where(np.isfinite(left), left, old))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", LOSSY)
 def test_a_residual_that_is_not_finite_becomes_zero_where_the_sum_is_not_finite(codecs, text):
     x = np.ones(NUMEL, dtype=np.float32)
@@ -174,7 +174,7 @@ def test_gaps_have_digits_of_seven_bits(codecs):
     assert payload == struct.pack("<4i", 6, 12, -13, 0) + coded + struct.pack("<6e", *(x[index] * 2.0**13))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("numel", [0, 1])
 @pytest.mark.parametrize("text", CODECS)
 def test_the_smallest_arrays(codecs, text, numel):
@@ -230,7 +230,7 @@ MIXED = (
 )
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("assign", [False, True])
 @pytest.mark.parametrize("numel", [1, 257, 40_001])
 @pytest.mark.parametrize("first", range(len(MIXED)))
@@ -247,7 +247,7 @@ def test_payloads_of_any_codecs_are_added_in_the_order_given(codecs, first, nume
     assert np.array_equal(bits(acc), bits(want))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", CODECS)
 def test_assigning_does_not_read_the_old_output(codecs, text):
     x = values("negative_zeros", 1000)

@@ -28,7 +28,7 @@ def read_only(array: np.ndarray) -> np.ndarray:
     return array
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [-1, 7, 8, 255])
 def test_an_unknown_codec_is_refused_with_its_number(codecs, number):
     acc = np.zeros(NUMEL, dtype=np.float32)
@@ -94,7 +94,7 @@ ENCODE = {
 }
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ENCODE)
 def test_encode_refuses_wrong_arguments_before_any_effect(codecs, case):
     (number, x, out, *rest), kind, message = ENCODE[case]
@@ -107,7 +107,7 @@ def test_encode_refuses_wrong_arguments_before_any_effect(codecs, case):
     assert all(np.array_equal(a, b) for a, b in zip(before, after, strict=True))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", CODECS)
 def test_exactly_the_bytes_of_the_spec_are_enough_and_one_less_is_not(codecs, text):
     spec = CodecSpec.parse(text)
@@ -118,7 +118,7 @@ def test_exactly_the_bytes_of_the_spec_are_enough_and_one_less_is_not(codecs, te
             codecs.encode(int(spec.codec), x, out[1:], keep=spec.keep(numel))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [int(codec) for codec in Codec if codec > 1])
 def test_only_values_sent_as_they_are_may_be_float64(codecs, number):
     name = Codec(number).name.lower()
@@ -193,7 +193,7 @@ DECODE = {
 }
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", DECODE)
 def test_decode_refuses_wrong_arguments_before_any_effect(codecs, case):
     (number, payload, out), kind, message = DECODE[case]
@@ -236,7 +236,7 @@ def test_codecs_may_be_given_by_name(codecs):
     assert (acc == 2).all()
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, -1, 4097])
 def test_a_number_of_threads_out_of_range_is_refused(codecs, number):
     before = codecs.num_threads()

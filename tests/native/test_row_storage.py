@@ -26,7 +26,7 @@ def make(codecs):
     return make_table
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", NUMBERS)
 def test_a_table_resumes_from_saved_rows(make, rule):
     first, second, rng = make(rule=rule), make(rule=rule), np.random.default_rng(5)

@@ -65,7 +65,7 @@ def torch_optimizer(rule: str, weight: torch.nn.Parameter) -> torch.optim.Optimi
     return torch.optim.SparseAdam([weight], lr=0.01)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", NUMBERS)
 def test_twenty_steps_are_those_of_torch(make, rule):
     table, rng = make(rule=rule), np.random.default_rng(2)
@@ -190,7 +190,7 @@ REFUSED = {
 }
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED)
 def test_wrong_arguments_are_refused_before_any_effect(make, case):
     method, arguments, kind, message = REFUSED[case]
@@ -204,7 +204,7 @@ def test_wrong_arguments_are_refused_before_any_effect(make, case):
     assert (ROWS == 1).all()
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong", [{"num_rows": 0}, {"dim": 0}, {"scale": np.inf}, {"rule": "adam"}])
 def test_an_invalid_table_is_refused(make, wrong):
     got = {"num_rows": 50, "dim": 3, "scale": 0.5, "rule": "adagrad"} | wrong
@@ -217,7 +217,7 @@ def test_an_invalid_table_is_refused(make, wrong):
     )
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_gradients", "num_each"), [(40, 1), (12, 5), (0, 0)])
 def test_rows_of_a_batch_get_the_sum_of_their_gradients(codecs, num_gradients: int, num_each: int) -> None:
     rng = np.random.default_rng(0)
@@ -231,7 +231,7 @@ def test_rows_of_a_batch_get_the_sum_of_their_gradients(codecs, num_gradients: i
     assert np.array_equal(out.reshape(-1, DIM), expected)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("places", "num_gradients", "dim", "message"),
     [
@@ -248,7 +248,7 @@ def test_invalid_positions_are_refused(codecs, places, num_gradients: int, dim: 
     assert (out == 1).all()
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("low", "high"), [(7, 8), (0, 50), (-3, 5000), (0, 10**8), (-(2**63), 2**63 - 1)])
 @pytest.mark.parametrize("size", [0, 1, 3000])
 def test_each_id_of_a_batch_is_found_once(codecs, low: int, high: int, size: int) -> None:
@@ -267,7 +267,7 @@ def test_too_small_an_output_for_unique_ids_is_refused(codecs) -> None:
         codecs.unique_ids(ids, other, other)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_known", [0, 1, 9, 400])
 def test_ids_are_found_among_others(codecs, num_known: int) -> None:
     rng = np.random.default_rng(0)

@@ -50,14 +50,14 @@ def test_a_missing_host_starts_no_rank(run):
     assert "no such node" in job.output and not (job.folder / "hpcps-run").exists()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_ranks_of_a_plain_mpirun_find_their_addresses(run):
     flags = [f"--server_endpoints={NET}.3:1", f"--worker_endpoints={NET}.2:1"]
     job = run("mpirun", "--host", f"{LAB}-2,{LAB}-3", "-n", "2", *HPCPS, "run", *flags, "empty.py")
     assert nodes_of(job) == ["3", "2"]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_six_workers_and_two_servers_in_hybrid_mode(run, capsys):
     flags = ["--worker_num=6", "--server_num=2", "--heterogeneous", "--sync_mode=hybrid", "--sync_group_size=3"]
     flags += ["--worker_endpoints", ",".join(f"{NET}.{node}:{7001 + index}" for index, node in enumerate("222333"))]

@@ -76,7 +76,7 @@ def test_a_job_continues_without_its_first_server_and_a_frozen_worker(launch: La
     assert "for the lock" not in output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["kill", "cut"])
 @pytest.mark.timeout(600)  # nine restarts
 def test_a_job_survives_one_loss_after_another_of_hosts_that_return(launch: Launch, way: str) -> None:
@@ -94,7 +94,7 @@ def test_a_job_survives_one_loss_after_another_of_hosts_that_return(launch: Laun
     assert "the model equals that of plain PyTorch" in launch.finish()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_ddp_script_takes_a_spare_host_and_shrinks_only_to_its_minimum(launch: Launch) -> None:
     flags = ["--restarts=5", "--nnodes=1:2", f"--worker-endpoints={A},{B},{C}", "--set=comm.heartbeat_timeout_s=4"]
     launch.start(*flags, SCRIPT)
@@ -107,7 +107,7 @@ def test_a_ddp_script_takes_a_spare_host_and_shrinks_only_to_its_minimum(launch:
     launch.finish()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_ddp_script_keeps_its_world_size_without_a_range_of_hosts(launch: Launch) -> None:
     placed = [f"--server-endpoints={A}", f"--worker-endpoints={A},{B}", "--set=comm.heartbeat_timeout_s=2"]
     launch.start("--ddp", "--restarts=5", *placed, SCRIPT)
@@ -116,7 +116,7 @@ def test_a_ddp_script_keeps_its_world_size_without_a_range_of_hosts(launch: Laun
     assert "it needs workers on 2 hosts; allow fewer with --nnodes MIN:MAX" in launch.finish(code=1)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_job_without_restarts_fails_when_a_host_dies(launch: Launch) -> None:
     launch.start(f"--server-endpoints={A}", f"--worker-endpoints={B}", "--set=comm.heartbeat_timeout_s=2", *NATIVE)
     launch.trains(0)

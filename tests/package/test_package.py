@@ -55,7 +55,7 @@ def install(package: Path, prefix: Path) -> Path:
     return python
 
 
-@pytest.mark.parametrize("kind", [pytest.param("wheel", marks=pytest.mark.full), "sdist"])
+@pytest.mark.parametrize("kind", [pytest.param("wheel", marks=pytest.mark.slow), "sdist"])
 def test_the_installed_package_runs_the_demo(
     kind: str, source: Path, run_mpi: RunMpi, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -33,7 +33,7 @@ def run(folder, packages, launcher):
     return job.output, [torch.load(folder / f"result-{rank}.pt") for rank in range(2)]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
 def test_it_is_balanced_and_ends_with_the_parameters_of_torchrun(libraries, tmp_path):
     packages = libraries / "old_transformers" / "site-packages"

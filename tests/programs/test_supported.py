@@ -21,9 +21,10 @@ MIN_RATIO = 1.5
 
 
 @pytest.mark.timeout(2 * LIMIT_S + 30)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
-    [pytest.param(each, marks=pytest.mark.slow if each.name == "trl_sft" else pytest.mark.full) for each in PROGRAMS],
+    PROGRAMS,
     ids=lambda each: each.name,
 )
 def test_program(program: Program, libraries: Path, verdicts: dict[str, str]) -> None:
@@ -43,7 +44,7 @@ def test_program(program: Program, libraries: Path, verdicts: dict[str, str]) ->
     assert program.logs in ours.output, ours.output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S + 30)
 @pytest.mark.parametrize(
     ("name", "least_frac"),

@@ -43,7 +43,6 @@ def alarms(ratios: Floats) -> list[tuple[int, float]]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", ["gaussian", "lognormal", "stalls"])
 def test_ten_thousand_steps_of_noise_are_no_change(kind: str) -> None:
     """The policy's constants say the odds: one in four hundred such runs with stalls, far less without."""
@@ -55,7 +54,7 @@ def test_ten_thousand_steps_of_noise_are_no_change(kind: str) -> None:
 DELAYS = [(2.0, 6, 4), (0.5, 6, 4), (3.0, 5, 4), (1.3, 20, 10), (1 / 1.3, 20, 10)]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gaussian", "lognormal", "stalls"])
 @pytest.mark.parametrize(("ratio", "nearly_all", "half"), DELAYS)
 def test_a_change_is_found_within_twenty_steps(kind: str, ratio: float, nearly_all: int, half: int) -> None:

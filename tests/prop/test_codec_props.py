@@ -57,7 +57,7 @@ def held(payload: np.ndarray) -> np.ndarray:
     return np.array(found, dtype=np.int64)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @each_implementation
 @few
 @given(pair=pairs(), text=texts)
@@ -110,7 +110,7 @@ def test_non_finite_values_never_enter_a_residual(
     assert np.array_equal(residual[~np.isfinite(v)], old[~np.isfinite(v)])
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @each_implementation
 @few
 @given(pair=pairs(), text=texts)
@@ -151,7 +151,7 @@ def test_errors_are_as_small_as_the_formats_allow(codecs: ModuleType, x: np.ndar
     assert (error("int8") <= np.maximum(largest / np.where(largest < 3.38e38, 127, 63), 2.0**-127)).all()
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @each_implementation
 @settings(max_examples=15, deadline=None, derandomize=True)
 @given(seed=st.integers(0, 1000), numel=st.integers(1, 3000), text=lossy_texts, gain=st.sampled_from([1e-6, 1.0, 1e4]))
@@ -169,7 +169,7 @@ def test_over_many_steps_everything_arrives(codecs: ModuleType, seed: int, numel
     assert np.abs(arrived + residual - put_in).max() <= num_steps * largest * 2.0**-22
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @each_implementation
 @pytest.mark.parametrize("text", ["int8", "topk:0.05", "fp16", "bf16"])
 def test_over_many_steps_whole_numbers_arrive_exactly(codecs: ModuleType, text: str) -> None:
@@ -185,7 +185,7 @@ def test_over_many_steps_whole_numbers_arrive_exactly(codecs: ModuleType, text: 
     assert residual.any()
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @each_implementation
 @few
 @given(data=st.data(), numel=st.integers(0, 700), assign=st.booleans())
@@ -222,7 +222,7 @@ def test_any_bytes_are_decoded_or_refused_without_effect(
         assert codec == Codec.TOPK or len(data) == CodecSpec.parse(Codec(codec).name).wire_bytes(numel)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @each_implementation
 @few
 @given(
@@ -264,7 +264,7 @@ def test_topk_sends_the_largest_and_of_equal_ones_the_first(codecs: ModuleType, 
     assert held(out[:num_bytes]).tolist() == sorted(order.tolist())
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @each_implementation
 @pytest.mark.parametrize("keep", [1, 20, 2000, 20_000, 190_000])
 def test_topk_sends_the_requested_fraction_within_2_percent(codecs: ModuleType, keep: int) -> None:
@@ -308,7 +308,6 @@ def misleading(numel: int, keep: int) -> dict[str, np.ndarray]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @each_implementation
 @pytest.mark.parametrize("fed", [False, True], ids=["plain", "residual"])
 def test_no_arrangement_of_the_elements_misleads_topk(codecs: ModuleType, fed: bool) -> None:

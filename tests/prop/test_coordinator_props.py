@@ -172,7 +172,6 @@ def test_samples_are_handed_out_once_over_any_number_of_regroupings(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("ssp", [0, 2])
 def test_a_run_may_regroup_very_often(ssp: int) -> None:
     cluster = regroup_at_random(5, num_workers=4, num_samples=4000, batch=8, ahead=2, ssp=ssp, barrier=False)

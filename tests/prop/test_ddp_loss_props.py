@@ -115,7 +115,7 @@ def expected_gradients(terms, batches):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("job", [0, *(pytest.param(job, marks=pytest.mark.full) for job in range(1, 100))])
+@pytest.mark.parametrize("job", [0, *(pytest.param(job, marks=pytest.mark.slow) for job in range(1, 100))])
 def test_no_gradient_differs_silently(job):
     seeds = range(job * CASES_PER_JOB, (job + 1) * CASES_PER_JOB)
 

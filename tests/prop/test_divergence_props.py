@@ -302,7 +302,7 @@ def test_all_groups_reach_their_end_whatever_the_level_and_its_changes(
     assert run.added == sent
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [47, 61, 65, 125, 145, 300])
 def test_groups_that_wait_for_each_other_on_different_shards_do_not_deadlock(seed: int) -> None:
     """Without the rule that a window does not wait forever where a group waits in line, these six hang."""

@@ -81,7 +81,6 @@ RATES = [50e6, 200e6, 1e9, 3e9, 10e9, 20e9, 25e9, 30e9, 35e9, 40e9]
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codecs", [("none", "fp16", "int8"), ("none", "fp16", "int8", "topk:0.01")])
 @pytest.mark.parametrize("numel", [1 << 14, 1 << 20])
 def test_on_a_link_that_it_measures_auto_is_close_to_the_best(numel: int, codecs: tuple[str, ...]) -> None:

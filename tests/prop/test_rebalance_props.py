@@ -128,7 +128,6 @@ def equal_shards(count: int, num_servers: int, *, num_bytes: int = MiB) -> list[
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_servers", [2, 3, 8])
 @pytest.mark.parametrize("seed", range(4))
 def test_noise_on_a_balanced_load_moves_nothing(num_servers: int, seed: int) -> None:

@@ -98,7 +98,7 @@ def test_a_checkpoint_exports_the_state_of_plain_pytorch(release: Path, case: st
         torch.testing.assert_close(both["optimizer"]["state"][index], optimizer.state_dict()["state"][index])
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.parametrize("case", ["adam", "table"])
 def test_a_job_resumes_to_the_result_of_plain_pytorch(
@@ -108,7 +108,7 @@ def test_a_job_resumes_to_the_result_of_plain_pytorch(
     torch.testing.assert_close(weights, plain(release, case, NUM_STEPS)[0].state_dict())
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [2, 3])
 def test_saved_residuals_reach_the_weights(release: Path, num_workers: int, tmp_path: Path) -> None:
     """int8 leaves small residuals, so the result is right only if the large ones of the checkpoint are applied."""

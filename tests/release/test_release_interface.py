@@ -116,7 +116,7 @@ def test_a_job_has_its_first_attributes() -> None:
 @pytest.mark.parametrize(
     ("module", "names"),
     [
-        pytest.param(module, names, marks=[pytest.mark.full] if "integrations" in module else [])  # slow imports
+        pytest.param(module, names, marks=[pytest.mark.slow] if "integrations" in module else [])  # slow imports
         for release in ("eb7048c", "6333a8f", *LATER)
         for module, names in PINNED[release]["modules"].items()
     ],
@@ -141,7 +141,7 @@ def test_every_setting_takes_its_released_default(release: str) -> None:
     assert json.loads(json.dumps({name: operator.attrgetter(name)(config) for name in pinned})) == pinned
 
 
-@pytest.mark.slow(quick=16)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("release", "line"), [(name, line) for name in PINNED for line in PINNED[name]["command_lines"]]
 )

@@ -53,7 +53,7 @@ def test_the_program_of_the_readme_saves_the_same_model(programs: Path) -> None:
     ("line", "needs", "least"),
     [
         ("digits.py --epochs 10", "sklearn", 0.9),
-        pytest.param("flights.py --epochs 1", "pandas", 0.77, marks=pytest.mark.full),
+        pytest.param("flights.py --epochs 1", "pandas", 0.77, marks=pytest.mark.slow),
     ],
 )
 def test_an_example_learns(
@@ -88,7 +88,7 @@ def train(job: Job, num_epochs: int, *, stop_at: int = 0) -> list[tuple[int, int
     return seen
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["workers", "servers"])
 def test_a_job_counts_steps_epochs_and_samples_and_stops_by_its_clock(place: str) -> None:
     outcome = run_ranks(lambda job: train(job, 3, stop_at=25), num_workers=2, config=RunConfig(optimizer_on=place))

@@ -65,7 +65,7 @@ def test_a_checkpoint_that_one_host_cannot_read_is_not_marked_as_damaged(
     assert sorted(tmp_path.iterdir()) == before
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root mounts a small disk")
 @pytest.mark.parametrize("trouble", ["full", "read-only", "gone"])
 def test_a_disk_error_does_not_end_the_job(
@@ -166,7 +166,7 @@ def test_an_unsaved_schedule_is_reported(
     assert "checkpoints lack the learning-rate schedule" in caplog.text
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("habit", "num_reported"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)]
 )

@@ -36,7 +36,6 @@ def fast_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.filterwarnings("ignore:'pin_memory' argument is set")
 @pytest.mark.parametrize(
     ("num_workers", "num_servers", "habit"), [(1, 1, ""), (1, 1, "looks"), (1, 1, "pins"), (2, 2, "")]
@@ -69,7 +68,6 @@ def test_a_resumed_job_equals_an_uninterrupted_one(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("num_workers", "num_servers"), [(1, 1), (2, 2), (2, 3)])
 def test_an_in_memory_checkpoint_is_newer_than_the_newest_on_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_workers: int, num_servers: int
@@ -141,7 +139,6 @@ def test_weights_that_a_script_changes_right_after_a_checkpoint_count(tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize(("before", "after"), [((2, 2), (3, 1)), ((3, 1), (1, 1)), ((1, 1), (2, 3)), ((4, 2), (2, 2))])
 def test_a_job_resumes_with_other_workers_and_servers(
@@ -168,7 +165,7 @@ def test_a_job_resumes_with_other_workers_and_servers(
     assert all(number >= epoch for number, _ in seen)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", ["plain", "leaves", "looks", "looks alone", "accumulates"])
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("every", ["1", "3"])
@@ -197,7 +194,6 @@ def test_no_script_pattern_blocks_on_a_checkpoint(tmp_path: Path, habit: str, mo
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_nothing_is_saved_during_gradient_accumulation(tmp_path: Path, num_workers: int) -> None:
     """Not after a batch that all workers skip, either."""
@@ -253,7 +249,6 @@ def batches_of(habit: str, loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize(
     "habit",

@@ -68,7 +68,7 @@ def config_of(folder: Path) -> RunConfig:
     return RunConfig(checkpoint=checkpoint, comm=CommConfig(shard_bytes=1024))
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Adam", "Adafactor"])
 def test_plain_pytorch_resumes_as_the_job_would(tmp_path: Path, kind: str) -> None:
     """From the middle of an epoch to the same end, with all names, moments and settings."""
@@ -165,7 +165,7 @@ def test_corruption_is_found(tmp_path: Path, capsys: pytest.CaptureFixture[str])
     ]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "said"),
     [
@@ -184,7 +184,7 @@ def test_wrong_paths_are_reported(line: str, said: str, tmp_path: Path, capsys: 
     assert capsys.readouterr().err.startswith(f"hpcps ckpt: {said.format(tmp_path)}")
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("trained", [True, False])
 def test_tables_become_plain_embeddings(
     tmp_path: Path, trained: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

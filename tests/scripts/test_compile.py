@@ -60,7 +60,6 @@ def pooled(results: list[Any]) -> list[torch.Tensor]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("way", ["native", "ddp"])
 def test_at_most_four_graphs_while_speeds_change_twice(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, data = simulate_time(monkeypatch), TensorDataset(*DATA.tensors, torch.arange(len(DATA)))
@@ -98,7 +97,6 @@ def test_at_most_four_graphs_while_speeds_change_twice(way: str, monkeypatch: py
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("which", ["wrapper", "wrapped"])
 def test_a_compiled_optimizer_step(which: str) -> None:
     data, graphs = TensorDataset(*DATA[: 4 * BATCH], torch.arange(4 * BATCH)), []

@@ -113,7 +113,7 @@ def with_optimizer(name: str, epochs: int = 2) -> Script:
 NAMES = ["centered", "factored", "sparse_adam"]
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*NAMES, "accumulating"])
 def test_servers_run_optimizers_that_need_shapes_or_rows(name: str) -> None:
     check(with_optimizer(name), optimizer_on="servers")
@@ -126,7 +126,6 @@ def test_a_single_process_runs_optimizers_that_need_shapes_or_rows(name: str) ->
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["hybrid", "async"])
 @pytest.mark.parametrize("name", NAMES)
 def test_optimizers_that_need_shapes_train_with_several_groups(
@@ -142,7 +141,6 @@ def test_optimizers_that_need_shapes_train_with_several_groups(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("before", "after"), [("servers", "servers"), ("workers", "servers"), ("servers", "workers")])
 @pytest.mark.parametrize("name", ["factored", "sparse_adam"])
 def test_optimizers_that_need_shapes_resume(tmp_path: Path, name: str, before: str, after: str) -> None:
@@ -246,7 +244,7 @@ def test_the_advice_for_a_later_parameter_group_gives_the_same_result() -> None:
     check(script, optimizer_on="servers")
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_state_dict_hooks_see_and_change_the_state(place: str) -> None:
     def pack(_: object, saved: dict[str, Any]) -> dict[str, Any]:

@@ -109,7 +109,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "values.h5"
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SQUARED)
 def test_an_overridden_method_is_called(file: Path, kind: str) -> None:
     def worker(job: Job) -> list[float]:

@@ -156,7 +156,6 @@ def check(*, num_workers=3, optimizer_on="auto", **options):
         torch.testing.assert_close(result, expected)
 
 
-@pytest.mark.full(ci=24)
 @pytest.mark.parametrize(("num_workers", "optimizer_on"), [(3, "workers"), (3, "servers"), (1, "servers")])
 @pytest.mark.parametrize("reference", REFERENCES)
 @pytest.mark.parametrize("habit", HABITS)

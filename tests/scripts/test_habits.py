@@ -167,7 +167,7 @@ HABITS = [
 ]
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_samples", [96, 97])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("script", HABITS)
@@ -222,7 +222,7 @@ class LateRequest:
         return self._num_polls > 2
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.usefixtures("on_servers")
@@ -264,7 +264,7 @@ def test_a_loss_may_be_a_sum_over_samples(mode: str, num_workers: int) -> None:
         assert weight == pytest.approx(-9.7, rel=1e-5 if mode == "sync" else 0.15)
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"loss": "sum"}, {"gradients": "owned"}], ids=str)
 @pytest.mark.parametrize("num_workers", [1, 3])
 def test_gradients_may_be_set_to_zero_in_place(num_workers: int, settings: dict[str, Any]) -> None:
@@ -373,7 +373,6 @@ def test_batch_norm_never_sees_a_single_sample() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("heterogeneous", [False, True])
 def test_schedules_and_limits_end_together_at_any_speeds(mode: str, heterogeneous: bool) -> None:

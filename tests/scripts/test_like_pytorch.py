@@ -41,7 +41,7 @@ def tied(way: str) -> Script:
     return script
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"optimizer_on": "servers"}, {"sync_mode": "hybrid"}, {"sync_mode": "async"}])
 @pytest.mark.parametrize("way", ["data", "transposed", "buffer"])
 def test_servers_refuse_weights_that_share_memory(way: str, settings: dict[str, str]) -> None:
@@ -54,7 +54,7 @@ def test_servers_refuse_weights_that_are_tied_later() -> None:
         run(tied("late"), optimizer_on="servers")
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("way", "place"), [("parameter", "servers"), ("columns", "servers"), ("late", "workers")])
 def test_other_ties_train_as_in_one_process(way: str, place: str) -> None:
     check(tied(way), optimizer_on=place)
@@ -75,7 +75,7 @@ def test_max_norm_is_refused_only_where_workers_would_differ() -> None:
         )
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("by_own_batch", [False, True])
 @pytest.mark.parametrize("steps", [range(1), range(3, 10)])
@@ -97,7 +97,7 @@ def test_weights_that_follow_the_local_batch_are_warned_of(
     assert caplog.text.count("differently on each") == by_own_batch
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("has_loader", [True, False])
 @pytest.mark.parametrize(
     "settings",
@@ -143,7 +143,7 @@ CLIPS: dict[str, Callable[[Any, list[nn.Parameter]], object]] = {
 }
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("clip", CLIPS)
 @pytest.mark.parametrize("way", ["all", "after_backward", "in_turn", "before_both_steps"])
@@ -169,7 +169,7 @@ def test_assigned_gradients_are_pooled_before_they_are_used(way: str, clip: str,
     check(script, optimizer_on=place)
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"loss": "sum"}, {"loss": "mean"}, {"gradients": "sharded"}], ids=str)
 def test_missing_gradients_may_be_filled_with_zeros(options: dict[str, str]) -> None:
     def script(job: Job | None) -> list[torch.Tensor]:
@@ -208,7 +208,7 @@ def test_assigned_gradients_cannot_be_sharded() -> None:
 UNTRAINED, KEPT = "Each worker saw only its part of the data", "no longer weighted by their samples"
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before_the_optimizer", "before_training", "after_training", "peek", "never"])
 def test_a_pass_without_backward_is_warned_of(caplog: pytest.LogCaptureFixture, when: str) -> None:
     def worker(job: Job) -> None:

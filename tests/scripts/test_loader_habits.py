@@ -31,7 +31,7 @@ class Shuffled(torch.utils.data.IterableDataset[tuple[torch.Tensor, torch.Tensor
             yield left.pop(int(torch.randint(len(left), ())))
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("num_samples", [96, 97, 107, 5])
 @pytest.mark.parametrize("drop_last", [False, True])
@@ -155,7 +155,7 @@ def test_ways_to_take_batches(num_workers: int) -> None:
         assert counts == [4, 4, 12, 4, 8, 8]
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", ["look inside", "kept iterator", "look at another"])
 def test_a_peek_by_the_first_worker_loses_no_samples(habit: str) -> None:
     def worker(job: Job) -> tuple[int, float]:

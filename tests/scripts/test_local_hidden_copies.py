@@ -171,7 +171,6 @@ def ddp(kind, period, train=train):
 both = pytest.mark.parametrize("run", [native, ddp])
 
 
-@pytest.mark.full(ci=1)
 @both
 @pytest.mark.parametrize(("kind", "period"), [(InAttribute, 8), (InGroup, 2)])
 def test_a_copy_outside_the_state_ends_the_job(run, kind, period):
@@ -213,7 +212,6 @@ def test_a_wrapper_that_skips_the_base_constructor_is_checked():
     assert not steps_as_torch(InAttribute.__new__(InAttribute))
 
 
-@pytest.mark.full(ci=3)
 @both
 @pytest.mark.parametrize("register", [None, register_optimizer_step_pre_hook, register_optimizer_step_post_hook])
 def test_a_copy_in_a_step_hook_ends_the_job(request, run, register):
@@ -238,7 +236,6 @@ def test_a_copy_in_a_step_hook_ends_the_job(request, run, register):
         run(kind, 8)
 
 
-@pytest.mark.full(ci=1)
 @both
 @pytest.mark.parametrize(("kind", "rate", "momentum"), [(DualAveraging, 0.1, 0), (Gradual, 0.01, 0.9)])
 def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(run, kind, rate, momentum):
@@ -246,7 +243,6 @@ def test_an_initial_point_of_zeros_gives_the_result_of_the_same_rule_in_torch(ru
     torch.testing.assert_close(run(kind, 8), expected, rtol=0, atol=1e-9)
 
 
-@pytest.mark.full(ci=3)
 @both
 @pytest.mark.parametrize("period", [2, 8])
 @pytest.mark.parametrize("kind", [GradualInAttribute, gradual_in_closure, gradual_in_hook])
@@ -255,7 +251,6 @@ def test_each_worker_warns_of_a_copy_that_undoes_merges_gradually(caplog, run, p
     assert caplog.text.count("have taken back a merge") == 2
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("period", [2, 8])
 @pytest.mark.parametrize("kind", [Gradual, partial(Anchored, lr=0.01, momentum=0.9)])
 def test_an_ordinary_momentum_gets_no_warning(caplog, period, kind):
@@ -263,7 +258,6 @@ def test_an_ordinary_momentum_gets_no_warning(caplog, period, kind):
     assert "have taken back a merge" not in caplog.text
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("period", "momentum"), [(2, 0.99), (8, 0.9)])
 def test_an_anchor_outside_the_state_gives_the_result_of_weight_decay(period, momentum):
     expected = native(partial(torch.optim.SGD, lr=0.01, momentum=momentum, weight_decay=0.1), period)
@@ -297,7 +291,6 @@ def test_with_a_merge_after_every_step_any_copy_gives_the_result_of_one_process(
     torch.testing.assert_close(native(InAttribute, 1), [expected] * 2, rtol=0, atol=1e-9)
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("period", [2, 4])
 @pytest.mark.parametrize(
     "options", [{"bound": 1e-3, "momentum": 0.99}, {"bound": 9, "weight_decay": 10}, {"bound": 9, "momentum": 0.99}]

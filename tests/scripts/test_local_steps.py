@@ -63,7 +63,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "tail"), [("mean", 0), ("mean", 1), ("mean", 7), ("sum", 0), ("class weights", 7)])
 def test_a_period_of_one_without_delay_equals_sync_mode_under_plain_sgd(loss, tail):
     data = make_data(5 * BATCH + tail)
@@ -109,7 +109,7 @@ def simulate(data, make_optimizer, *, period, rate=1.0, momentum=0.0):
     return merged
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("make_optimizer", "rate", "momentum"), [(adam, 1, 0), (SignDescent, 1, 0), (adam, 0.7, 0.9)])
 def test_groups_step_their_own_optimizers_and_servers_the_outer_one(make_optimizer, rate, momentum):
     data = make_data(11 * BATCH)
@@ -208,7 +208,7 @@ def test_weights_that_all_workers_load_before_the_end_are_the_final_ones():
     assert_all(run_ranks(worker, num_workers=4, config=settings()), flat(make_model()), 0)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("group_size", [1, 2])
 def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_mode(group_size):
     worker = partial(load_initial_weights_at_the_end, on_all=False)
@@ -216,7 +216,6 @@ def test_weights_that_only_the_first_worker_loads_are_the_final_ones_as_in_sync_
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", [WithMasterWeights, DualAveraging])
 def test_an_optimizer_that_computes_the_parameters_from_its_state_keeps_the_merges(kind):
     data = make_data(20 * BATCH)

@@ -72,7 +72,6 @@ def changing_groups(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1"])
 @pytest.mark.parametrize("window", [{}, {"deadline": "fixed", "fixed_s": 0.0001}], ids=["grace", "hasty"])
 def test_every_change_is_applied_once_across_migration_and_lost_messages(codec, window):
@@ -163,7 +162,6 @@ def keep_first(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("prior", [True, False], ids=["given groups", "the checkpoint's groups"])
 def test_a_resume_gives_each_group_its_optimizer_state_and_the_servers_their_momentum(folder, prior):
     merge = AT_ONCE | {"outer_momentum": 0.5}
@@ -185,7 +183,6 @@ RESUMES = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("direction", ["from", "to"])
 @pytest.mark.parametrize("other", RESUMES)
 def test_every_change_is_applied_once_across_a_resume_with_other_groups_or_modes(folder, other, direction):

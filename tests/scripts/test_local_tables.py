@@ -124,7 +124,6 @@ MODELS = {
 }
 
 
-@pytest.mark.full(ci=6)
 @pytest.mark.parametrize("habit", ["prefetch", "accumulate", "skip", "sum", "hook", "replay"])
 @pytest.mark.parametrize("model", MODELS)
 def test_every_step_counts_once_by_its_part_of_the_batch(model, habit):
@@ -134,7 +133,6 @@ def test_every_step_counts_once_by_its_part_of_the_batch(model, habit):
     assert places(outcome) == {"workers"}
 
 
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("changes", [{}, {"sync_group_size": 1}, {"sync_mode": "async", "sync_group_size": None}])
 @pytest.mark.parametrize("tail", [1, 3, 7])
 def test_a_last_batch_that_leaves_workers_or_groups_without_samples(tail, changes):
@@ -148,7 +146,6 @@ def test_a_summed_loss_counts_once_in_a_window_with_a_short_batch(tail):
     check(partial(train, ids=IDS[: 5 * BATCH + tail], habit="sum"), config)
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("optimizers", [(ADAGRAD,), (torch.optim.SparseAdam, torch.optim.AdamW)])
 def test_one_group_under_auto_equals_one_process(optimizers):
     worker = partial(train, kind=Network, optimizers=optimizers, habit="prefetch")
@@ -156,7 +153,6 @@ def test_one_group_under_auto_equals_one_process(optimizers):
     assert (groupings(outcome), places(outcome)) == ([], {"workers"})
 
 
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("local_steps", [4, "off"])
 @pytest.mark.parametrize("optimizer", [ADAGRAD, partial(ht.RowWiseAdagrad, lr=0.1), partial(ht.FTRL, lr=0.1, l1=0.01)])
 def test_a_row_of_one_sample_moves_as_far_as_in_one_process(optimizer, local_steps):
@@ -180,7 +176,6 @@ def test_rows_of_all_groups_move_about_as_far_as_in_one_process(rule):
     assert distance(np.concatenate(gradients), 0.25) == pytest.approx(distance(gradients.mean(1), 1.0), rel=0.2)
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("group_size", [2, 4])
 @pytest.mark.parametrize("rule", ["table.*=fp16", "*=int8"])
 def test_compressed_rows_and_a_step_with_a_closure(rule, group_size):
@@ -223,7 +218,6 @@ def test_a_group_may_leave_its_loop_before_the_other():
         torch.testing.assert_close(rows, ROWS - 0.1 / BATCH * counts[:, None])
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("model", MODELS)
 def test_regroupings_and_lost_messages(model, monkeypatch):
     choices = itertools.cycle([([0, 1], [2, 3]), ([0, 2], [1], [3]), ([0, 1, 2, 3],), ([0, 3], [1, 2])])
@@ -268,14 +262,12 @@ MODES = {
 }
 
 
-@pytest.mark.full(ci=3)
 @pytest.mark.parametrize(("first", "second"), [("local", "local"), ("local", "sync"), ("gradients", "local")])
 @pytest.mark.parametrize("model", MODELS)
 def test_a_checkpoint_holds_rows_and_merged_parameters_of_one_step(model, first, second, folder):
     resume(partial(train, habit="prefetch", **MODELS[model]), MODES[first], MODES[second], folder)
 
 
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize(("first", "second"), [("auto", "auto"), ("auto", "sync"), ("sync", "auto")])
 @pytest.mark.parametrize(
     "optimizers", [(ADAGRAD,), (torch.optim.SparseAdam, torch.optim.AdamW), (partial(ht.RowWiseAdagrad, lr=0.1),)]

@@ -37,7 +37,6 @@ class Divided(torch.optim.Optimizer):
             param.data.copy_(self.rank.total(param * (index == self.rank.index)))
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("in_step", [True, False])
 def test_a_divided_update_keeps_one_group(in_step):
     def after_step(script, number):
@@ -50,7 +49,6 @@ def test_a_divided_update_keeps_one_group(in_step):
     torch.testing.assert_close(final(scripts), final(expected), rtol=0, atol=1e-9)
 
 
-@pytest.mark.full
 def test_a_divided_update_that_begins_late_ends_the_job_with_the_cause():
     def after_step(script, number):
         if number == 12:
@@ -66,7 +64,6 @@ def stop_apart(script, number):
     return number == (10 if script.index < 2 else 21)
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("ssp", [0, 2])
 def test_groups_of_a_ddp_script_that_stop_at_different_steps_merge(ssp):
     scripts = ddp(stop_apart, staleness={"ssp": ssp}, **EVEN)
@@ -74,13 +71,11 @@ def test_groups_of_a_ddp_script_that_stop_at_different_steps_merge(ssp):
     torch.testing.assert_close(final(scripts)[:72], (scripts[0].last + scripts[3].last) / 2)
 
 
-@pytest.mark.full
 def test_groups_that_stop_at_different_steps_and_need_each_other_end_with_the_cause():
     with pytest.raises(DataError, match="has reached barrier at .* after step 10, but rank . trains on.*all_reduce"):
         ddp(stop_apart)
 
 
-@pytest.mark.full
 def test_groups_of_a_native_script_that_stop_at_different_steps_merge():
     scripts = native(stop_apart, **EVEN)
     assert [len(each.history) for each in scripts] == [10, 10, 21, 21]

@@ -41,7 +41,6 @@ def roll_back(script, number, *, at=14):
         script.optimizer.param_groups[0]["lr"] = 0.0
 
 
-@pytest.mark.full(ci=2)
 @both
 @pytest.mark.parametrize(("rate", "changes"), [(5.0, TOPK), (math.nan, {})], ids=["compressed", "from NaN"])
 def test_a_rollback_while_merges_are_in_flight_holds_exactly(run, rate, changes):
@@ -94,7 +93,6 @@ def test_a_stalled_groups_late_rollback_keeps_the_other_groups_newer_steps(monke
     torch.testing.assert_close(final(scripts), trained, atol=1e-3, rtol=0)
 
 
-@pytest.mark.full
 def test_a_rollback_holds_across_migration_and_lost_messages():
     def after_step(script, number):
         if script.index == 0 and number % 2:
@@ -106,7 +104,6 @@ def test_a_rollback_holds_across_migration_and_lost_messages():
     assert torch.equal(final(scripts), scripts[0].history[0])
 
 
-@pytest.mark.full
 def test_a_checkpoint_holds_a_rollback_without_the_old_momentum(tmp_path):
     def after_step(script, number):
         roll_back(script, number, at=10)
@@ -121,7 +118,6 @@ def test_a_checkpoint_holds_a_rollback_without_the_old_momentum(tmp_path):
     torch.testing.assert_close(final(scripts), initial, rtol=0, atol=1e-7)
 
 
-@pytest.mark.full
 def test_weights_that_the_first_worker_loads_during_training_reach_all_as_in_sync_mode():
     def after_step(script, number):
         if number == 14:
@@ -133,7 +129,6 @@ def test_weights_that_the_first_worker_loads_during_training_reach_all_as_in_syn
     torch.testing.assert_close(final(scripts), scripts[0].history[0], rtol=0, atol=1e-12)
 
 
-@pytest.mark.full(ci=1)
 @both
 def test_a_clamp_and_a_mask_that_begin_late_hold_in_every_step(run):
     def after_step(script, number):
@@ -145,7 +140,6 @@ def test_a_clamp_and_a_mask_that_begin_late_hold_in_every_step(run):
         assert values[:72].abs().max() <= 0.125 and not values[18:24].any()
 
 
-@pytest.mark.full
 @both
 def test_a_linear_write_in_every_step_equals_sync_mode_with_a_period_of_one(run):
     def decay(script, number):
@@ -156,7 +150,6 @@ def test_a_linear_write_in_every_step_equals_sync_mode_with_a_period_of_one(run)
     torch.testing.assert_close(final(run(decay, **AT_ONCE)), final(expected), rtol=0, atol=1e-9)
 
 
-@pytest.mark.full
 @both
 def test_an_average_that_is_swapped_in_and_back_leaves_no_trace(run):
     def swap(script, number):
@@ -173,7 +166,6 @@ def test_an_average_that_is_swapped_in_and_back_leaves_no_trace(run):
     assert max(each.abs().max() for each in [*scripts[3].history, final(scripts)]) < 2
 
 
-@pytest.mark.full(ci=1)
 @both
 def test_a_frozen_parameter_stays_at_the_groups_mean_until_it_is_unfrozen(run):
     unfreezing = threading.Barrier(4)
@@ -191,7 +183,6 @@ def test_a_frozen_parameter_stays_at_the_groups_mean_until_it_is_unfrozen(run):
     assert not torch.equal(final(scripts)[:72], settled)
 
 
-@pytest.mark.full
 def test_the_outer_momentum_leaves_a_parameter_that_a_new_optimizer_lacks():
     def after_step(script, number):
         if number == 8:
@@ -201,7 +192,6 @@ def test_the_outer_momentum_leaves_a_parameter_that_a_new_optimizer_lacks():
     assert torch.equal(final(scripts)[:72], scripts[0].history[12][:72])
 
 
-@pytest.mark.full
 def test_groups_keep_the_same_turns_if_one_skips_a_step():
     def after_step(script, number):
         script.skips = number == 5 and script.index > 1
@@ -212,7 +202,6 @@ def test_groups_keep_the_same_turns_if_one_skips_a_step():
     assert torch.equal(scripts[0].history[21], scripts[3].history[21])
 
 
-@pytest.mark.full(ci=1)
 @both
 def test_a_frozen_weight_into_which_the_script_merges_an_adapter_gets_the_groups_mean(run):
     def after_step(script, number):
@@ -263,7 +252,6 @@ def test_a_write_of_every_step_that_changes_a_tensor_in_one_group_only_keeps_the
     assert found == pytest.approx([-(NUM_STEPS - 8) / 2] * len(found), abs=0.05)
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("period", [4, 12])
 @pytest.mark.parametrize("through_data", [False, True])
 def test_a_member_that_skips_the_batch_of_a_write_takes_it_too(period, through_data):
@@ -323,7 +311,6 @@ class Sharpness(Script):
             self.optimizer.step()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(("run", "is_local"), [(native, False), (ddp, False), (ddp, True)])
 def test_sam_keeps_the_merges_and_merges_no_perturbation(run, is_local):
     run = partial(run, None, kind=partial(Sharpness, restore="rebind", is_local=is_local), **THREES)
@@ -343,7 +330,6 @@ def clamp(script, number):
         param.data.clamp_(-0.125, 0.125)
 
 
-@pytest.mark.full
 @both
 def test_a_clamp_after_every_step_holds_in_groups_of_three(run):
     scripts = run(clamp, **THREES, **TOPK)
@@ -353,14 +339,12 @@ def test_a_clamp_after_every_step_holds_in_groups_of_three(run):
         assert torch.stack([*script.history[1:], final(scripts)]).abs().max() <= 0.125
 
 
-@pytest.mark.full
 @both
 def test_a_rollback_holds_in_groups_of_three(run):
     scripts = run(partial(roll_back, at=10), **THREES, **TOPK)
     assert torch.equal(final(scripts), scripts[0].history[0])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("resumed_as", [THREES, {}], ids=["the same groups", "other groups"])
 @pytest.mark.parametrize("write", [clamp, partial(roll_back, at=11)], ids=["clamp", "rollback"])
 def test_a_resume_has_the_write_that_followed_the_checkpoints_step(tmp_path, write, resumed_as):

@@ -20,7 +20,6 @@ BATCH = 16
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("step_s", [(0.002, 0.002), (0.001, 0.005)], ids=["equal", "uneven"])
 @pytest.mark.parametrize("make", [torch.optim.SGD, torch.optim.Adam])

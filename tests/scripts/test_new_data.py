@@ -107,7 +107,7 @@ def inside(job: Any, train: Any, loaders: Any) -> None:
         train(next(loaders))
 
 
-@pytest.mark.full(ci=5)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", DAYS)
 def test_only_new_data_is_refused(tmp_path: Path, kind: str) -> None:
     assert run(tmp_path, one_loop, DAYS[kind](0))
@@ -119,7 +119,6 @@ def test_only_new_data_is_refused(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("script", [one_loop, by_steps])
 @pytest.mark.parametrize(("kind", "options"), [("dicts", {}), ("dicts", {"micro_batch": 7}), ("stream", {})])
 def test_the_workers_may_change(
@@ -203,7 +202,6 @@ def files_sampled(job: Any, train: Any, _: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("script", [files_inside, files_by_torch, files_sampled])
 @pytest.mark.parametrize("new", ["mon/0.txt", "mon/1.txt", "tue/0.txt"])
 def test_the_files_decide_where_the_samples_cannot(
@@ -257,7 +255,6 @@ def interrupt(folder: Path, dataset: Any, step: int, **options: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=5)
 @pytest.mark.parametrize("step", [6, 18])
 @pytest.mark.parametrize("kind", LONG_DAYS)
 def test_a_resume_does_not_skip_new_data(

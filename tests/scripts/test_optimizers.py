@@ -90,7 +90,7 @@ def whole_batches(epochs: int) -> Iterator[list[torch.Tensor]]:
             yield [samples[begin : begin + BATCH]]
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [gan, one_loss, in_turns])
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("num_servers", [1, 2])
@@ -233,7 +233,6 @@ def weights(both: list[nn.Linear]) -> list[float]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("codec", ["none", "topk:0.05"])
 def test_a_step_of_one_leaves_the_other_where_it_is(mode: str, codec: str) -> None:
@@ -310,7 +309,7 @@ def test_sums_that_were_set_to_zero_and_a_step_left_out(num_workers: int) -> Non
         assert found == pytest.approx([-0.03, -0.03])
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("set_to_none", [True, False])
 @pytest.mark.parametrize("num_workers", [1, 3])
 def test_sums_in_a_gan_whose_generator_learns_through_the_critic(num_workers: int, set_to_none: bool) -> None:
@@ -415,7 +414,6 @@ def test_optimizers_that_need_unsplit_tensors(num_workers: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_nothing_of_two_optimizers_is_lost_on_a_bad_network(mode: str) -> None:
     """Frames are late, lost and doubled, shards move and groups differ; every update moves its weights by the rate."""

@@ -72,7 +72,7 @@ LOSSES = {
 }
 
 
-@pytest.mark.full(ci=5)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fetch", "loss"),
     [

@@ -59,7 +59,6 @@ def precision_of(job: Job) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_workers_of_three_precisions_train_as_those_of_one(mode: str) -> None:
     found = {}
@@ -174,7 +173,7 @@ def test_a_loss_that_nobody_scales_is_an_error_on_every_device(precision: str) -
         run_ranks(worker, num_workers=1, config=RunConfig(precision=(precision,)))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("device", "capability", "hip", "expected"),
     [

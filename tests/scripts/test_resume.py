@@ -85,7 +85,6 @@ def interrupt(folder: Path, num_workers: int = 1, config: RunConfig | None = Non
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_the_top_of_an_epoch_acts_once_and_batches_keep_their_numbers(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: str
@@ -102,7 +101,6 @@ def test_the_top_of_an_epoch_acts_once_and_batches_keep_their_numbers(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_weights_can_change_between_the_checkpoint_and_the_first_step(tmp_path: Path, num_workers: int) -> None:
     """The first attempt is saved between two epochs."""
@@ -183,7 +181,7 @@ def with_schedule(optimizer: Any, steps: int = 100) -> dict[str, Any]:
     return {"schedule": torch.optim.lr_scheduler.StepLR(optimizer, steps)}
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
@@ -218,7 +216,6 @@ def split_loader(kind: str, seed: int, job: Job) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", ["subset", "sampler", "values"])
 def test_other_samples_are_refused_in_mid_epoch_and_reported_between_epochs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
@@ -292,7 +289,6 @@ def compiled(make_model: Callable[[], nn.Module]) -> nn.Module:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", [ByExtraState, ByHooks, ByOverride, ByLateBuffer])
 def test_all_of_a_state_dict_is_restored_and_exported(tmp_path: Path, kind: type[nn.Module]) -> None:
     whole = interrupt(tmp_path / "saved", make_model=kind)
@@ -369,7 +365,7 @@ class Caching(nn.Linear):
         return super().forward(x)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True])
 def test_buffers_of_other_shapes_and_non_persistent_ones_stay_local(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, persistent: bool
@@ -384,7 +380,7 @@ def test_buffers_of_other_shapes_and_non_persistent_ones_stay_local(
     assert caplog.text.count("each worker keeps its own buffer cache") == persistent
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("has_names", [True, False])
 def test_a_non_persistent_buffer_is_neither_restored_nor_compared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_names: bool

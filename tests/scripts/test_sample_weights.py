@@ -108,7 +108,6 @@ def test_a_skipped_batch_gives_its_weight_to_no_other(mode, habit, reduction):
     torch.testing.assert_close(*run(mode, num_samples=9 * BATCH, reduction=reduction, habit=habit))
 
 
-@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 @pytest.mark.parametrize("tail", [1, 7])
@@ -128,7 +127,6 @@ def test_a_sum_outside_the_loader_covers_all_groups(mode):
     torch.testing.assert_close(*run(mode, num_samples=5 * BATCH, reduction="sum", habit="own batches"))
 
 
-@pytest.mark.full(ci=6)
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 @pytest.mark.parametrize("habit", ["no_sync", "accumulate"])
@@ -138,7 +136,6 @@ def test_a_group_without_samples_in_the_last_batch_keeps_its_accumulated_gradien
     torch.testing.assert_close(got, expected, rtol=0.16 if mode == "local steps" else 1e-5, atol=0)
 
 
-@pytest.mark.full(ci=6)
 @pytest.mark.parametrize("mode", [*MODES, "sync"])
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 @pytest.mark.parametrize("clear", CLEAR)
@@ -174,7 +171,6 @@ def accumulate(job, *, script, tail, reduction, no_sync):
     return weights_of(model, job)
 
 
-@pytest.mark.full(ci=14)
 @pytest.mark.parametrize("mode", ["hybrid", "async", "merged steps"])
 @pytest.mark.parametrize("reduction", ["mean", "sum"])
 @pytest.mark.parametrize("no_sync", [(), (1,), (0, 1, 2)], ids=["reduced", "mixed", "no_sync"])
@@ -184,7 +180,6 @@ def test_each_accumulated_batch_counts_by_its_own_fraction(mode, reduction, no_s
     torch.testing.assert_close(*run(mode, accumulate, script=script, tail=tail, reduction=reduction, no_sync=no_sync))
 
 
-@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("mode", ["hybrid", "merged steps"])
 @pytest.mark.parametrize("tail", [1, 7])
 @pytest.mark.parametrize("letter", "-c")

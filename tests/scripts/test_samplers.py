@@ -116,7 +116,7 @@ def assert_like_one_process(results: list[tuple[torch.Tensor, dict]], kind: str)
         torch.testing.assert_close(params, expected[0])
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", OPTIONS)
 def test_training_equals_one_process(kind: str) -> None:
     def worker(job: Job) -> Any:
@@ -127,7 +127,7 @@ def test_training_equals_one_process(kind: str) -> None:
     assert len(results[0][1][0]) > len(results[2][1][0])
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["weighted", "buckets"])
 def test_costs_change_no_update(kind: str) -> None:
     def worker(job: Job) -> Any:
@@ -136,7 +136,7 @@ def test_costs_change_no_update(kind: str) -> None:
     assert_like_one_process(run_ranks(worker, num_workers=3, config=RunConfig(**UNEVEN)).results, kind)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("kind", ["unsized", "buckets"])
 def test_several_groups_train_on_the_same_samples(kind: str, mode: str) -> None:
@@ -204,7 +204,6 @@ RESUMED = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", RESUMED)
 def test_a_resumed_job_continues_with_the_same_samples(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -268,7 +267,7 @@ def test_different_orders_are_an_error(sampler: Callable[[int], Any]) -> None:
 REPLICATED = data.DistributedSampler(DATASET, num_replicas=2, rank=0)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [
@@ -337,7 +336,7 @@ MISUSES: dict[str, Callable[[Any, Any], Iterable[Any]]] = {
 }
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("text", MISUSES)
 def test_a_use_that_would_give_wrong_weights_is_refused(text: str) -> None:
     def worker(job: Job) -> None:

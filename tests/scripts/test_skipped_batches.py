@@ -88,7 +88,7 @@ def test_a_step_without_its_last_backward_is_the_mean_of_what_was_accumulated() 
         torch.testing.assert_close(weight, torch.full((3, 256), -0.2))
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("skipped", range(4))
 def test_all_may_skip_a_batch_of_those_that_they_accumulate(skipped: int, num_workers: int) -> None:
@@ -112,7 +112,7 @@ def test_all_may_skip_a_batch_of_those_that_they_accumulate(skipped: int, num_wo
         assert found == pytest.approx(-0.7)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "async"])
 @pytest.mark.parametrize("skipped", [(0,), (1,), (1, 2), (3,)])
 def test_a_step_without_no_sync_keeps_the_weight_from_before_a_skipped_batch(
@@ -171,7 +171,7 @@ def test_the_first_accumulated_batch_does_not_announce_later_ones() -> None:
         skip_alone(skipped=0, num_batches=4)
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("skipped", "num_batches", "options"),
     [(1, 4, {}), (3, 4, {}), (3, 6, {}), (3, 4, {"mode": "hybrid"}), (4, 5, {"first": 0, "every": 4})],
@@ -313,7 +313,7 @@ class Fails(torch.autograd.Function):
         return gradient, None
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("gradients", ["whole", "owned"])
 @pytest.mark.parametrize("place", [0, 1, 2, 3], ids=["at once", "halfway", "late", "at the end"])
 @pytest.mark.parametrize("forgets", [False, True])

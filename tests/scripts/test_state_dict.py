@@ -74,7 +74,7 @@ def load(data: bytes) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.parametrize("loads", ["before it is wrapped", "after"])

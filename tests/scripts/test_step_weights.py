@@ -81,7 +81,7 @@ def test_a_step_weighs_all_the_batches_that_it_has_kept(applied_batches, script)
     assert applied_batches(script) == 3
 
 
-@pytest.mark.slow(quick=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["bbC", "bb C", "bb-C", "bbcs", "bb c-s"])
 @pytest.mark.parametrize("clear", CLEAR)
 def test_a_discarded_gradient_leaves_no_weight(applied_batches, clear, script):

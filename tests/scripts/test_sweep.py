@@ -9,8 +9,7 @@ from sweep import HABITS, check, check_weight, covering, text, train
 pytestmark = pytest.mark.usefixtures("both_places")
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", covering(HABITS), ids=text)
 def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]) -> None:
     check(case)

@@ -37,7 +37,6 @@ def test_an_untrained_model_fails() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("lost", LOSSES)
 @pytest.mark.parametrize("mode", SEVERAL_GROUPS)
 def test_dropped_pushes_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +53,6 @@ def test_dropped_pushes_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("lost", LOSSES)
 @pytest.mark.parametrize("mode", SEVERAL_GROUPS)
 def test_pushes_that_are_counted_but_not_added_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -122,7 +122,6 @@ def check(*, num_workers=3, optimizer_on="auto", **options):
         torch.testing.assert_close(result, expected)
 
 
-@pytest.mark.full(ci=12)
 @pytest.mark.parametrize("num_workers", [3, 1])
 @pytest.mark.parametrize("habit", ["mean", "sum", "micro-batches", "sharded", "never reduces"])
 @pytest.mark.parametrize("change", CHANGES)
@@ -130,7 +129,6 @@ def test_a_change_reaches_the_step(change, habit, num_workers):
     check(change=CHANGES[change], habit=habit, num_workers=num_workers)
 
 
-@pytest.mark.full(ci=12)
 @pytest.mark.parametrize("num_workers", [3, 1])
 @pytest.mark.parametrize("optimizer_on", ["workers", "servers"])
 @pytest.mark.parametrize("habit", ["every pass", "after the step", "never reduces"])
@@ -155,7 +153,6 @@ def test_torch_clips_the_gradient_of_the_group(clip, habit):
     check(change=CLIPS[clip], habit=habit)
 
 
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("change", ["set to None", "zero in place", "scale", "read"])
 def test_compiled_functions_see_the_gradient(change):
     """Dynamo does not support ranks as threads. Micro-batches give a single worker a weighted gradient too."""

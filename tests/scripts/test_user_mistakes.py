@@ -51,7 +51,7 @@ def test_a_schedule_that_follows_each_workers_own_loss_is_an_error(mode: str) ->
         run_ranks(worker, num_workers=3, config=RunConfig(sync_mode=mode), timeout_s=10)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_a_worker_that_ends_early_is_named(mode: str) -> None:
     """Its own validation loss was good enough; the others would wait for it."""
@@ -73,7 +73,7 @@ def test_a_worker_that_ends_early_is_named(mode: str) -> None:
         run_ranks(worker, num_workers=3, config=RunConfig(sync_mode=mode), timeout_s=10)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_pushes_arrive_even_if_the_script_just_exits(mode: str) -> None:
     def worker(job: Job) -> None:

@@ -48,7 +48,7 @@ class Dense(Model):
         return (self.out(self.hidden((ids[:, None] * ALL_IDS[:3]).sin())) - 1).square().mean()
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("make", "optimizers"), [(FULL, adagrad), (Model, adam), (Dense, adam)])
 def test_two_days_equal_one_job_on_both(tmp_path: Path, make: Any, optimizers: Any) -> None:
     """This needs the optimizer state, the step counts, the seeds, and the counts and ages of ids."""
@@ -113,7 +113,6 @@ def test_another_optimizer_starts_with_new_state(monday: Day) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("peeks", [True, False])
 @pytest.mark.parametrize(
     "values", [{"sync_mode": "hybrid", "local_steps": 2}, {"sync_mode": "async", "local_steps": "off"}, {"overlap": 1}]

@@ -132,14 +132,14 @@ def growing(job: Job | None, epochs: int = 4, *, again: bool = False) -> list[to
     return train(job, model, torch.optim.Adam(model[2:].parameters(), lr=0.01), epochs=epochs, each_epoch=each_epoch)
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [0, 3])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_any_optimizer(name: str, num_workers: int) -> None:
     check(with_optimizer(name), num_workers)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [0, 3])
 def test_parameters_are_unfrozen_and_added(num_workers: int) -> None:
     check(growing, num_workers)
@@ -179,7 +179,7 @@ def test_the_wrapper_has_what_the_optimizer_has_and_hooks_run_once() -> None:
     assert optimizer.state_dict()["state"][0]["count"] == 1
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_compiled_step() -> None:
     @torch.compile(backend="aot_eager")
     def step(model: nn.Module, optimizer: Any, x: torch.Tensor, y: torch.Tensor) -> None:
@@ -230,7 +230,6 @@ def test_workers_that_train_different_parameters_get_an_error() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("first", "second"), [(3, 2), (1, 3)])
 @pytest.mark.parametrize("name", [*OPTIMIZERS, "growing", "growing again"])
 def test_any_job_resumes(tmp_path: Path, name: str, first: int, second: int) -> None:
@@ -241,7 +240,6 @@ def test_any_job_resumes(tmp_path: Path, name: str, first: int, second: int) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("before", "after"), [("workers", "servers"), ("servers", "workers")])
 @pytest.mark.parametrize("name", ["fused", "adafactor"])
 def test_a_job_resumes_with_the_optimizer_on_the_other_side(tmp_path: Path, name: str, before: str, after: str) -> None:

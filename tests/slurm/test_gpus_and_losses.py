@@ -69,7 +69,7 @@ def gpus_of_workers(slurm: Slurm, job: str) -> list[str]:
     return [gpu for _, _, gpu in found]
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [
@@ -83,7 +83,7 @@ def test_each_of_four_and_two_gpus_gets_a_worker(slurm: Slurm, flags: str) -> No
     assert gpus_of_workers(slurm, submit(slurm, *flags.split(), slurm.run.script(NATIVE))) == SIX
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_lightning_trains_each_sample_once_on_four_and_two_gpus(slurm: Slurm) -> None:
     job = submit(slurm, "--ddp", "-p", "mixed", "--gpus=6", slurm.run.script(LIGHTNING))
     assert gpus_of_workers(slurm, job) == SIX
@@ -107,7 +107,7 @@ def finish(slurm: Slurm, job: str, *nodes: str) -> None:
     assert slurm.leaves_nothing(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["kill", "cut"])
 def test_a_job_loses_a_worker_and_its_server_and_stays_in_its_allocation(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=2", "-p", "gpu", "--gpus=4", "--cpus-per-gpu=2", "--server-num=2", *SURVIVOR)
@@ -120,7 +120,7 @@ def test_a_job_loses_a_worker_and_its_server_and_stays_in_its_allocation(slurm: 
     assert slurm.facts(job)["Restarts"] == "0"
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["kill", "cut"])
 def test_a_heterogeneous_job_loses_a_node_of_its_second_component(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=1", *["-p", "cpu", "-n1", ":", "-p", "gpu", "--gpus=slow:2"], *SURVIVOR)
@@ -134,7 +134,7 @@ def test_a_heterogeneous_job_loses_a_node_of_its_second_component(slurm: Slurm, 
     finish(slurm, job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["kill", "cut"])
 def test_a_job_that_loses_the_node_of_its_launcher_is_requeued(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=1", "-p", "gpu", "--gpus=2", *SURVIVOR)
@@ -144,7 +144,7 @@ def test_a_job_that_loses_the_node_of_its_launcher_is_requeued(slurm: Slurm, way
     finish(slurm, job, first)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--batch"]], ids=["ranks", "launch"])
 def test_a_ddp_script_gets_the_warning_signal(slurm: Slurm, flags: list[str]) -> None:
     script = (ROOT / "tests" / "net" / "surviving_script.py").read_text()

@@ -78,7 +78,7 @@ def short(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Slurm, str
     slurm.end()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_job_with_a_short_time_limit_is_accepted(short: tuple[Slurm, str]) -> None:
     slurm, job = short
     assert slurm.facts(job)["TimeLimit"] == "00:01:00"
@@ -116,7 +116,7 @@ MISTAKES = [
 ]
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "message"), MISTAKES, ids=["flag", "roles", "forgotten -n", "PMI", "het-group", "log"]
 )
@@ -126,7 +126,7 @@ def test_a_user_error_gives_one_message(slurm: Slurm, line: str, message: str) -
     assert (said, code != 0) == ([f"hpcps: {message}"], True), output
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [DIGITS, FLIGHTS], ids=["digits", "flights"])
 @pytest.mark.parametrize("way", ["srun", "sbatch", "hetjob", "launch", "mpirun"])
 def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script: list[str]) -> None:
@@ -150,7 +150,7 @@ def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script:
         assert "workers: 4; servers: rank 0 on slurm-2 (the job's first component)" in output
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_hybrid_job_has_six_workers_and_two_servers(slurm: Slurm) -> None:
     """The slow GPUs are those of nodes 6, 7 and 9, and Slurm's PMIx needs the components' nodes in ascending order."""
     assert slurm.call("scontrol", "create", "PartitionName=six", "Nodes=slurm-[4-9]", "MaxTime=60")[0] == 0
@@ -164,7 +164,7 @@ def test_the_hybrid_job_has_six_workers_and_two_servers(slurm: Slurm) -> None:
     assert "hpcps: test_a" in slurm.output(job) and slurm.leaves_nothing(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_endpoints_may_be_addresses_of_the_nodes(slurm: Slurm) -> None:
     server, worker = (socket.gethostbyname(f"slurm-{number}") for number in (3, 2))
     launch = ["salloc", "--partition=cpu", "--nodes=2", "hpcps", "launch", f"--worker_endpoints={worker}:7001"]
@@ -185,7 +185,7 @@ def test_a_preempted_job_is_requeued(slurm: Slurm) -> None:
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_requeued_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm)
     slurm.call("scontrol", "requeue", job)
@@ -195,7 +195,7 @@ def test_a_requeued_job_resumes(slurm: Slurm) -> None:
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: Slurm) -> None:
     words, comment, folder = [":", "--bind-to", "a\n#SBATCH --hold"], "it's#\\\"$x", slurm.run.folder
     lines = f"    import sys; assert sys.argv[1:] == {words}\n    job.checkpoint('runs/a')\n    for epoch"
@@ -217,7 +217,7 @@ def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: S
     assert is_done_once(folder) and not list(folder.glob("hpcps-checkpoints-*"))
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_cancelled_job_is_not_requeued(slurm: Slurm) -> None:
     job = submit_slow(slurm)
     slurm.call("scancel", job)
@@ -226,7 +226,7 @@ def test_a_cancelled_job_is_not_requeued(slurm: Slurm) -> None:
     assert slurm.facts(job)["Restarts"] == "0"
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--batch", "--signal=TERM"]], ids=["ranks", "launch"])
 def test_a_ddp_script_saves_on_sigterm(slurm: Slurm, flags: list[str]) -> None:
     script = ROOT / "tests" / "integrations" / "scripts" / "ending.py"
@@ -243,7 +243,7 @@ def test_a_ddp_script_saves_on_sigterm(slurm: Slurm, flags: list[str]) -> None:
     assert (slurm.run.folder / "saved-0").exists(), slurm.output(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_lost_node_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
     kill_processes("slurm-5")
@@ -255,7 +255,7 @@ def test_a_lost_node_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     start_node("slurm-5")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_lost_rank_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     job = submit_slow(slurm, "--checkpoint-every", "10")
     lines = processes(slurm.marks[job])
@@ -268,7 +268,7 @@ def test_a_lost_rank_is_named_and_the_job_resumes(slurm: Slurm) -> None:
     assert "hpcps: resuming from" in output and slurm.leaves_nothing(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_job_that_is_out_of_time_is_requeued(short: tuple[Slurm, str]) -> None:
     slurm, job = short
     slurm.wait_for_start(job, number=2)
@@ -278,7 +278,7 @@ def test_a_job_that_is_out_of_time_is_requeued(short: tuple[Slurm, str]) -> None
     assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_demo_runs_on_the_nodes_of_the_job(slurm: Slurm) -> None:
     code, output = slurm.call(
         "srun", "-p", "gpu", "-n3", "-N3", "--mpi=pmix", "hpcps", "demo", "--epochs", "4", timeout_s=240
@@ -320,14 +320,14 @@ print("saved")
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("last_line", ["", "Finalize()"])
 def test_no_node_leaves_before_the_last_script_has_ended(slurm: Slurm, last_line: str) -> None:
     job = slurm.submit(*ON_GPUS, str(JOBS / "train.sbatch"), slurm.run.script(LATE_WORKER.format(last_line=last_line)))
     assert slurm.wait(job) == "COMPLETED" and "ranks alive: 3" in slurm.output(job), slurm.output(job)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_job_with_a_stalled_server_gives_its_nodes_back(slurm: Slurm) -> None:
     limit = "--export=ALL,HPCPS_EXIT_TIMEOUT_S=3"
     job = slurm.submit(*ON_GPUS, limit, str(JOBS / "train.sbatch"), slurm.run.script(STUCK_SERVER))

@@ -15,7 +15,7 @@ os.write(1, f"worker {' '.join(os.environ[name] for name in names)}\\n".encode()
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_nodes", "expected"), [(1, ["0 2 0 0", "1 2 1 0"]), (2, ["0 4 0 0", "1 4 1 0", "2 4 0 1", "3 4 1 1"])]
 )

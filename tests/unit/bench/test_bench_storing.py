@@ -108,7 +108,7 @@ def test_converge(bench: Bench, tmp_path: Path) -> None:
     assert texts["converge.flights.seconds.ddp-powersgd"].startswith("over 10.0")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_scale(bench: Bench) -> None:
     assert "| sync mode, mean step |" in bench("scale --workers 100 --modes sync --runs 3 --store")["scale"]
 

@@ -33,7 +33,6 @@ def train(job, after_step=lambda job: None):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("num_workers", "num_servers"), [(1, 1), (2, 2)])
 def test_a_late_upload_holds_the_state_of_the_pause(tmp_path, monkeypatch, num_workers, num_servers):
     send, held = ShardStage.send, {}

@@ -92,7 +92,7 @@ def test_advice_is_found_in_its_usual_forms() -> None:
     assert choices_in("need 0 or more; raise it") == ["0"]
 
 
-@pytest.mark.slow(quick=50)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("name", [*(row.name for row in reference()), *DEPRECATED])
 def test_what_a_refusal_suggests_is_accepted(name: str) -> None:

@@ -79,7 +79,7 @@ TRANSLATED = [
 ]
 
 
-@pytest.mark.slow(quick=29)
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "environ", "expected"), TRANSLATED)
 def test_torchrun_flags_reach_the_ranks(line: str, environ: dict[str, str], expected: str) -> None:
     request, _ = read_launch_request(launch.make_parser(), line.split(), environ)
@@ -143,7 +143,7 @@ def test_a_job_with_one_task_per_node_is_overcommitted(
     assert "hpcps launch: ignoring --master-port, --rdzv-endpoint: the ranks meet through MPI" in err
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flag", "succeeds_at", "code", "attempts"),
     [

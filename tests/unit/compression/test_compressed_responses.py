@@ -76,7 +76,7 @@ def test_the_error_stays_that_of_one_response(codec: Codec, frac: float) -> None
     assert np.abs(held_after(sent) - MASTERS[199]).max() <= (frac < 1) * 2**-5
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("takes_each", [False, True])
 def test_any_order_of_arrival_gives_the_same_values_also_across_a_migration(takes_each: bool) -> None:
     first, second = server_of(), server_of()
@@ -153,7 +153,6 @@ def config_of(setting: str, **settings: Any) -> RunConfig:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("moves", [False, True])
 def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,7 +174,6 @@ def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, m
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 def test_several_groups_end_with_the_master_weights(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WHERE, RandomRebalance)

@@ -66,7 +66,6 @@ def check_all_arrived(outcome: Outcome, x: torch.Tensor, epochs: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("codec", CODECS)
 def test_unsent_values_stay_in_the_residual_in_every_mode(mode: str, codec: str) -> None:
@@ -90,7 +89,6 @@ def test_unsent_values_stay_in_the_residual_in_every_mode(mode: str, codec: str)
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
 def test_the_residual_survives_a_regrouping(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Speeds are measured in one group, which has a residual by the time it is split in two."""
@@ -264,7 +262,7 @@ def test_one_process_has_no_link_and_does_not_compress(monkeypatch: pytest.Monke
 # --- what is not finite ------------------------------------------------------------------------------------------
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 def test_non_finite_values_are_reported_and_sent_but_never_enter_the_residual(codec: str) -> None:
     x = constant_gradients(7, 16)
@@ -303,7 +301,7 @@ def with_link(monkeypatch: pytest.MonkeyPatch, bytes_per_s: float) -> None:
     monkeypatch.setattr(Compression, "end_step", end_step)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("bytes_per_s", "expected_codecs"), [(1e6, {"topk:0.01"}), (1e13, {"none"})])
 def test_auto_follows_the_link(
     bytes_per_s: float, expected_codecs: set[str], monkeypatch: pytest.MonkeyPatch, arrivals: list

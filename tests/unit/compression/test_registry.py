@@ -144,7 +144,6 @@ def config_of(*, responses: str = "off", feedback: bool = True, **settings: Any)
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("codec")
 @pytest.mark.parametrize(
     ("mode", "place"), [("sync", "workers"), ("sync", "servers"), ("hybrid", "servers"), ("async", "servers")]
@@ -161,7 +160,6 @@ def test_a_job_trains_with_error_feedback(mode: str, place: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("response", ["int8", "nibbles"])
 def test_responses_are_compressed(response: str) -> None:
     with registered(response_codec=codec_names().get(response, ENTRY.number)):
@@ -175,7 +173,6 @@ def test_responses_are_compressed(response: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.usefixtures("codec")
 @pytest.mark.parametrize("place", ["workers", "servers"])
 def test_a_resumed_job_gives_the_same_bits(place: str, tmp_path: Path) -> None:

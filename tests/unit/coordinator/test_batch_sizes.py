@@ -224,7 +224,6 @@ def noisy(job: Job, speeds: tuple[float, ...], rng: random.Random, *, fixed_s: f
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("seed", range(10))
 def test_equal_workers_stay_equal_where_steps_hardly_depend_on_their_size(seed: int) -> None:
     """Of 2.5 ms all but a fifth is fixed, so the noise hides what a sample costs."""
@@ -236,7 +235,7 @@ def test_equal_workers_stay_equal_where_steps_hardly_depend_on_their_size(seed: 
     assert off <= 13, "5 %"
 
 
-@pytest.mark.slow(quick=7)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_the_same_noise_hides_no_real_difference(seed: int) -> None:
     job, rng, speeds = Job(config(), batch=1024), random.Random(seed), (3, 2, 1, 1)

@@ -145,7 +145,7 @@ def check_used(results: list[Any]) -> None:
 # --- the promise -------------------------------------------------------------------------------------
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("tokens", [False, True], ids=["samples", "tokens"])
 @pytest.mark.parametrize("cost", [1, LENGTHS.tolist(), ht.LearnedCost(features=1)], ids=["place", "numbers", "learned"])
 @pytest.mark.parametrize("num_workers", [1, 2, 4])
@@ -190,7 +190,7 @@ def test_a_member_without_samples_takes_part_in_the_step() -> None:
         torch.testing.assert_close(got, want, rtol=0, atol=1e-10)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("cost", [1, ht.LearnedCost(features=1)], ids=["given", "learned"])
 def test_a_worker_reports_the_work_of_each_step(cost: Any) -> None:
     """Given: the cost of its samples. Learned: their count, as long as nothing is learned, and sums of features."""
@@ -286,7 +286,6 @@ def test_costs_are_learned_in_a_job_that_also_trains_on_other_data() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("cost", [1, ht.LearnedCost(features=1)], ids=["given", "learned"])
 @pytest.mark.parametrize("seed", range(3))
@@ -354,7 +353,7 @@ METER = [
 ]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "pushes", "bias"), METER)
 def test_the_cost_bias_meter(name: str, pushes: list[tuple[float, float, float | None]], bias: float) -> None:
     stats = ServerStats()

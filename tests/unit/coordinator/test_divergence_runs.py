@@ -81,7 +81,7 @@ def descend(mode: str, *, guard: bool, num_epochs: int = 12, lookahead: bool = F
     return outcome.results[0], outcome
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_diverging_async_run_is_caught_and_returns_to_async_when_stable() -> None:
     in_sync, outcome = descend("sync", guard=True)
     assert in_sync < 1.05 * BEST
@@ -200,7 +200,6 @@ def check(outcome: Outcome, *, num_samples: int, config: RunConfig) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 @pytest.mark.parametrize("level", [1, 2, 3])
 def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,7 +221,7 @@ def test_jobs_run_to_their_end_at_every_level(mode: str, level: int, monkeypatch
     assert bool(together) == (level == 3)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(begin, begin + 6) for begin in range(0, 18, 6)])
 def test_levels_may_change_at_any_moment(seeds: range, monkeypatch: pytest.MonkeyPatch) -> None:
     """Random jobs whose level changes at nearly every check; nothing is lost, repeated or timed out."""

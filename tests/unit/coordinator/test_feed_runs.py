@@ -36,7 +36,7 @@ def test_the_fifth_step_is_balanced(num_batches: int) -> None:
     assert proposals([LoaderSize(64, num_batches, True)] * 45) == [(32, 32)] * 3 + [(48, 16)] * 42
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [1, 2, 5, 11])
 def test_a_script_may_change_loaders_at_any_step(num_steps: int) -> None:
     shapes = [LoaderSize(64, 100, True), LoaderSize(64, 100), LoaderSize(64, 1, True)]

@@ -49,7 +49,6 @@ def train(job: Job, *, stop: int | None = None, **loading: Any) -> tuple[torch.T
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("stop", [None, 19, 26])
 @pytest.mark.parametrize("prefetch_steps", [1, 2, 5])
 def test_a_lease_changes_only_the_number_of_requests(
@@ -70,7 +69,6 @@ def test_a_lease_changes_only_the_number_of_requests(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_every_sample_is_used_once_while_sizes_and_groups_change(mode: str) -> None:
     config = config_of(sync_mode=mode, sync_group_size=2 * (mode == "hybrid"), heterogeneous=True)

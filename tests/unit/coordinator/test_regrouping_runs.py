@@ -99,7 +99,6 @@ def check_samples(outcome: Outcome, num_samples: int, epochs: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("ssp", [0, 2])
 @pytest.mark.parametrize("faults", [None, FAULTS], ids=["clean", "faulty"])
@@ -126,7 +125,6 @@ def test_the_sum_of_all_gradients_arrives_over_many_regroupings(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("quorum", [0.5, 1.0])
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.usefixtures("both_places")
@@ -162,7 +160,6 @@ def test_any_groups_lose_and_repeat_nothing(script: Script, seed: int, quorum: f
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("codec", ["int8", "onebit", "topk:0.05"])
 def test_residuals_survive_many_regroupings(script: Script, codec: str) -> None:
     script(cycle(PAIRS[1:] + PAIRS[:1]))
@@ -305,7 +302,6 @@ def order(generation: int, *, groups: Sequence[Sequence[int]] = ((1,),)) -> Batc
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("meet", [False, True])
 @pytest.mark.parametrize("after", [False, True], ids=["before a step", "after a step"])
 def test_workers_may_leave_a_loop_early_together(script: Script, meet: bool, after: bool) -> None:

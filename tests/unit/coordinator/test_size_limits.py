@@ -112,7 +112,7 @@ class Job:
         return max(len(set(device.sizes)) for device in self.devices)
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead", [2, 12])
 @pytest.mark.parametrize("prior", [(), (3.0, 1.0, 1.0)])
 def test_batches_grow_only_within_the_memory(ahead: int, prior: tuple[float, ...]) -> None:
@@ -149,7 +149,7 @@ def test_a_given_multiple_holds_from_the_first_batch(batch: int, remainder: int)
     assert [{size % 8 for size in device.sizes} for device in job.devices] == [{remainder}, {0}, {0}, {0}]
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.0, 0.01, 0.02])
 def test_local_batches_are_whole_micro_batches(noise: float) -> None:
     job = Job([Device(micro_batch=2) for _ in range(4)], 56)
@@ -187,7 +187,7 @@ def test_micro_batch_sizes_may_differ_and_never_lengthen_the_step() -> None:
     assert job.run((3, 1), 30) == [18, 6]
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead", [2, 12])
 @pytest.mark.parametrize(("fixed", "noise"), [(0, 0.0), (0, 0.05), (8, 0.02)])
 def test_four_shapes_serve_two_changes_of_speed(ahead: int, fixed: float, noise: float) -> None:

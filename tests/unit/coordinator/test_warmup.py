@@ -57,7 +57,7 @@ def run(
     return sizes
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("speeds", [(3, 1), (1, 1.5), (3, 2, 1, 1), (2,) * 15 + (1,)])
 @pytest.mark.parametrize("sample_s", [0.01, 0.0002])
 def test_a_clear_difference_is_balanced_within_eight_steps(speeds: tuple[float, ...], sample_s: float) -> None:
@@ -68,7 +68,7 @@ def test_a_clear_difference_is_balanced_within_eight_steps(speeds: tuple[float, 
             assert max(size / speed for size, speed in zip(each, speeds, strict=True)) < 1.1 * sum(each) / sum(speeds)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [2, 8])
 def test_equal_workers_stay_equal_despite_noise_a_slow_start_and_a_stall(num_workers: int) -> None:
     def extra_s(rank: int, step: int) -> float:

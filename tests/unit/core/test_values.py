@@ -113,7 +113,7 @@ EXCESSIVE = {
 }
 
 
-@pytest.mark.slow(quick=8)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", EXCESSIVE)
 def test_an_excessive_file_is_refused_in_one_line(
     tmp_path: Path, case: str, capsys: pytest.CaptureFixture[str]

@@ -192,7 +192,6 @@ CASES = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("case", CASES)
 def test_uneven_batches_give_the_parameters_of_torchrun(case):
     run = run_both(functools.partial(train, **CASES[case]))

@@ -26,7 +26,7 @@ def train(step, *, size=200, **options):
     return script
 
 
-@pytest.mark.slow(quick=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [128, 400], ids=["short run", "long run"])
 @pytest.mark.parametrize("skips", [lambda n: n != BATCH, lambda n: n < BATCH], ids=["all workers", "one worker"])
 def test_skipped_uneven_batches_end_the_job(skips, size):

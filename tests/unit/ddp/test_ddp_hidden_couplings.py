@@ -91,7 +91,7 @@ COUPLED = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using a target size")
 @pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
 @pytest.mark.parametrize("name", COUPLED)
@@ -122,7 +122,7 @@ SAFE = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
 @pytest.mark.parametrize("name", SAFE)
 def test_a_similar_safe_loss_is_balanced(name, is_inside):
@@ -223,7 +223,7 @@ class OverTokens(nn.Module):
         return self.head(tokens.mean(0 if self.is_time_major else 1))
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("is_time_major", [False, True], ids=["batch-major", "time-major"])
 @pytest.mark.parametrize("batch_first", [False, True])
 @pytest.mark.parametrize("kind", ["attention", "lstm"])

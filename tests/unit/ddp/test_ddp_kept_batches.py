@@ -55,7 +55,7 @@ KEPT = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [2, 3])
 @pytest.mark.parametrize("name", KEPT)
 def test_a_kept_batch_keeps_its_weight(name, num_workers):
@@ -237,7 +237,7 @@ DUMMIES = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("dummy", DUMMIES)
 @pytest.mark.parametrize("source", [stream, unpadded])
 def test_a_rank_without_batches_may_run_dummies(source, dummy):

@@ -67,7 +67,7 @@ def by_gathered_rows(age):
     return loss
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_inside", "age"), [(False, 1), (True, 1), (False, 3)])
 def test_a_gather_after_backward_that_begins_to_feed_the_loss(is_inside, age):
     run = with_hpcps(train(by_gathered_rows(age), after=gathers, is_inside=is_inside))
@@ -121,7 +121,7 @@ COUNTED = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COUNTED)
 def test_a_number_from_a_count_that_begins_to_differ(name):
     script, culprit = COUNTED[name]
@@ -157,7 +157,7 @@ SAFE = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAFE)
 def test_a_count_that_is_only_logged_stays_balanced(name):
     assert_balanced_and_exact(train(SAFE[name], before=counts))

@@ -310,7 +310,7 @@ def test_the_memory_of_a_replay_does_not_grow_with_the_workers(kind):
     assert peak_bytes(16) < 1.5 * peak_bytes(2)
 
 
-@pytest.mark.slow(quick=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["own", "accelerate"])
 @pytest.mark.parametrize("size", [5, 100, 107])
 def test_a_replay_yields_the_batches_of_every_rank(kind, size):

@@ -297,7 +297,7 @@ EVEN = {
 }
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVEN)
 def test_a_loop_that_cannot_be_balanced_runs_as_under_torchrun_and_says_why(name):
     batches, reason = EVEN[name]
@@ -360,7 +360,7 @@ def test_a_gather_that_has_served_a_log_and_then_feeds_the_loss_is_refused(is_be
         with_hpcps(script)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("first_step", [0, 7])
 def test_a_gather_for_a_log_is_balanced_and_returns_the_global_batch(first_step):
     def modes():

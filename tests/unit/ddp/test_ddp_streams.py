@@ -86,7 +86,7 @@ def with_extra(make):
     return lambda rank: ({**batch, "extra": make(rank)} for batch in batches_of(rank))
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
@@ -165,7 +165,7 @@ class Recurrent(torch.nn.Module):
         return outputs
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("keep", [lambda state: state, torch.clone], ids=["detached", "copied"])
 def test_a_state_per_row_keeps_the_stream_even(keep):
     run = compare(training(middle=(lambda: Recurrent(keep),)))

@@ -128,8 +128,6 @@ NAMED = {
 }
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=9)
 @pytest.mark.parametrize("name", NAMED)
 def test_what_the_trace_cannot_follow_is_named_once(name):
     script, words = NAMED[name]

@@ -183,7 +183,7 @@ def test_a_side_effect_that_no_trial_can_confirm_is_named_at_the_end(monkeypatch
     assert "earlier steps may differ" in run.warnings and names_a_line_of(average_in_place, run)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("effect", "is_before_forward"),
     [

@@ -57,8 +57,7 @@ WRITES = {
 }
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [0, 2])
 @pytest.mark.parametrize("name", WRITES)
 def test_a_write_in_one_micro_batch_of_the_last_step_is_named(name, place):
@@ -90,7 +89,6 @@ DOUBTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("name", DOUBTS)
 def test_what_may_be_a_cache_or_a_log_is_named(name):
     run = with_hpcps(script(DOUBTS[name]))

@@ -156,7 +156,7 @@ def with_handle(rank):
     return ({**batch, "handle": object()} for batch in stream(rank))
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "reason"),
     [
@@ -212,7 +212,7 @@ def own_schedule(rank, loss, state):
     state["optimizer"].param_groups[0]["lr"] *= 0.9
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "cause"),
     [
@@ -314,7 +314,7 @@ def test_a_memory_limit_falls_with_the_headroom(monkeypatch):
     assert counts[0] == counts[1]
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"heterogeneous": False}, {"partition": {"micro_batches": False}}])
 def test_a_setting_keeps_the_counts_equal(settings):
     _, counts = compare(training(), **settings)

@@ -19,7 +19,7 @@ TARGETS[torch.arange(5) >= torch.randint(1, 6, (len(IDS), 1), generator=_DRAW)] 
 UNEVEN = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 2.0, 1.0), warmup_steps=1000))
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"weight": torch.tensor([1.0, 10.0, 0.5])}, {"reduction": "sum"}], ids=str)
 def test_uneven_batches_train_the_rows_of_one_process(options) -> None:
     def train(table, optimizer, batches):

@@ -78,7 +78,7 @@ KINDS: dict[str, tuple[Make, Make, bool]] = {
 }
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("kind", ["SGD", "Adagrad"])
 @pytest.mark.parametrize(
@@ -104,7 +104,6 @@ def test_tables_train_like_sparse_torch_embeddings(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("bytes_per_s", "num_turns"), [(1e8, 1), (1e3, 4)])
 def test_over_links_the_rows_of_the_next_batch_are_updated_first(
     monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, num_turns: int
@@ -136,7 +135,6 @@ def test_over_links_the_rows_of_the_next_batch_are_updated_first(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("habit", ["plain", "one does not announce", "accumulates", "drops", "announces late"])
 def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, habit: str) -> None:
     """The last batch has no sample for one of them."""
@@ -171,7 +169,6 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("codec", "error"), [("fp16", 0.002), ("bf16", 0.02), ("int8", 0.02)])
 def test_rows_are_encoded_as_a_rule_says(codec: str, error: float) -> None:
     """They train as well with fewer digits, and a read returns the servers' values."""
@@ -188,7 +185,6 @@ def test_rows_are_encoded_as_a_rule_says(codec: str, error: float) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["async", "hybrid"])
 def test_groups_train_on_one_table(mode: str) -> None:
     """Nobody waits for rows of other groups, and the loss falls; at the end all see the same rows."""

@@ -93,7 +93,6 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, ids: torch.Tensor, 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @needs_data
 @pytest.mark.parametrize(("load", "gain"), [(adult, 0.0), (shoppers, 0.02), (movielens, None)])
 def test_tables_learn_from_real_data_what_plain_torch_learns(

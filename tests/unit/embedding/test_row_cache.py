@@ -28,7 +28,6 @@ def zipf(exponent: float, num_batches: int) -> list[np.ndarray]:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("exponent", [1.05, 1.2])
 def test_the_cache_hits_nearly_as_often_as_the_best_fixed_choice(exponent: float) -> None:
     """Which would be the most frequent ids, that nobody knows before."""
@@ -55,7 +54,7 @@ def test_a_cached_row_is_used_up_to_the_staleness_bound() -> None:
     assert (found.tolist(), rows.tolist()) == ([False, True], [[2.0]])
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("frozen", [True, False])
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_rows_cross_a_network_less_often(monkeypatch: pytest.MonkeyPatch, mode: str, frozen: bool) -> None:

@@ -17,7 +17,6 @@ from hpcps.runtime.job import Job
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize(
     ("mode", "memory_bytes", "place"),
     [("sync", 0, "workers"), ("sync", 0, "servers"), ("sync", 16 << 20, "servers"), ("async", 0, "auto")],

@@ -60,7 +60,7 @@ def train(job: Job, num_epochs: int = 2) -> torch.Tensor:
     return table.rows(torch.arange(NUM_ROWS))
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_workers", "num_servers"), [(1, 1), (3, 2)])
 def test_it_trains_like_torch(num_workers: int, num_servers: int) -> None:
     """With one parameter per row, torch skips the rows without a gradient, as servers do."""

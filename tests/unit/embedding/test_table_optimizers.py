@@ -72,7 +72,7 @@ def test_dense_gradients_sparse_gradients_and_tables_agree(name):
     assert (expected["large.weight"] == 0).any() == (name == "ftrl")
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize(("place", "min_rows"), [("auto", 40), ("servers", 40), ("servers", 99), ("workers", 99)])
 def test_sync_mode_equals_one_process(name, place, min_rows):
@@ -81,7 +81,6 @@ def test_sync_mode_equals_one_process(name, place, min_rows):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=3)
 @pytest.mark.parametrize("name", ["rowwise", "ftrl"])
 @pytest.mark.parametrize("min_rows", [40, 99])
 @pytest.mark.parametrize(("mode", "place"), [("async", "auto"), ("hybrid", "auto"), ("hybrid", "servers")])
@@ -95,7 +94,6 @@ def test_several_groups_learn(name, min_rows, mode, place):
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=2)
 @pytest.mark.parametrize("name", ["rowwise", "ftrl"])
 @pytest.mark.parametrize("place", ["auto", "servers"])
 def test_it_resumes_on_other_servers_with_bounded_memory(name, place, tmp_path: Path):
@@ -110,7 +108,6 @@ def test_it_resumes_on_other_servers_with_bounded_memory(name, place, tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("name", ["rowwise", "ftrl"])
 def test_the_state_migrates_with_the_rows(name):
     config = RunConfig(emulate=EmulateConfig(script=("5:s1=3e4",)), routing=RoutingConfig(interval_steps=7))

@@ -71,7 +71,7 @@ def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path)
     ht.run(worker)
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", ["scales", "accumulates", "sets to zero"])
 def test_common_script_patterns(habit: str) -> None:
     """A loss that overflows at first; two backward calls a step; gradients that are set to zero, not to None."""
@@ -198,7 +198,7 @@ def test_a_table_that_was_frozen_at_first(has_optimizer: bool) -> None:
     ht.run(worker)
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", ["skips a batch", "leaves an epoch", "looks up others"])
 def test_a_batch_may_have_no_use_for_the_rows_that_were_announced(habit: str) -> None:
     def worker(job: Job) -> int:

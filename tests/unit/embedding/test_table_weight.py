@@ -57,7 +57,7 @@ GIVES: dict[str, Callable[[Any], object]] = {
 }
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("way", GIVES)
 def test_a_script_sets_saves_and_restores_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str) -> None:
     for module in (contents, table_weight):
@@ -79,7 +79,7 @@ def test_a_script_sets_saves_and_restores_rows(monkeypatch: pytest.MonkeyPatch, 
         torch.testing.assert_close(got, script(None), rtol=1e-6, atol=1e-6)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 def test_rows_are_loaded_between_epochs(mode: str) -> None:
     def worker(job: Job) -> None:
@@ -393,7 +393,7 @@ def test_a_load_hook_may_rename_the_matrix() -> None:
         assert torch.equal(table.rows(torch.arange(NUM_ROWS)), FIRST)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_model_with_a_table_may_be_compiled() -> None:
     def script(job: Job | None) -> torch.Tensor:
         model = model_of((ht.ServerEmbedding if job else nn.Embedding).from_pretrained(FIRST.clone(), freeze=False))

@@ -19,7 +19,6 @@ pytestmark = pytest.mark.slow
 GROUPINGS = ([[1, 2], [3, 4]], [[1], [2, 3, 4]], [[1, 2, 3, 4]], [[1, 4], [2, 3]])
 
 
-@pytest.mark.full(ci=4)
 @pytest.mark.parametrize("local_steps", ["off", 2])
 @pytest.mark.parametrize(("reduce", "codec"), [("auto", "none"), ("auto", "int8"), ("mpi", "none"), ("torch", "none")])
 def test_groups_that_change_sum_every_gradient_once(monkeypatch, local_steps, reduce, codec):

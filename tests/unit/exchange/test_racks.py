@@ -38,7 +38,7 @@ def in_racks(worker: Any, layout: str, config: RunConfig, **options: Any) -> Out
     return run_ranks(wired, num_workers=5, config=config, hosts=hosts, **options)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_all_get_the_mean_and_the_uplink_carries_one_gradient_each_way(
     layout: str, monkeypatch: pytest.MonkeyPatch
@@ -57,7 +57,7 @@ def test_all_get_the_mean_and_the_uplink_carries_one_gradient_each_way(
     assert crossed == dict.fromkeys((True, False), NUM_STEPS * 4 * NUMEL)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("codec", ["int8", "topk:0.05"])
 @pytest.mark.parametrize("replans", [False, True])
@@ -97,7 +97,7 @@ def test_a_resumed_run_has_the_bits_of_the_run_that_saved_it(tmp_path: Path, mon
     torch.testing.assert_close(in_racks(worker, "a host each", config).results, whole, rtol=0, atol=0)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["none", "int8"])
 def test_sections_give_the_mean(codec: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcps.policy.racks.MAX_FAN_IN", 3)

@@ -80,7 +80,7 @@ def left_out(results: list[Any]) -> torch.Tensor:
     return torch.from_numpy(total.reshape(-1))
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
 def test_all_members_get_the_mean(hosts: str) -> None:
     outcome = run_ranks(exchange, num_workers=4, config=config_of(), hosts=HOSTS[hosts])
@@ -91,7 +91,7 @@ def test_all_members_get_the_mean(hosts: str) -> None:
     assert sum(stats.num_pushes for stats in outcome.stats) == 0
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
 @pytest.mark.parametrize("codec", ["none", "int8"])
 def test_a_collective_gives_the_mean_uncompressed(hosts: str, codec: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -103,7 +103,7 @@ def test_a_collective_gives_the_mean_uncompressed(hosts: str, codec: str, caplog
     assert caplog.text.count("gradients are sent uncompressed") == (codec != "none")
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["apart", "two nodes"])
 @pytest.mark.parametrize("codec", ["none", "int8", "fp16"])
 def test_no_bit_depends_on_placement_chunk_size_or_arrival(
@@ -129,7 +129,7 @@ def test_no_bit_depends_on_placement_chunk_size_or_arrival(
     assert all(torch.equal(seen, expected.results[0][0]) for seen, _ in got.results)
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["apart", "two nodes", "one"])
 @pytest.mark.parametrize("codec", ["bf16", "int8", "onebit", "topk:0.05"])
 def test_applied_updates_and_residuals_add_up_to_the_gradients(codec: str, hosts: str) -> None:
@@ -141,7 +141,7 @@ def test_applied_updates_and_residuals_add_up_to_the_gradients(codec: str, hosts
     torch.testing.assert_close(applied + left_out(results), true_means().sum(0), rtol=0, atol=1e-5)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "frac"), [("none", 1.0), ("int8", 0.251)])
 def test_the_bytes_of_a_worker_are_those_of_the_plan(codec: str, frac: float) -> None:
     outcome = run_ranks(exchange, num_workers=4, config=config_of(codec))
@@ -168,7 +168,7 @@ def test_chunks_are_sent_during_backward_in_its_order(monkeypatch: pytest.Monkey
     assert run_ranks(worker, num_workers=2, config=config_of()).results == [[0, 0, 0, 0, 4, 8]] * 2
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", ["fp16", "int8", "topk:0.05"])
 def test_an_infinite_gradient_is_seen_by_all_and_leaves_nothing_behind(codec: str) -> None:
     def gradient(worker: int, step: int) -> torch.Tensor:
@@ -270,7 +270,6 @@ def check_conserved(results: list[Any], epochs: int = 2) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("hosts", ["apart", "two nodes"])
 def test_a_compressed_job_resumes_to_the_bit(tmp_path: Path, hosts: str) -> None:
     config = config_of("topk:0.05", checkpoint=CheckpointConfig(dir=str(tmp_path)))
@@ -282,7 +281,6 @@ def test_a_compressed_job_resumes_to_the_bit(tmp_path: Path, hosts: str) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(
     ("before", "after", "num_workers"),
     [("workers", "servers", 4), ("servers", "workers", 4), ("workers", "workers", 3)],

@@ -177,7 +177,7 @@ def test_the_forecast_of_a_recorded_run_is_its_step_time(plan, tmp_path):
     assert step_s(plan(str(folder))) == pytest.approx(np.median(steps.step_s[steps.step > 30]), rel=0.15)
 
 
-@pytest.mark.slow(quick=8)
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", FLAGS)
 @pytest.mark.parametrize("value", ["", "fast", "-1", "nan", "inf", "1e400", "0x1", "3::1", "999999999x1"])
 def test_bad_input_names_the_flag_and_an_example_that_works(refused, plan, flag, value):

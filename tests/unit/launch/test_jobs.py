@@ -122,7 +122,7 @@ def test_components_out_of_order_get_a_warning(slurm, monkeypatch, capsys, first
     assert (f"{first} is in an earlier component than n10" in capsys.readouterr().err) == warns
 
 
-@pytest.mark.slow(quick=4)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "state", "flags", "requeued", "said"),
     [
@@ -420,7 +420,7 @@ def test_each_gpu_gets_a_worker_unless_the_command_counts_otherwise(slurm, monke
     assert line.startswith("env --unset=SLURM_GPUS_PER_TASK ") == (expected == PER_GPU)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trains", "num_before", "said"),
     [(1, 0, "and requeued"), (0, 0, "without a training step"), (1, 10, "more than 10 times")],

@@ -70,7 +70,7 @@ def test_every_path_setting_becomes_absolute(name: str, tmp_path: Path) -> None:
     assert (found(SCRIPT, "a"), found("command line", "a"), found(SCRIPT, "")) == (f"{tmp_path}/a", "/start/a", "")
 
 
-@pytest.mark.slow(quick=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("folder", "given", "expected"),
     [("a", "", "sub/a"), (Path("~/a"), "", "home/a"), (None, "a", "a"), ("", "~/a", "home/a")],
@@ -80,7 +80,7 @@ def test_a_directory_is_fixed_when_it_is_named(tmp_path: Path, folder: str | Non
     assert saved(tmp_path) == [expected]
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.usefixtures("batch_job")
 @pytest.mark.parametrize(
     ("folder", "given", "expected"), [(None, "", "saved-7"), ("", "", "saved-7"), ("a", "", "a"), (None, "b", "b")]
@@ -117,7 +117,7 @@ def test_a_directory_that_is_named_too_late_is_reported(tmp_path: Path, capsys: 
     assert "call it once, before the first epoch" in capsys.readouterr().err
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.usefixtures("batch_job")
 @pytest.mark.parametrize(("second", "attempt", "starts_over"), [("a", "1", False), ("b", "1", True), ("b", "0", False)])
 def test_a_requeued_job_that_names_another_directory_is_reported(

@@ -53,7 +53,7 @@ def test_the_master_weights_replace_a_prediction_of_their_version() -> None:
         assert (out == value).all()
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("lookahead", [False, True])
 def test_workers_see_predictions_and_end_with_the_master_weights(
     lookahead: bool, monkeypatch: pytest.MonkeyPatch

@@ -119,7 +119,6 @@ def without_moves(kind: str, overlap: int) -> torch.Tensor:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize("faults", [None, FAULTS])
 @pytest.mark.parametrize("overlap", [0, 1])
@@ -139,7 +138,6 @@ def test_one_group_computes_the_same_bits_as_without_moves(
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_sum_of_all_gradients_arrives_in_every_mode(
@@ -208,7 +206,6 @@ def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytes
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, random_moves: None) -> None:
     x, batch, epochs, rate = constant_gradients(7, 96), 8, 4, 0.5
@@ -318,7 +315,7 @@ ASKED = [
 ]
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(("servers", "routing", "message"), ASKED)
 def test_servers_that_cannot_hold_the_model_are_refused(
     servers: tuple[int, ...], routing: RoutingConfig, message: str

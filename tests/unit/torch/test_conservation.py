@@ -168,7 +168,6 @@ def check(job_draw: Draw, outcome: Outcome) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("seeds", [range(begin, begin + 20) for begin in range(0, NUM_JOBS, 20)] + [ONCE_HUNG])
 def test_random_jobs_lose_and_repeat_nothing(seeds: Sequence[int], monkeypatch: pytest.MonkeyPatch) -> None:
     policy = Rebalance
@@ -182,7 +181,6 @@ def test_random_jobs_lose_and_repeat_nothing(seeds: Sequence[int], monkeypatch: 
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("mode", ["sync", "async", "hybrid"])
 @pytest.mark.parametrize("seed", range(4))
 def test_the_sum_of_all_gradients_arrives_in_every_mode(mode: str, seed: int) -> None:

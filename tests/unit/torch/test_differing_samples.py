@@ -83,8 +83,7 @@ DIFFERENT: dict[str, Callable[[int], Iterable[Any]]] = {
 }
 
 
-@pytest.mark.full(ci=10)
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async", "evaluation"])
 @pytest.mark.parametrize("name", DIFFERENT)
 def test_a_stream_that_differs_is_refused(name: str, mode: str) -> None:

@@ -30,7 +30,7 @@ from hpcps.runtime.job import Job
 pytestmark = pytest.mark.usefixtures("both_places")
 
 
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.parametrize("set_to_none", [True, False])
 def test_accumulation_equals_the_larger_batch(num_workers: int, set_to_none: bool) -> None:
@@ -139,7 +139,7 @@ def test_batch_weights_make_the_mean_over_tokens() -> None:
     assert difference(outcome.results[0], expected) <= 1e-5
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_workers", "num_samples", "batch"), [(4, 33, 2), (4, 3, 16), (2, 17, 16), (4, 21, 5)])
 @pytest.mark.parametrize("heterogeneous", [False, True])
 def test_batches_smaller_than_the_workers_and_tails_of_one(
@@ -155,7 +155,7 @@ def test_batches_smaller_than_the_workers_and_tails_of_one(
         assert difference(params, expected) <= 1e-5
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_loading", [0, 2])
 def test_dataloader_workers_give_the_same_samples(num_loading: int) -> None:
     data = dataset(num_samples=50)
@@ -182,7 +182,7 @@ def test_dataloader_workers_give_the_same_samples(num_loading: int) -> None:
     assert difference(outcome.results[0], expected) <= 1e-6
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_overlap_is_one_step_late_and_no_more(num_workers: int) -> None:
     """A gradient is computed on the parameters before the last step; that is by choice, so it does not decay."""

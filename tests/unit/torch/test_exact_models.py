@@ -97,7 +97,7 @@ def decayed(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=0.01)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Tied, Frozen, Unused, Strided, Complex])
 @pytest.mark.parametrize("make_optimizer", [decayed, adam], ids=["sgd", "adam"])
 def test_models_of_unusual_form_equal_one_process(kind: Callable[[], nn.Module], make_optimizer: Optimizers) -> None:

@@ -60,7 +60,6 @@ TOLERANCES = {
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.filterwarnings("ignore:Detected call of .lr_scheduler.step")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=["float32", "float64"])
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS))
@@ -107,7 +106,7 @@ def test_fifty_steps_equal_one_process(num_workers: int, num_servers: int, name:
     assert all(stats.staleness_max == 0 and stats.num_refused == 0 for stats in outcome.stats)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS))
 def test_a_world_of_one_equals_plain_torch_bit_for_bit(name: str) -> None:
     data = dataset()

@@ -91,8 +91,7 @@ OPTIONS = {
 }
 
 
-@pytest.mark.full(ci=6)
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sync", "hybrid", "async"])
 @pytest.mark.parametrize("name", OPTIONS)
 def test_every_sample_is_used_once_an_epoch(files: Path, mode: str, name: str) -> None:
@@ -137,7 +136,6 @@ def test_a_resume_in_another_order_is_refused(files: Path, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.parametrize("peeks", [False, True])
 @pytest.mark.parametrize("inside", [False, True])
 def test_a_later_epoch_resumes_in_its_order(files: Path, tmp_path: Path, peeks: bool, inside: bool) -> None:

@@ -109,7 +109,6 @@ def test_a_batch_reads_each_chunk_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize(("num_workers", "context"), [(0, None), (2, "fork"), (1, "spawn")])
 def test_dataloader_workers_read_the_same(tmp_path: Path, num_workers: int, context: str | None) -> None:
     dataset = hpcps.HDF5Dataset(written(tmp_path, **LAYOUTS["gzip"]), "train/images", "labels")

@@ -41,7 +41,6 @@ def train(job: Job, *, is_joint: bool, clock: Clock) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("is_joint", [True, False])
 def test_steps_of_two_optimizers_are_measured_as_one(monkeypatch: pytest.MonkeyPatch, is_joint: bool) -> None:
     config = RunConfig(heterogeneous=True, sync_mode="hybrid")

@@ -139,8 +139,7 @@ EXACT: dict[str, Loss] = {
 }
 
 
-@pytest.mark.slow(quick=2)
-@pytest.mark.full(ci=12)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXACT)
 @pytest.mark.usefixtures("both_places")
 def test_a_known_loss_is_exact_and_silent(name: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -167,8 +166,7 @@ WARNED: dict[str, tuple[Loss, Finding]] = {
 }
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WARNED)
 def test_another_loss_is_weighted_as_a_mean_with_one_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
     loss, finding = WARNED[name]
@@ -178,7 +176,7 @@ def test_another_loss_is_weighted_as_a_mean_with_one_warning(name: str, caplog: 
     assert findings(caplog) == [finding]
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "declared"), [(labels, "mean"), (summed, "sum")])
 def test_auto_has_the_bits_of_the_right_declaration(loss: Loss, declared: str) -> None:
     assert torch.equal(distributed(loss), distributed(loss, options={"loss": declared}))
@@ -222,7 +220,7 @@ def test_a_count_of_all_workers_is_noticed(caplog: pytest.LogCaptureFixture) -> 
     assert findings(caplog) == [Finding.GLOBAL_COUNT]
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [tokens, masked, EXACT["label smoothing"]])
 @pytest.mark.usefixtures("both_places")
 def test_a_worker_without_targets_does_not_count(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
@@ -239,7 +237,7 @@ def test_a_global_batch_without_targets_is_a_step_with_zero_gradient() -> None:
     assert_exact(tokens, y=y)
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [tokens, summed])
 @pytest.mark.parametrize("first", [0, BATCH])
 @pytest.mark.usefixtures("both_places")
@@ -248,7 +246,7 @@ def test_a_worker_may_skip_a_batch(loss: Loss, first: int, caplog: pytest.LogCap
     assert findings(caplog) == []
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "no_sync"), [(tokens, False), (summed, False), (summed, True), (EXACT["sum with a penalty"], False)]
 )
@@ -264,7 +262,7 @@ def test_accumulation_in_no_sync_takes_the_mean_over_the_steps_targets(caplog: p
     assert findings(caplog) == [Finding.ACCUMULATED]
 
 
-@pytest.mark.full(ci=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("order", list(itertools.permutations([tokens, labels, summed], 2)))
 def test_two_backward_passes_of_a_step_keep_their_proportions(order: Any, caplog: pytest.LogCaptureFixture) -> None:
     def gradient(job: Job | None) -> torch.Tensor:

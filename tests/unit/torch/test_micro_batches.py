@@ -113,8 +113,7 @@ LOSSES: dict[str, Callable[[nn.Module, torch.Tensor], torch.Tensor]] = {
 }
 
 
-@pytest.mark.slow(quick=3)
-@pytest.mark.full(ci=8)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSES)
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.usefixtures("both_places")
@@ -228,8 +227,7 @@ HABITS = [
 ]
 
 
-@pytest.mark.slow(quick=4)
-@pytest.mark.full(ci=8)
+@pytest.mark.slow
 @pytest.mark.parametrize("body", HABITS)
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.usefixtures("both_places")
@@ -237,7 +235,7 @@ def test_a_script_pattern_is_exact(body: Body, num_workers: int) -> None:
     assert_exact(body, UNEVEN if num_workers > 1 else RunConfig(), num_workers=num_workers)
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("weighs", [False, True])
 @pytest.mark.parametrize("skipped", [{0, 20}, {7, 11, 13}, {12, 13, 27}])
 @pytest.mark.usefixtures("both_places")
@@ -285,7 +283,7 @@ class Numbers(IterableDataset):
         return ((index,) for index in range(len(X)))
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -303,7 +301,7 @@ def test_an_option_is_exact(options: dict[str, Any]) -> None:
     torch.testing.assert_close(found, train(None, body), rtol=0, atol=1e-10)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["hybrid", "async"])
 def test_every_mode_applies_each_sample_once(mode: str) -> None:
     config = dataclasses.replace(UNEVEN, sync_mode=mode, sync_group_size=2 if mode == "hybrid" else 0)
@@ -393,8 +391,7 @@ def mistake(name: str) -> Body:
     return body
 
 
-@pytest.mark.slow(quick=7)
-@pytest.mark.full(ci=8)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "remedy"),
     [

@@ -86,7 +86,7 @@ def read_bias(model):
     return [torch.tensor((ctypes.c_float * 3).from_address(model.address)[:])]
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("taken_at", [0, LATE_STEP])
 @pytest.mark.parametrize("name", ADDRESSES)
 def test_the_step_waits_for_a_parameter_whose_address_is_known(name, taken_at):

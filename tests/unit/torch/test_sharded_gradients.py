@@ -54,7 +54,6 @@ def clipping(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, x: torc
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.parametrize("max_grad_norm", [None, 0.3])
 def test_training_equals_that_with_replicated_gradients(num_workers: int, max_grad_norm: float | None) -> None:
@@ -68,7 +67,6 @@ def test_training_equals_that_with_replicated_gradients(num_workers: int, max_gr
 
 
 @pytest.mark.slow
-@pytest.mark.full(ci=1)
 @pytest.mark.parametrize("kind", ["whole", "owned"])
 def test_gradients_may_be_cleared_before_or_after_a_step(kind: str) -> None:
     def late(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, x: torch.Tensor, step: int) -> None:
@@ -89,7 +87,7 @@ def test_the_model_may_clear_them_in_place() -> None:
     torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_the_script_may_set_a_batch_weight(num_workers: int) -> None:
     def weighing(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, x: torch.Tensor, step: int) -> None:
@@ -104,7 +102,7 @@ def test_the_script_may_set_a_batch_weight(num_workers: int) -> None:
     torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_clipping_by_the_optimizer_sees_all_of_it(num_workers: int) -> None:
     replicated, sharded = (
@@ -113,7 +111,7 @@ def test_clipping_by_the_optimizer_sees_all_of_it(num_workers: int) -> None:
     torch.testing.assert_close(sharded, replicated, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["whole", "owned"])
 @pytest.mark.parametrize("forgets_late", [False, True])
 @pytest.mark.parametrize("dropped", [None, 3, 13])
@@ -147,7 +145,7 @@ def test_a_worker_without_samples_follows_the_decision_of_the_others(
     torch.testing.assert_close(together, alone, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 def test_a_scaler_unscales_and_skips_as_with_replicated_gradients(num_workers: int) -> None:
     def scaling(kind: str) -> tuple[torch.Tensor, list[float]]:

@@ -43,7 +43,7 @@ def train(kind, *, num_threads, foreach=False):
     return (params, optimizer.state_dict()["state"]), counts
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("foreach", [False, True])
 @pytest.mark.parametrize("kind", ELEMENTWISE)
 def test_slices_keep_the_bits_of_values_and_state(kind, foreach):

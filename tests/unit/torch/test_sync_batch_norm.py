@@ -105,8 +105,7 @@ def assert_exact(backward: Backward, config: RunConfig = UNEVEN, **options: Any)
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-9)
 
 
-@pytest.mark.slow(quick=1)
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BACKWARDS)
 @pytest.mark.usefixtures("both_places")
 def test_parameters_and_statistics_are_those_of_one_process(name: str) -> None:
@@ -127,8 +126,7 @@ def test_all_workers_may_skip_a_batch_after_forward() -> None:
     assert_exact(backward)
 
 
-@pytest.mark.slow(quick=2)
-@pytest.mark.full(ci=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("skipped", ["forward", "backward", "backward, but steps"])
 @pytest.mark.parametrize("first", [0, 2 * BATCH])
 def test_a_batch_that_one_worker_skips_is_an_error(skipped: str, first: int) -> None:
@@ -208,7 +206,7 @@ def test_bfloat16_activations_keep_their_dtype() -> None:
     torch.testing.assert_close(run_ranks(outputs, num_workers=2).results[0], outputs(None), rtol=0.03, atol=0.05)
 
 
-@pytest.mark.slow(quick=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["hybrid", "async"])
 def test_several_groups_say_once_whose_statistics_they_use(
     mode: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

@@ -66,7 +66,7 @@ def shard(key: int, numel: int = NUMEL, codec: str = "auto") -> Shard:
     return Shard(key=key, server=0, dtype="float32", begin=0, numel=numel, pieces=(piece,), codec=codec)
 
 
-@pytest.mark.slow(quick=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_shards", [1, 3, 8])
 def test_a_switch_that_made_exchanges_slower_is_undone(num_shards: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The prediction is wrong: with fp16 an exchange takes 30 % more. Slow steps with trials are no excuse."""

@@ -40,7 +40,7 @@ def last_size(seed, *, worst_gib=74, limit=10**6, multiple=1, square_frac=0.0, k
 
 @pytest.mark.slow
 @pytest.mark.parametrize("data", [{}, {"limit": 1024}, {"multiple": 8}, {"square_frac": 0.5}], ids=str)
-@pytest.mark.parametrize("num_runs", [3, pytest.param(50, marks=pytest.mark.full)])
+@pytest.mark.parametrize("num_runs", [3, pytest.param(50, marks=pytest.mark.slow)])
 def test_a_job_that_fits_with_even_batches_still_fits(data, num_runs):
     assert min(last_size(seed, **data) for seed in range(num_runs)) >= EVEN
 

@@ -35,7 +35,7 @@ def step(model: torch.nn.Module, optimizer: ht.DistributedOptimizer, ids: torch.
     return loss
 
 
-@pytest.mark.full(ci=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_evaluation_visits_every_sample_once(mode: str) -> None:
     def worker(job: Job) -> list[list[int]]:
@@ -56,7 +56,7 @@ def test_evaluation_visits_every_sample_once(mode: str) -> None:
     assert sum(job.loop.metrics.num_samples for job in outcome.jobs) == 2 * NUM_SAMPLES
 
 
-@pytest.mark.full(ci=4)
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 3])
 @pytest.mark.parametrize("mode", MODES)
 def test_a_loader_works_before_there_is_an_optimizer(mode: str, num_workers: int) -> None:
