@@ -51,15 +51,11 @@ def generate() -> dict[Path, str]:
 
 def _settings() -> Iterator[str]:
     yield "# Settings"
-    yield (
-        "[Give a setting](../how-to/configure.md) by `--set name=value`, in a TOML file, or to `hpcps.init`."
-        " Older names keep working."
-    )
+    yield ("[Give a setting](../how-to/configure.md) by `--set name=value`, in a TOML file, or to `hpcps.init`.")
     rows = {}
     for each in reference():
-        older = f" (older name: `{each.old_name}`)" if each.old_name else ""
         default = "by mode" if each.name in _DEFAULT_BY_MODE else f"`{each.default}`"
-        rows[each.name] = (f"`{each.name}`", default, each.doc.replace("*", "\\*") + older)
+        rows[each.name] = (f"`{each.name}`", default, each.doc.replace("*", "\\*"))
     heads = ("Setting", "Default", "Meaning")
     yield "## Everyday settings"
     yield markdown_table(heads, [rows.pop(name) for name in _EVERYDAY])

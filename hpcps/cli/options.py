@@ -22,7 +22,6 @@ from hpcps.core.settings import (
     Layer,
     Resolved,
     document,
-    documented_name,
     file_layers,
     nested_layer,
     parse_assignment,
@@ -272,7 +271,7 @@ def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], envi
     flags, program = split_arguments(parser, arguments)
     flags = list(map(_with_profile, flags))
     parsed = parser.parse_args(flags)
-    values = {documented_name(name): value for name, value in parsed.assignments or []}
+    values = dict(parsed.assignments or [])
     own = Layer(source=COMMAND_LINE, values=MappingProxyType(values))
     from_file = file_layers(parsed.config, environ)
     layers = (*from_file, own)

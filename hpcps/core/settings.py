@@ -2,8 +2,6 @@
 
 Precedence, lowest first: defaults, the script's ``hpcps.init(...)``, the TOML file, the command line. Within a layer
 the later value wins. An unknown name is an error that suggests the nearest one. No input is evaluated.
-
-A renamed setting has a documented name and an old name. Both are accepted everywhere; see `Alias`.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ from types import MappingProxyType
 
 from hpcps.core.config import RunConfig
 from hpcps.core.config.deprecated import DEPRECATED, deprecations, upgrade
-from hpcps.core.config.fields import aliases_of, describe
+from hpcps.core.config.fields import describe
 from hpcps.core.config.values import EntryError, abbreviate, reader_of
 from hpcps.core.settings_file import MAX_DEPTH, read_toml
 from hpcps.errors import ConfigError
@@ -35,7 +33,6 @@ __all__ = [
     "Resolved",
     "SettingDoc",
     "document",
-    "documented_name",
     "file_layers",
     "given",
     "load_toml",
@@ -63,14 +60,8 @@ _SECTIONS: Mapping[str, type] = {
     for field in dataclasses.fields(RunConfig)
     if dataclasses.is_dataclass(field.default)
 }
-_RENAMED = aliases_of(RunConfig) | {
-    f"{section}.{field}": f"{section}.{name}"
-    for section, kind in _SECTIONS.items()
-    for field, name in aliases_of(kind).items()
-}
-"""Field path to documented name, for single settings and for whole sections."""
 
-_GRADIENT_SETTINGS = frozenset(f"staleness.{name}" for name in ("bound", "lookahead", "patience", "patience_s"))
+_GRADIENT_SETTINGS = frozenset(f"staleness.{name}" for name in ("bound", "lookahead", "pull_wait_frac", "pull_wait_s"))
 """These act on pushed gradients only, so a hybrid job that sets one does not default to local steps."""
 
 
@@ -106,13 +97,11 @@ class SettingDoc:
 
     Args:
         name: the documented dotted name.
-        old_name: the older name that still works; empty if the setting was never renamed.
         default: the default value as a TOML literal.
         doc: one line with unit and range.
     """
 
     name: str
-    old_name: str
     default: str
     doc: str
 
@@ -125,12 +114,6 @@ class _Setting:
     path: str
     kind: object
     doc: str
-
-
-def documented_name(name: str) -> str:
-    """The documented spelling of a setting or section; other names are returned unchanged."""
-    section, dot, leaf = name.partition(".")
-    return _RENAMED.get(name, _RENAMED.get(section, section) + dot + leaf)
 
 
 def _normalize(name: str) -> str:
@@ -153,27 +136,22 @@ def _settings_of(section: str, owner: type) -> Iterator[_Setting]:
             yield from _settings_of(field.name, hints[field.name])
         else:
             path = f"{section}.{field.name}" if section else field.name
-            yield _Setting(
-                name=documented_name(path), path=path, kind=hints[field.name], doc=describe(owner, field.name)
-            )
+            yield _Setting(name=path, path=path, kind=hints[field.name], doc=describe(owner, field.name))
 
 
 _SETTINGS = tuple(_settings_of("", RunConfig))
-_BY_NAME: Mapping[str, _Setting] = {s.name: s for s in _SETTINGS} | {s.path: s for s in _SETTINGS}
+_BY_NAME: Mapping[str, _Setting] = {s.name: s for s in _SETTINGS}
 
 
 def names() -> tuple[str, ...]:
-    """All accepted dotted names: the documented ones in the order of ``RunConfig``, then the old ones."""
+    """All accepted dotted names, in the order of ``RunConfig``."""
     return tuple(_BY_NAME)
 
 
 def reference() -> tuple[SettingDoc, ...]:
-    """Name, old name, default and documentation of every setting, in the order of ``RunConfig``."""
+    """Name, default and documentation of every setting, in the order of ``RunConfig``."""
     defaults = RunConfig()
-    return tuple(
-        SettingDoc(name=s.name, old_name="" if s.path == s.name else s.path, default=_shown(defaults, s), doc=s.doc)
-        for s in _SETTINGS
-    )
+    return tuple(SettingDoc(name=s.name, default=_shown(defaults, s), doc=s.doc) for s in _SETTINGS)
 
 
 def document(name: str) -> str:
@@ -192,9 +170,9 @@ def _find(spelling: str, source: str) -> _Setting:
     if old := DEPRECATED.get(name):
         return _Setting(name=name, path=old.field or name, kind=type(old.default), doc=old.advice)
     where = f"cannot accept setting {abbreviate(spelling)} from the {source}"
-    if inside := ", ".join(s.name for s in _SETTINGS if s.name.startswith(f"{documented_name(name)}.")):
+    if inside := ", ".join(s.name for s in _SETTINGS if s.name.startswith(f"{name}.")):
         raise ConfigError(f"{where}: it is a section, need one setting; set one of {inside}")
-    near = documented_name(_nearest(name[:100]))
+    near = _nearest(name[:100])
     if not near:
         raise ConfigError(f"{where}: unknown, and no similar name exists; list all with hpcps run --show-config")
     place = f"section {_section(near)!r}" if _section(near) else "the top level"
@@ -248,8 +226,8 @@ def resolve(layers: Sequence[Layer]) -> Resolved:
     values.setdefault("heterogeneous", values.get("ddp", False) or values.get("sync_mode", "sync") != "sync")
     if values.get("sync_mode") == "hybrid" and (values.get("ddp") or _GRADIENT_SETTINGS.isdisjoint(values)):
         values.setdefault("local_steps", "auto")
-    if "staleness.patience" in values:
-        values.setdefault("staleness.patience_s", 0.0)
+    if "staleness.pull_wait_frac" in values:
+        values.setdefault("staleness.pull_wait_s", 0.0)
     sections = {name: _build(name, kind, values, sources) for name, kind in _SECTIONS.items()}
     return Resolved(config=_build("", RunConfig, values, sources, **sections), sources=MappingProxyType(sources))
 
@@ -262,11 +240,9 @@ def _build(
     try:
         return kind(**{_leaf(path): value for path, value in own.items()}, **parts)
     except ConfigError as error:
-        involved = (path for path in values if path in own or documented_name(path) in str(error))
+        involved = (path for path in values if path in own or path in str(error))
         origin = ", ".join(
-            f"{documented_name(path)} is set by the {sources[path]}"
-            for path in involved
-            if sources[path] != DEFAULT_SOURCE
+            f"{path} is set by the {sources[path]}" for path in involved if sources[path] != DEFAULT_SOURCE
         )
         raise ConfigError(f"{error} ({origin})") from None
 

@@ -23,6 +23,7 @@ from hpcps.core.events import EVENT_VERSION, Event, RunEvent, StepEvent
 from hpcps.errors import DataError, HpcpsError
 from hpcps.telemetry import events_v2
 from hpcps.telemetry.step_tables import Steps, as_steps, join_steps, read_steps
+from hpcps.telemetry.stored_settings import current_settings
 
 __all__ = ["SILENT_S", "STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
 
@@ -258,8 +259,9 @@ class _RankFile:
 
     def _decode_lines(self, text: bytes) -> list[Event]:
         if not self._is_v2:
-            with contextlib.suppress(msgspec.MsgspecError, HpcpsError):
-                return _DECODER.decode_lines(text)
+            first, _, rest = text.partition(b"\n")
+            with contextlib.suppress(msgspec.MsgspecError, HpcpsError, ValueError):
+                return [event for event in (_decode_known(first), *_DECODER.decode_lines(rest)) if event is not None]
         decode = _decode_v2 if self._is_v2 else _decode_known  # locate a bad line, and skip unknown events
         numbered = enumerate(text.split(b"\n")[:-1], self._num_lines + 1)
         events = (_decode(decode, line, f"{str(self._path)!r} line {number}") for number, line in numbered)
@@ -267,11 +269,16 @@ class _RankFile:
 
 
 def _decode_known(line: bytes) -> Event | None:
-    return _DECODER.decode(line) if _HEADS.decode(line).event in _KINDS else None
+    return _to_event(msgspec.json.decode(line)) if _HEADS.decode(line).event in _KINDS else None
 
 
 def _decode_v2(line: bytes) -> Event | None:
-    fields = events_v2.upgrade_line(line)
+    return _to_event(events_v2.upgrade_line(line))
+
+
+def _to_event(fields: dict[str, Any]) -> Event | None:
+    if fields["event"] == "run" and isinstance(fields.get("config"), dict):
+        fields["config"] = current_settings(fields["config"])
     return msgspec.convert(fields, _KINDS[fields["event"]]) if fields["event"] in _KINDS else None
 
 

@@ -45,7 +45,7 @@ TROUBLES = {
     "shares": Trouble(flags=(UNEVEN,), batch=700),
     "throttled": Trouble(flags=(UNEVEN, "--heterogeneous", "--emulate-script=35:0=1"), batch=700),
     "server": Trouble(
-        flags=(EVEN, "--emulate-script=1:s1=6e6", "--set=routing.move=off"), widths=LARGE, batch=400, num_servers=2
+        flags=(EVEN, "--emulate-script=1:s1=6e6", "--set=routing.migrate=off"), widths=LARGE, batch=400, num_servers=2
     ),
     "link": Trouble(flags=(EVEN,), widths=LARGE, batch=400, slow="hpcps-4"),
     "interface": Trouble(flags=(EVEN,), widths=LARGE, batch=400, slow="all", has_idle_port=True),

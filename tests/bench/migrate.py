@@ -43,7 +43,7 @@ def run_one(folder: Path, *, mib: int, mode: str) -> RunEvents:
         "routing.interval_steps=4",
         f"comm.shard_bytes={max(1, mib // 64)}MiB",
         "staleness.decay=none",
-        "guard.enabled=off",
+        "divergence.enabled=off",
     ):
         flags += ["--set", setting]
     arguments = ["--mib", str(mib), "--steps", str(NUM_STEPS), "--schedule", SCHEDULE]

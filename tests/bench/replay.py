@@ -181,7 +181,7 @@ def best_s(unit_s: Times, *, global_batch: int, steps_per_row: int = STEPS_PER_R
 def adapting(*, follow: bool) -> RunConfig:
     """Settings of a sync run whose batch sizes follow speeds, or stay as the warm-up found them."""
     config = RunConfig(heterogeneous=True)
-    return dataclasses.replace(config, capacity=dataclasses.replace(config.capacity, follow=follow))
+    return dataclasses.replace(config, capacity=dataclasses.replace(config.capacity, rebalance=follow))
 
 
 def rows_of(replayed: Replayed, steps_per_row: int) -> Iterator[float]:

@@ -257,5 +257,5 @@ def test_members_that_share_a_gpu_fall_back_to_the_host(
 @pytest.mark.slow
 def test_it_can_be_switched_off(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO"):
-        both(RunConfig(comm=CommConfig(shard_bytes=1024, sums="host")), CHANGES["nothing"])
+        both(RunConfig(comm=CommConfig(shard_bytes=1024, intra_node_reduce="host")), CHANGES["nothing"])
     assert USED not in caplog.text

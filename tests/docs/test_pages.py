@@ -16,9 +16,9 @@ from pages import DOCUMENTS, ROOT, blocks, text_of
 
 from hpcps.cli import sbatch
 from hpcps.cli.main import COMMANDS
-from hpcps.cli.options import RENAMED_FLAGS, read_request
+from hpcps.cli.options import read_request
 from hpcps.core.config.deprecated import DEPRECATED
-from hpcps.core.settings import names, reference
+from hpcps.core.settings import names
 
 CHECK = """
 with torch.no_grad():
@@ -138,12 +138,6 @@ def test_settings_exist(document: str) -> None:
 @pytest.mark.parametrize("page", ["commands", "settings"])
 def test_no_description_is_empty(page: str) -> None:
     assert re.findall(r"^.*\|\s*\|$", text_of(f"docs/reference/{page}.md"), re.MULTILINE) == []
-
-
-def test_the_reference_lists_every_old_name() -> None:
-    renamed = [each.old_name for each in reference() if each.old_name]
-    old = [*DEPRECATED, *RENAMED_FLAGS, *(re.sub(r"^guard\..*", "guard.*", name) for name in renamed)]
-    assert [name for name in old if f"`{name}`" not in text_of("docs/reference/old-names.md")] == []
 
 
 def test_messages_of_the_guide_are_in_the_source() -> None:

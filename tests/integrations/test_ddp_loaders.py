@@ -28,7 +28,7 @@ assert dist.get_rank() or num_own > 140, num_own
 
 @pytest.mark.slow
 def test_a_subclass_over_samples_with_unordered_keys_is_balanced(run_mpi):
-    flags = ["--ddp", "--capacity-prior", "3:1", "--set", "capacity.follow=off"]
+    flags = ["--ddp", "--capacity-prior", "3:1", "--set", "capacity.rebalance=off"]
     job = run_mpi.launch(3, *flags, run_mpi.script(SCRIPT), timeout_s=120)
     assert job.rc == 0, job.output
     assert "balancing the loader of list" in job.output

@@ -81,7 +81,7 @@ def test_a_diverging_run_switches_to_sync_and_back(
         server_num=num_servers,
         sync_mode=sync_mode,
         sync_group_size=1,
-        guard={"hold_steps": 20},
+        divergence={"hold_steps": 20},
         comm={"mode": mode, "shard_bytes": 1024, "deadline_s": 40.0, "checksum": True},
     )
     outcomes = [found for found in ranks.gather(outcome) if found is not None]

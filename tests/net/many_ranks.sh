@@ -24,7 +24,7 @@ attempt() { # attempt EPOCHS; an epoch has 40 batches
     NET_HOSTS=$(printf 'hpcps-%d:4,' {1..8} | sed 's/,$//') TIMEOUT_S=400 \
         "$here/netns.sh" exec hpcps-1 "$here/../mpirun.sh" "$stack" 32 --net -- \
         python -m hpcps run --log-dir "$HPCPS_NET_DIR/tmp/run" --checkpoint-dir "$saved" --checkpoint-every 30 \
-        --server-num 2 --heterogeneous on --set data.plan_steps=8 "$here/replicas_job.py" "$1" 9600 240 >"$log" 2>&1 9>&-
+        --server-num 2 --heterogeneous on --set data.lease_steps=8 "$here/replicas_job.py" "$1" 9600 240 >"$log" 2>&1 9>&-
 }
 
 attempt 1000 &

@@ -35,6 +35,7 @@ from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.telemetry.profile import read_profile
 from hpcps.telemetry.reader import read_run
+from hpcps.telemetry.stored_settings import current_settings
 from hpcps.telemetry.summary import summarize
 
 HERE = Path(__file__).resolve().parent
@@ -174,6 +175,8 @@ def test_events_open_whole(release: Path) -> None:
     assert len(read) == len(others)
     for line in others:
         key = line.pop("rank"), line.pop("t_s"), line.pop("event")
+        if "config" in line:
+            line["config"] = current_settings(line["config"])
         assert is_within(line, read[key]), key
     assert len(lines) - len(others) == 2 * 1000, "the other steps are in HDF5 tables"
     assert {rank: steps.step.tolist() for rank, steps in run.by_rank().items()} == {
@@ -209,7 +212,7 @@ def test_events_of_format_2_open_whole(name: str, tmp_path: Path) -> None:
 def test_settings_and_summaries_of_format_2_are_translated(tmp_path: Path) -> None:
     run = read_run(unpack("eb7048c-programs", tmp_path) / "events")
     config = run.runs[0].config
-    assert (config.sync_mode, config.window.deadline, config.comm.pushes_at_once) == ("hybrid", "mad", 3)
+    assert (config.sync_mode, config.window.deadline, config.comm.max_inflight_pushes) == ("hybrid", "mad", 3)
     assert config.compression.rules == ("0.weight=none", "*=auto")
     assert run.summaries[0].values == {"score": 0.75, "diverged": None}
     assert all((run.groupings, run.changes, run.codecs, run.routes, run.moves, run.guards))

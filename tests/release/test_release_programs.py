@@ -26,7 +26,7 @@ DEPRECATED = [
     ({"comm.num_slots": "3"}, {"comm.max_inflight_pushes": 3}),
     ({"comm.publish_buffers": "4"}, {}),
     ({"routing.spare_frac": "0.5"}, {}),
-    ({"routing.spare_frac": "0", "routing.move": "on"}, {"routing.migrate": False}),
+    ({"routing.spare_frac": "0", "routing.migrate": "on"}, {"routing.migrate": False}),
     ({"compression.rules": "packed.*=int8,*=Packed"}, {"compression.rules": "packed.*=int8,*=none"}),
     ({"compression.auto_codecs": "none,packed,fp16"}, {"compression.auto_codecs": "none,fp16"}),
 ]
@@ -134,9 +134,9 @@ def test_a_deprecated_setting_warns_and_means_its_replacement(old: dict[str, obj
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_deprecated_settings_keep_their_precedence_and_range() -> None:
-    assert config_of({"comm.max_inflight_pushes": 4}, {"comm.num_slots": 3}).comm.pushes_at_once == 3
-    assert config_of({"comm.num_slots": 3}, {"comm.max_inflight_pushes": 4}).comm.pushes_at_once == 4
-    assert config_of({"routing.spare_frac": 0}, {"routing.spare_frac": 1}).routing.move
+    assert config_of({"comm.max_inflight_pushes": 4}, {"comm.num_slots": 3}).comm.max_inflight_pushes == 3
+    assert config_of({"comm.num_slots": 3}, {"comm.max_inflight_pushes": 4}).comm.max_inflight_pushes == 4
+    assert config_of({"routing.spare_frac": 0}, {"routing.spare_frac": 1}).routing.migrate
     with pytest.raises(ConfigError, match="routing.spare_frac: got -1.0, need at least 0; remove it"):
         config_of({"routing.spare_frac": -1})
 
@@ -151,7 +151,7 @@ def test_sections_take_and_have_their_deprecated_fields() -> None:
         config = resolve([nested_layer("script", sections)]).config
         assert (config.comm.num_slots, config.routing.spare_frac) == (3, 0)
     assert [each.filename for each in caught] == [__file__] * 6
-    assert config == config_of({"comm.pushes_at_once": 3, "routing.move": False, "compression.rules": "*=none"})
+    assert config == config_of({"comm.max_inflight_pushes": 3, "routing.migrate": False, "compression.rules": "*=none"})
 
 
 @pytest.mark.parametrize(("name", "value"), [("quorum_frac", 0.25), ("quorum_frac", 0.5), ("mad_k", 2)])

@@ -20,7 +20,7 @@ class RandomRebalance:
 
     def __init__(self, config: RoutingConfig) -> None:
         self._rng = random.Random(self.seed)
-        self._num_moving = 2 if config.move else 0
+        self._num_moving = 2 if config.migrate else 0
 
     def decide(self, facts: RoutingFacts) -> RebalanceDecision:
         moves = []

@@ -274,7 +274,9 @@ def train(case: Mapping[str, Any], *, device: str = "cpu", in_lockstep: bool = F
     config = MODES[case["mode"]]
     config = replace(config, comm=CommConfig(shard_bytes=1024), staleness=StalenessConfig(decay="none"))
     if in_lockstep:
-        config = replace(config, window=WindowConfig(deadline="fixed", quorum_frac=1), guard=GuardConfig(enabled=False))
+        config = replace(
+            config, window=WindowConfig(deadline="fixed", quorum_frac=1), divergence=GuardConfig(enabled=False)
+        )
         if case["mode"] == "local":
             config = replace(config, local_steps="1", merge=MergeConfig(max_delay_frac=0))
     return run_ranks(worker, num_workers=case["num_workers"], config=config)

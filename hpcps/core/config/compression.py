@@ -9,7 +9,7 @@ from typing import Literal
 
 from hpcps.core.codecs import CodecSpec, codec_names
 from hpcps.core.config.deprecated import accepts_deprecated
-from hpcps.core.config.fields import Alias, Count, Fraction, NonNegative, require, setting, validated
+from hpcps.core.config.fields import Count, Fraction, NonNegative, require, setting, validated
 from hpcps.errors import ConfigError
 
 __all__ = ["CompressionConfig"]
@@ -54,7 +54,7 @@ class CompressionConfig:
         "where GPU gradients are encoded: device, host, or auto (whichever is faster at startup); also applies to"
         " responses, and to the sums and optimizer steps of a server with a dedicated GPU",
     )
-    replies: Literal["auto", "on", "off"] = setting(
+    responses: Literal["auto", "on", "off"] = setting(
         "auto",
         "with the optimizer on the servers, respond to a compressed push with a compressed parameter delta: on, off,"
         " or auto (on if the job spans several hosts)",
@@ -76,8 +76,6 @@ class CompressionConfig:
     hold_steps: Count = setting(
         20, "minimum steps before auto switches codecs again; it can stop compressing at any time"
     )
-
-    responses = Alias[str]("replies")
 
     def __post_init__(self) -> None:
         self.parsed_rules()

@@ -35,7 +35,7 @@ class Deprecated:
 
 DEPRECATED: Mapping[str, Deprecated] = {
     "comm.num_slots": Deprecated(
-        default=2, minimum=2, advice="it was renamed to comm.max_inflight_pushes", field="comm.pushes_at_once"
+        default=2, minimum=2, advice="it was renamed to comm.max_inflight_pushes", field="comm.max_inflight_pushes"
     ),
     "comm.publish_buffers": Deprecated(
         default=3, minimum=2, advice="it no longer has an effect, because servers copy a shard on demand; remove it"
@@ -80,7 +80,7 @@ def upgrade(values: Mapping[str, Any]) -> dict[str, Any]:
             require(values[name] >= old.minimum, name, values[name], f"at least {old.minimum}", "remove it")
             current |= {old.field: values[name]} if old.field else {}
     if values.get("routing.spare_frac") == 0:
-        current["routing.move"] = False
+        current["routing.migrate"] = False
     if rules := values.get("compression.rules"):
         current["compression.rules"] = tuple(_PACKED.sub(r"\1none", rule) for rule in rules)
     if codecs := values.get("compression.auto_codecs"):

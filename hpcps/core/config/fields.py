@@ -1,8 +1,4 @@
-"""Declares the fields of settings sections. A field's type holds its range, which msgspec checks.
-
-A renamed setting keeps its old name as the dataclass field, because events store the fields and scripts may read them
-with ``dataclasses.asdict``. An `Alias` gives it the documented name, which all code and all messages use.
-"""
+"""Declares the fields of settings sections. A field's type holds its range, which msgspec checks."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ import numbers
 import sys
 import typing
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Generic, TypeAlias, TypeVar
+from typing import Annotated, Any, TypeAlias, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -24,13 +20,11 @@ from hpcps.core.config.values import abbreviate, reader_of
 from hpcps.errors import ConfigError
 
 __all__ = [
-    "Alias",
     "Count",
     "Fraction",
     "Natural",
     "NonNegative",
     "Positive",
-    "aliases_of",
     "describe",
     "require",
     "setting",
@@ -48,25 +42,10 @@ NonNegative: TypeAlias = Annotated[float, Meta(ge=0)]
 Fraction: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 
 
-class Alias(Generic[T]):
-    """The documented name of a field, as a read-only attribute and as an argument of the constructor."""
-
-    def __init__(self, field: str) -> None:
-        self.field = field
-
-    def __get__(self, section: object, owner: type | None = None) -> T:
-        return typing.cast("T", self if section is None else getattr(section, self.field))
-
-
 def setting(default: T, doc: str, *, example: str = "") -> T:
     """A dataclass field with one line of documentation, and a valid value for messages if the default is none."""
     value: T = dataclasses.field(default=default, metadata={"doc": doc, "example": example})
     return value
-
-
-def aliases_of(section: type) -> dict[str, str]:
-    """The documented names of a section's renamed fields, by field."""
-    return {value.field: name for name, value in vars(section).items() if isinstance(value, Alias)}
 
 
 @functools.cache
@@ -84,7 +63,7 @@ def describe(section: Any, name: str) -> str:
 
 
 def validated(name: str) -> Callable[[_Section], _Section]:
-    """Make the dataclass of a section check its ranges, before its ``__post_init__``, and accept its aliases.
+    """Make the dataclass of a section check its ranges, before its ``__post_init__``.
 
     Args:
         name: the section's documented name; empty for the top level.
@@ -92,18 +71,16 @@ def validated(name: str) -> Callable[[_Section], _Section]:
 
     def decorate(section: Any) -> Any:
         init = section.__init__
-        aliases = aliases_of(section)
         fields = {field.name: field for field in dataclasses.fields(section)}
 
         @functools.wraps(init)
         def checked_init(self: object, **arguments: object) -> None:
-            arguments |= {field: arguments.pop(alias) for field, alias in aliases.items() if alias in arguments}
             for field in fields.keys() & arguments.keys():
                 kind = types_of(section)[field]
                 if kind is str:
                     arguments[field] = _as_text(f"{name}.{field}".lstrip("."), arguments[field], fields[field])
                 if not dataclasses.is_dataclass(kind):
-                    _check(f"{name}.{aliases.get(field, field)}".lstrip("."), arguments[field], kind, fields[field])
+                    _check(f"{name}.{field}".lstrip("."), arguments[field], kind, fields[field])
             init(self, **arguments)
 
         section.__init__ = checked_init

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from hpcps.core.config.deprecated import accepts_deprecated
-from hpcps.core.config.fields import Alias, Count, Fraction, Natural, NonNegative, Positive, require, setting, validated
+from hpcps.core.config.fields import Count, Fraction, Natural, NonNegative, Positive, require, setting, validated
 from hpcps.core.decay import DECAY_RULES
 from hpcps.core.purpose import Purpose, purpose_of
 
@@ -48,7 +48,7 @@ class CapacityConfig:
         "initial relative worker speeds, in rank order; the flag also accepts a profile.json; empty: unknown",
         example="3:2:1:1",
     )
-    follow: bool = setting(
+    rebalance: bool = setting(
         True, "adapt local batch sizes to speed changes; off: keep the sizes from the warm-up, unless a group lags"
     )
     probe: bool = setting(False, "stop the script after the warm-up and save nothing; set by hpcps probe")
@@ -56,8 +56,6 @@ class CapacityConfig:
         0, "with capacity.probe, save the first gradients and stop after this many batches; set by hpcps compare"
     )
     compare_even: bool = setting(False, "record gradients with equal batch sizes; set by hpcps compare")
-
-    rebalance = Alias[bool]("follow")
 
     @property
     def purpose(self) -> Purpose:
@@ -75,10 +73,10 @@ class CapacityConfig:
 class PartitionConfig:
     """Bounds on a worker's local batch size."""
 
-    min_share: Natural = setting(
+    min_batch_size: Natural = setting(
         1, "minimum local batch size; if 2 or more, a final batch that is too small is merged into the previous one"
     )
-    max_share: int = setting(0, "maximum local batch size; 0: no limit")
+    max_batch_size: int = setting(0, "maximum local batch size; 0: no limit")
     caps: tuple[Natural, ...] = setting(
         (),
         "maximum local batch size of each worker in rank order, 0: no limit for that worker; empty: no limits",
@@ -93,9 +91,6 @@ class PartitionConfig:
     micro_batches: bool = setting(
         True, "give faster workers more micro-batches if a DDP script accumulates; off: only change batch sizes"
     )
-
-    min_batch_size = Alias[int]("min_share")
-    max_batch_size = Alias[int]("max_share")
 
     def __post_init__(self) -> None:
         require(
@@ -123,7 +118,7 @@ class GroupingConfig:
 class RoutingConfig:
     """Placement of shards on servers, and shard migration."""
 
-    move: bool = setting(True, "migrate shards away from a server that is a bottleneck; off: shards never move")
+    migrate: bool = setting(True, "migrate shards away from a server that is a bottleneck; off: shards never move")
     interval_steps: Count = setting(50, "steps between samples of the server load")
     min_gain_frac: Fraction = setting(0.05, "fraction of the server time that a migration must save")
     horizon_steps: Count = setting(500, "steps within which a migration must recover its cost")
@@ -131,8 +126,6 @@ class RoutingConfig:
     servers: tuple[int, ...] = setting(
         (), "indices of the servers that hold shards, until job.use_servers changes them; empty: all"
     )
-
-    migrate = Alias[bool]("move")
 
     def __post_init__(self) -> None:
         distinct = len(set(self.servers)) == len(self.servers) and all(server >= 0 for server in self.servers)
@@ -220,12 +213,12 @@ class StalenessConfig:
     over_cap: Literal["drop", "clamp"] = setting(
         "drop", "drop: reject a push over the cap; clamp: weight it as if it were at the cap"
     )
-    patience: NonNegative = setting(
+    pull_wait_frac: NonNegative = setting(
         _PULL_WAIT_FRAC,
         "fraction of a step that a worker waits for its pull response (async, hybrid); also limited by"
         " staleness.pull_wait_s. With a window.deadline, the wait is 1.5 steps unless you change either setting",
     )
-    patience_s: NonNegative = setting(
+    pull_wait_s: NonNegative = setting(
         _PULL_WAIT_S,
         "limits the pull wait to this many seconds or 5 % of a step, whichever is longer; 0: no limit. The default"
         " value applies only while staleness.pull_wait_frac has its default too",
@@ -236,16 +229,13 @@ class StalenessConfig:
     bound: Natural = setting(2, "steps that a worker may run ahead of the servers (async, hybrid)")
     ssp: Natural = setting(0, "steps that a group may run ahead of the slowest group (async, hybrid); 0: no bound")
 
-    pull_wait_frac = Alias[float]("patience")
-    pull_wait_s = Alias[float]("patience_s")
-
     def __post_init__(self) -> None:
         require(self.decay in DECAY_RULES, "staleness.decay", self.decay, " or ".join(DECAY_RULES), "choose one")
 
     def for_window(self, window: WindowConfig) -> StalenessConfig:
         """Lengthen the default pull wait beyond a window's deadline, which would else make all gradients staler."""
         is_default = (self.pull_wait_frac, self.pull_wait_s) == (_PULL_WAIT_FRAC, _PULL_WAIT_S)
-        return replace(self, patience=_WINDOW_WAIT_FRAC) if is_default and window.deadline != "none" else self
+        return replace(self, pull_wait_frac=_WINDOW_WAIT_FRAC) if is_default and window.deadline != "none" else self
 
     @property
     def wait_bound_s(self) -> float:

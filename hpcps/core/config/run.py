@@ -14,7 +14,7 @@ from msgspec import Meta
 from hpcps.core.config.checkpoint import CheckpointConfig
 from hpcps.core.config.compression import CompressionConfig
 from hpcps.core.config.deprecated import accepts_deprecated
-from hpcps.core.config.fields import Alias, Count, Natural, NonNegative, Positive, require, setting, validated
+from hpcps.core.config.fields import Count, Natural, NonNegative, Positive, require, setting, validated
 from hpcps.core.config.log import LogConfig
 from hpcps.core.config.policies import (
     CapacityConfig,
@@ -49,16 +49,18 @@ class CommConfig:
         "how a group reduces gradients; mpi: MPI collectives; servers: hpcps's own two-hop exchange; torch: NCCL on"
         " GPUs and gloo on CPUs, or a DDP script's own process group; auto: the one that measures fastest",
     )
-    sums: Literal["auto", "host"] = setting(
+    intra_node_reduce: Literal["auto", "host"] = setting(
         "auto", "where gradients are reduced within a host; auto: on the GPUs with NCCL if possible; host: on the CPU"
     )
-    pushes_at_once: Annotated[int, Meta(ge=2)] = setting(2, "pushes per worker that a server receives concurrently")
+    max_inflight_pushes: Annotated[int, Meta(ge=2)] = setting(
+        2, "pushes per worker that a server receives concurrently"
+    )
     shard_bytes: int = setting(0, "largest shard or chunk in bytes, at least 1024; 0: chosen from model and links")
     poll_max_s: Annotated[float, Meta(ge=20e-6, le=2e-3)] = setting(
         0.001, "longest sleep of the progress thread in seconds"
     )
     deadline_s: Positive = setting(1800.0, "seconds that a rank may wait while no rank makes progress")
-    silence_s: Positive = setting(6.0, "seconds after which an unresponsive host counts as lost")
+    heartbeat_timeout_s: Positive = setting(6.0, "seconds after which an unresponsive host counts as lost")
     checksum: bool = setting(False, "add a checksum to gradient payloads and verify it on receipt")
     gpu_aware: bool = setting(True, "send directly from GPU memory if MPI supports it; off: stage through the host")
     pipeline: bool = setting(
@@ -66,10 +68,6 @@ class CommConfig:
         "with the optimizer on the servers, push during backward and pull during the next forward pass; off: do both"
         " within optimizer.step()",
     )
-
-    intra_node_reduce = Alias[str]("sums")
-    max_inflight_pushes = Alias[int]("pushes_at_once")
-    heartbeat_timeout_s = Alias[float]("silence_s")
 
     def __post_init__(self) -> None:
         fits = self.shard_bytes == 0 or self.shard_bytes >= 1024
@@ -86,15 +84,13 @@ class DataConfig:
     """Batch prefetching and model buffers."""
 
     prefetch_steps: Count = setting(2, "batch assignments that a worker requests in advance")
-    plan_steps: Annotated[int, Meta(ge=0, le=MAX_LEASE_STEPS)] = setting(
+    lease_steps: Annotated[int, Meta(ge=0, le=MAX_LEASE_STEPS)] = setting(
         0,
         "most batches that one assignment covers; 0: one for every 16 workers; 1: workers request every batch",
     )
     buffers: Literal["mean", "first", "none"] = setting(
         "mean", "model buffers after training; mean: averaged by samples; first: worker 0's; none: not merged"
     )
-
-    lease_steps = Alias[int]("plan_steps")
 
 
 _CHANGE = re.compile(r"(\d+):(s?)(\d+)=(\d*\.?\d+(?:[eE][+-]?\d+)?)", re.ASCII)
@@ -206,7 +202,7 @@ class RunConfig:
         "fp32, bf16 or fp16 for job.autocast(), one for all workers or one each in rank order; empty: by device",
         example="bf16, or bf16,fp16,fp32 for three workers",
     )
-    survive: bool = setting(
+    fault_tolerant: bool = setting(
         False, "if a rank dies, the others resume from the newest checkpoint without it; needs Open MPI 5"
     )
     worker_endpoints: tuple[str, ...] = setting((), "the workers' hosts, as host or host:port, separated by commas")
@@ -215,7 +211,7 @@ class RunConfig:
     partition: PartitionConfig = setting(PartitionConfig(), "bounds on local batch sizes")
     grouping: GroupingConfig = setting(GroupingConfig(), "regrouping in hybrid mode")
     routing: RoutingConfig = setting(RoutingConfig(), "shard placement and migration")
-    guard: GuardConfig = setting(GuardConfig(), "divergence monitor of async and hybrid runs")
+    divergence: GuardConfig = setting(GuardConfig(), "divergence monitor of async and hybrid runs")
     window: WindowConfig = setting(WindowConfig(), "aggregation window")
     merge: MergeConfig = setting(MergeConfig(), "merging of local steps")
     staleness: StalenessConfig = setting(StalenessConfig(), "stale gradients")
@@ -226,9 +222,6 @@ class RunConfig:
     emulate: EmulateConfig = setting(EmulateConfig(), "emulated speeds")
     log: LogConfig = setting(LogConfig(), "logging and monitoring")
     checkpoint: CheckpointConfig = setting(CheckpointConfig(), "checkpoints")
-
-    fault_tolerant = Alias[bool]("survive")
-    divergence = Alias[GuardConfig]("guard")
 
     def __post_init__(self) -> None:
         is_valid = self.local_steps in ("off", "auto") or 0 < self.fixed_period <= MAX_PERIOD

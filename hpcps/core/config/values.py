@@ -203,7 +203,7 @@ _BY_PATH: Mapping[str, Reader] = {
     "routing.servers": Reader(_list_of(_int, split_numbers), "integers", "0:1"),
     "staleness.decay": _KEYWORD,
     "compression.rules": Reader(_list_of(_text, _split_names), "rules separated by commas", "*=fp16"),
-    "compression.replies": Reader(_keyword_or_bool, "auto, on or off"),
+    "compression.responses": Reader(_keyword_or_bool, "auto, on or off"),
     "emulate.script": Reader(_list_of(_text, _split_names), "changes separated by commas", "300:0=1"),
     "emulate.trace": Reader(_free_text, "a path", "speeds.txt"),
     "log.trace_at": Reader(_list_of(_int, split_numbers), "integers", "100"),

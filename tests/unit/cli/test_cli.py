@@ -119,13 +119,13 @@ def test_the_later_of_two_values_wins(line: str, seed: int, heterogeneous: bool)
     ("line", "expected"),
     [
         ("--survive --fault-tolerant=off", False),
-        ("--fault-tolerant --set survive=off", False),
-        ("--set survive=off --set fault-tolerant=off --set survive=on", True),
-        ("--fault-tolerant=off --set survive=off --survive", True),
+        ("--fault-tolerant --set fault_tolerant=off", False),
+        ("--set fault_tolerant=off --set fault-tolerant=off --set fault_tolerant=on", True),
+        ("--fault-tolerant=off --set fault_tolerant=off --survive", True),
     ],
 )
 def test_the_later_of_two_spellings_wins(line: str, expected: bool) -> None:
-    assert request(line).resolved.config.survive is expected
+    assert request(line).resolved.config.fault_tolerant is expected
 
 
 def test_the_command_line_overrides_the_file_and_ranks_read_the_same_file(tmp_path: Path) -> None:

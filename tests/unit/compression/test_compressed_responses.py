@@ -157,7 +157,7 @@ def config_of(setting: str, **settings: Any) -> RunConfig:
 @pytest.mark.parametrize("moves", [False, True])
 def test_master_weights_are_those_of_full_responses(overlap: int, moves: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WHERE, RandomRebalance)
-    settings = {"overlap": overlap, "routing": RoutingConfig(move=moves, interval_steps=5)}
+    settings = {"overlap": overlap, "routing": RoutingConfig(migrate=moves, interval_steps=5)}
     options = {
         "num_workers": 3,
         "num_servers": 2,

@@ -128,7 +128,7 @@ def test_equal_noisy_workers_keep_their_batch_sizes() -> None:
 
 
 def test_without_speed_tracking_the_partition_of_the_warm_up_stays() -> None:
-    job = Job(config(follow=False))
+    job = Job(config(rebalance=False))
     for _ in range(40):
         job.step(MIXED)
     split = job.counts

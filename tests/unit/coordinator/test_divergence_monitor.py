@@ -285,7 +285,7 @@ class Job:
         self.events: list[dict[str, object]] = []
         self.hints: list[dict[str, object]] = []
         run = RunConfig(sync_mode="async", **config)  # type: ignore[arg-type]
-        self.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(run.guard), report=self._report)
+        self.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(run.divergence), report=self._report)
 
     def _report(self, event: Event) -> None:
         assert isinstance(event, GuardEvent | StaleEvent)
@@ -327,7 +327,7 @@ def test_an_exploding_loss_is_reported_with_its_values() -> None:
 
 def test_losses_are_weighted_by_samples_and_found_by_name() -> None:
     """Workers with few samples and a wild loss change little; other names do not count."""
-    job = Job(guard=GuardConfig(loss_name="loss"))
+    job = Job(divergence=GuardConfig(loss_name="loss"))
     for _ in range(12):
         for _ in range(CHECK_STEPS):
             for rank in WORKERS:
@@ -335,7 +335,7 @@ def test_losses_are_weighted_by_samples_and_found_by_name() -> None:
                 made = request(rank, loss=50.0 if wild else 1.0, weight=0.001 if wild else 4.0)
                 assert job.monitor.on_request(made, trains=True, num_groups=4) is None
     assert job.poll(1.1) == []
-    other = Job(guard=GuardConfig(loss_name="nll"))
+    other = Job(divergence=GuardConfig(loss_name="nll"))
     assert [level for loss in (1.0, 1.0, 1e3, 1e6, 1e9) for level in other.poll(loss)] == []
 
 
@@ -377,7 +377,7 @@ def test_polls_follow_the_median_worker() -> None:
 
 def test_one_of_two_workers_without_samples_delays_no_poll() -> None:
     run = RunConfig(sync_mode="async")
-    monitor = DivergenceMonitor(run, (1, 2), rail=DivergencePolicy(run.guard), report=lambda event: None)
+    monitor = DivergenceMonitor(run, (1, 2), rail=DivergencePolicy(run.divergence), report=lambda event: None)
     levels = []
     for _ in range(CHECK_STEPS):
         levels += [
@@ -417,8 +417,8 @@ def test_very_stale_gradients_are_reported_once() -> None:
 )
 def test_one_group_needs_no_divergence_monitor(mode: str, enabled: bool, num_groups: int) -> None:
     config = GuardConfig(enabled=enabled)
-    job = Job(guard=config)
-    run = RunConfig(sync_mode=mode, guard=config)
+    job = Job(divergence=config)
+    run = RunConfig(sync_mode=mode, divergence=config)
     job.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(config), report=job._report)
     for _ in range(4):
         assert job.poll(math.inf, num_groups=num_groups) == []

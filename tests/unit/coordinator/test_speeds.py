@@ -116,7 +116,7 @@ def test_a_slow_drift_is_followed() -> None:
 
 def test_without_speed_tracking_the_first_line_stays() -> None:
     events: Events = []
-    known = speeds(config=CapacityConfig(follow=False), events=events)
+    known = speeds(config=CapacityConfig(rebalance=False), events=events)
     warm_up(known)
     first = known.fits
     assert not any(known.record(1, [step(32, factor=3.0)], link_s=[0.5]) for _ in range(300))
@@ -250,7 +250,7 @@ def test_a_new_unit_of_work_keeps_the_steps_since_the_last_change() -> None:
 
 
 def test_a_fixed_line_survives_a_new_unit_of_work() -> None:
-    known = speeds(config=CapacityConfig(follow=False))
+    known = speeds(config=CapacityConfig(rebalance=False))
     warm_up(known)
     before = known.fits
     known.restart_units({1: [step((24, 40)[index % 2], unit_s=0.009) for index in range(64)]})

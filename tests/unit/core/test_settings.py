@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import dataclasses
-import json
 import math
 import pickle
 from dataclasses import replace
-from itertools import permutations
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +12,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.core import settings as layered
 from hpcps.core.config import CompressionConfig, GroupingConfig, PartitionConfig, RunConfig, WindowConfig
 from hpcps.core.settings import (
     Layer,
@@ -48,13 +44,13 @@ def test_no_layers_give_the_defaults() -> None:
     resolved = resolve([])
     assert resolved.config == RunConfig()
     assert set(resolved.sources.values()) == {"default"}
-    assert list(resolved.sources) == [row.old_name or row.name for row in reference()]
+    assert list(resolved.sources) == [row.name for row in reference()]
 
 
 def test_later_layers_win_setting_by_setting() -> None:
     resolved = resolve(
         [
-            layer("script", seed=1, server_num=2, comm__mode="auto", comm__pushes_at_once=4),
+            layer("script", seed=1, server_num=2, comm__mode="auto", comm__max_inflight_pushes=4),
             layer("file run.toml", seed=2, comm__mode="messages"),
             layer("command line", seed="3"),
         ]
@@ -63,7 +59,7 @@ def test_later_layers_win_setting_by_setting() -> None:
         "seed": (3, "command line"),
         "server_num": (2, "script"),
         "comm.mode": ("messages", "file run.toml"),
-        "comm.pushes_at_once": (4, "script"),
+        "comm.max_inflight_pushes": (4, "script"),
         "comm.shard_bytes": (0, "default"),
     }
     got = {name: (value_of(resolved.config, name), resolved.sources[name]) for name in expected}
@@ -116,7 +112,7 @@ GOOD = [
     ("checkpoint.time_limit", 0, ""),
     ("overlap", "On", 1),
     ("overlap", False, 0),
-    ("compression.replies", False, "off"),
+    ("compression.responses", False, "off"),
     ("precision", "BF16, Fp32", ("bf16", "fp32")),
     ("log.dir", Path("runs/1"), "runs/1"),
 ]
@@ -167,9 +163,6 @@ def test_a_wrong_type_is_refused(name: str, value: object, need: str) -> None:
 UNKNOWN = [
     ("sync_mod", "unknown, nearest is 'sync_mode' in the top level; write sync_mode"),
     ("routing.migrat", "unknown, nearest is 'routing.migrate' in section 'routing'; write routing.migrate"),
-    ("routing.mov", "unknown, nearest is 'routing.migrate' in section 'routing'; write routing.migrate"),
-    ("surviv", "unknown, nearest is 'fault_tolerant' in the top level; write fault_tolerant"),
-    ("guard.enable", "unknown, nearest is 'divergence.enabled' in section 'divergence'; write divergence.enabled"),
     ("com.shard_bytes", "unknown, nearest is 'comm.shard_bytes' in section 'comm'; write comm.shard_bytes"),
     ("quorum_frac", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
     ("quorum_fraction", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
@@ -187,7 +180,7 @@ def test_an_unknown_name_is_refused_with_the_nearest(name: str, text: str) -> No
 
 
 def test_a_value_out_of_range_names_its_source() -> None:
-    layers = [layer("script", partition__min_share=5), layer("file run.toml", partition__max_share=3)]
+    layers = [layer("script", partition__min_batch_size=5), layer("file run.toml", partition__max_batch_size=3)]
     with pytest.raises(ConfigError) as caught:
         resolve(layers)
     assert str(caught.value) == (
@@ -196,70 +189,22 @@ def test_a_value_out_of_range_names_its_source() -> None:
     )
 
 
-RENAMED = [
-    ("fault_tolerant", "survive", True),
-    ("capacity.rebalance", "capacity.follow", False),
-    ("partition.min_batch_size", "partition.min_share", 3),
-    ("partition.max_batch_size", "partition.max_share", 9),
-    ("routing.migrate", "routing.move", False),
-    ("divergence.enabled", "guard.enabled", False),
-    ("divergence.loss_name", "guard.loss_name", "nll"),
-    ("divergence.loss_rise_frac", "guard.loss_rise_frac", 0.5),
-    ("divergence.min_agreement", "guard.min_agreement", 0.25),
-    ("divergence.hold_steps", "guard.hold_steps", 7),
-    ("staleness.pull_wait_frac", "staleness.patience", 3.5),
-    ("staleness.pull_wait_s", "staleness.patience_s", 1.5),
-    ("comm.intra_node_reduce", "comm.sums", "host"),
-    ("comm.max_inflight_pushes", "comm.pushes_at_once", 5),
-    ("comm.heartbeat_timeout_s", "comm.silence_s", 9.0),
-    ("compression.responses", "compression.replies", "on"),
-    ("data.lease_steps", "data.plan_steps", 4),
-]
-
-
-def test_the_reference_lists_both_names_and_the_defaults() -> None:
-    assert [(row.name, row.old_name) for row in reference() if row.old_name] == [row[:2] for row in RENAMED]
-    rows = {row.name: (row.default, row.doc) for row in reference()}
-    assert rows["comm.intra_node_reduce"] == ('"auto"', document("comm.sums"))
-    assert set(names()) == {*rows, *(old for _, old, _ in RENAMED)}
-
-
-@pytest.mark.parametrize(("new", "old", "value"), RENAMED)
-def test_both_names_set_the_same_field_and_output_uses_the_new_one(
-    tmp_path: Path, new: str, old: str, value: object
-) -> None:
-    path, literal = tmp_path / "run.toml", json.dumps(value)
-    assert value_of(RunConfig(), old) != value
-    for name in (new, old):
-        section, _, leaf = name.rpartition(".")
-        path.write_text(f"[{section}]\n{leaf} = {literal}" if section else f"{leaf} = {literal}")
-        script = nested_layer("script", {section: {leaf: value}} if section else {leaf: value})
-        for source in (script, *file_layers(None, {"HPCPS_CONFIG": str(path)})):
-            resolved = resolve([source])
-            assert value_of(resolved.config, new) == value
-            assert value_of(resolved.config, old) == value
-            assert layered.given(resolved) == {new: f"{literal} ({source.source})"}
-            assert f"\n{new} = {literal} " in show(resolved)
-            assert f"\n{old} = " not in show(resolved)
-
-
-@pytest.mark.parametrize(("lower", "upper"), list(permutations(["comm.sums", "comm.intra_node_reduce"])))
-def test_precedence_does_not_depend_on_the_spelling(lower: str, upper: str) -> None:
-    resolved = resolve([layer("script", **{lower: "auto"}), layer(**{upper: "host"})])
-    assert (resolved.config.comm.sums, resolved.sources["comm.sums"]) == ("host", "command line")
-    assert resolve([layer(**{lower: "auto", upper: "host"})]).config.comm.sums == "host"
-
-
 @pytest.mark.parametrize(
     ("values", "text"),
     [
-        ({"comm.silence_s": "x"}, "^cannot accept comm.heartbeat_timeout_s from the script: got 'x'"),
-        ({"comm.silence_s": 0}, r"^cannot accept comm.heartbeat_timeout_s: .*\(comm.heartbeat_timeout_s is set by"),
-        ({"guard": 1}, "it is a section, need one setting; set one of divergence.enabled, "),
-        ({"survive": True, "comm.mode": "rma"}, r"--fault-tolerant.*\(fault_tolerant is set by the script, comm.mode"),
+        ({"comm.heartbeat_timeout_s": "x"}, "^cannot accept comm.heartbeat_timeout_s from the script: got 'x'"),
+        (
+            {"comm.heartbeat_timeout_s": 0},
+            r"^cannot accept comm.heartbeat_timeout_s: .*\(comm.heartbeat_timeout_s is set by",
+        ),
+        ({"divergence": 1}, "it is a section, need one setting; set one of divergence.enabled, "),
+        (
+            {"fault_tolerant": True, "comm.mode": "rma"},
+            r"--fault-tolerant.*\(fault_tolerant is set by the script, comm.mode",
+        ),
     ],
 )
-def test_errors_use_the_new_names(values: dict[str, object], text: str) -> None:
+def test_errors_name_the_setting_and_its_source(values: dict[str, object], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         resolve([layer("script", **values)])
 
@@ -354,7 +299,7 @@ def test_an_assignment_needs_a_name_and_an_equals_sign(text: str) -> None:
 
 def test_every_setting_has_a_line_of_documentation() -> None:
     assert [name for name in names() if not document(name)] == []
-    assert document("comm.pushes_at_once") == "pushes per worker that a server receives concurrently (at least 2)"
+    assert document("comm.max_inflight_pushes") == "pushes per worker that a server receives concurrently (at least 2)"
 
 
 def test_show_prints_value_and_source_of_each_setting() -> None:
@@ -457,9 +402,6 @@ def test_a_constructor_takes_any_real_number_in_range_but_no_text() -> None:
             RunConfig(**wrong)
 
 
-def test_a_section_takes_both_names_and_survives_pickling() -> None:
+def test_a_section_survives_pickling() -> None:
     config = RunConfig(fault_tolerant=True, partition=PartitionConfig(min_batch_size=2))
-    assert config == RunConfig(survive=True, partition=PartitionConfig(min_share=2))
     assert pickle.loads(pickle.dumps(config)) == config
-    assert not dataclasses.replace(config, fault_tolerant=False).survive
-    assert dataclasses.asdict(config)["survive"]

@@ -70,7 +70,7 @@ def test_a_stacked_output_gets_all_rows_in_the_shape_of_even_batches():
         {"sync_mode": "async"},
         {"overlap": 1},
         {"checkpoint": {"dir": "x"}},
-        {"survive": True},
+        {"fault_tolerant": True},
     ],
 )
 def test_features_that_need_the_hpcps_optimizer_are_refused_with_the_lines_to_change(settings):

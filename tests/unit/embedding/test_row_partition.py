@@ -55,4 +55,4 @@ def test_rows_stay_when_a_move_does_not_pay(samples: list[RowLoadSample], why: s
 
 
 def test_rows_stay_when_migration_is_off() -> None:
-    assert PartitionRows(RoutingConfig(move=False)).decide(EVEN, [sample(0.03, 0.01)] * 3)[0] is None
+    assert PartitionRows(RoutingConfig(migrate=False)).decide(EVEN, [sample(0.03, 0.01)] * 3)[0] is None

@@ -66,7 +66,7 @@ def test_a_compressed_sum_for_the_servers_optimizer_resumes_bit_for_bit(tmp_path
         config = RunConfig(
             optimizer_on="servers",
             comm=CommConfig(shard_bytes=2048),
-            compression=CompressionConfig(rules=("*=int8",), replies="off"),
+            compression=CompressionConfig(rules=("*=int8",), responses="off"),
             checkpoint=CheckpointConfig(dir=str(tmp_path / name)),
         )
         return run_ranks(worker, num_workers=3, config=config, hosts={0: 0, 1: 1, 2: 1, 3: 2})

@@ -254,14 +254,19 @@ def test_a_response_is_waited_for_only_while_that_is_cheap(most_s: float, step_s
 
 
 def test_an_explicit_pull_wait_fraction_is_bounded_only_on_request() -> None:
-    settings = [{}, {"patience": 5.0}, {"patience": 5.0, "patience_s": 0.2}, {"patience": 0.5, "patience_s": 0.0}]
+    settings = [
+        {},
+        {"pull_wait_frac": 5.0},
+        {"pull_wait_frac": 5.0, "pull_wait_s": 0.2},
+        {"pull_wait_frac": 0.5, "pull_wait_s": 0.0},
+    ]
     assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2, 0.0]
 
 
 @pytest.mark.parametrize(("comm", "name"), [({"mode": "rma"}, "comm.mode"), ({"reduce": "mpi"}, "comm.reduce")])
 def test_a_path_that_is_not_fault_tolerant_is_refused(comm: dict[str, str], name: str) -> None:
     with pytest.raises(ConfigError, match=f"{name}: .*--fault-tolerant.*auto"):
-        RunConfig(survive=True, comm=CommConfig(**comm))
+        RunConfig(fault_tolerant=True, comm=CommConfig(**comm))
 
 
 @pytest.mark.parametrize("size", [0, 3])

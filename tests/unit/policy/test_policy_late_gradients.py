@@ -24,8 +24,8 @@ def test_the_usual_staleness_of_four_groups(recent: list[int], usual: int) -> No
         ("none", {}, 0.05),
         ("mad", {}, 1.5),
         ("fixed", {}, 1.5),
-        ("mad", {"patience": 0.0}, 0.0),
-        ("mad", {"patience_s": 0.2}, 0.2),
+        ("mad", {"pull_wait_frac": 0.0}, 0.0),
+        ("mad", {"pull_wait_s": 0.2}, 0.2),
     ],
 )
 def test_only_the_default_pull_wait_outlasts_a_deadline(deadline: str, given: dict[str, float], limit_s: float) -> None:

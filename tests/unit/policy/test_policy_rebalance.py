@@ -257,7 +257,7 @@ def test_memory_bounds_the_moves() -> None:
 
 def test_nothing_moves_when_moves_are_not_allowed() -> None:
     held = shards(20, 20)
-    assert decide([server(1), server(2)], held, config=RoutingConfig(move=False)).reason == "routing.migrate is off"
+    assert decide([server(1), server(2)], held, config=RoutingConfig(migrate=False)).reason == "routing.migrate is off"
     assert decide([server(1), server(2)], held, step_s=0.0).reason == "no step has been timed yet"
     assert decide([server(), server()], []).moves == ()
 

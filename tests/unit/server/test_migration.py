@@ -111,7 +111,7 @@ OPTIMIZERS: dict[str, MakeOptimizer] = {
 
 @functools.cache
 def without_moves(kind: str, overlap: int) -> torch.Tensor:
-    config = dataclasses.replace(CONFIG, overlap=overlap, routing=RoutingConfig(move=False))
+    config = dataclasses.replace(CONFIG, overlap=overlap, routing=RoutingConfig(migrate=False))
     outcome = run_ranks(mlp_job(OPTIMIZERS[kind]), num_workers=2, num_servers=3, config=config)
     assert count_of(outcome, "num_moves") == 0
     result: torch.Tensor = outcome.results[0]
@@ -311,7 +311,7 @@ ASKED = [
     ((), RoutingConfig(), "need at least one"),
     ((0, 3), RoutingConfig(), "from 0 to 2"),
     ((1, 1), RoutingConfig(), "each once"),
-    ((1, 2), RoutingConfig(move=False), "routing.migrate is off"),
+    ((1, 2), RoutingConfig(migrate=False), "routing.migrate is off"),
 ]
 
 

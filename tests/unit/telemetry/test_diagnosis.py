@@ -222,7 +222,7 @@ LATER_SIZES = SharesEvent(step=9, workers=(1, 2), counts=(48, 16), reason="")
 def test_a_job_with_sizes_held_even_is_not_called_balanced(
     events: list[Event], sizes: tuple[int, int], slow_s: float, said: str
 ) -> None:
-    evidence = Evidence(RunConfig(heterogeneous=True, capacity=CapacityConfig(follow=False)))
+    evidence = Evidence(RunConfig(heterogeneous=True, capacity=CapacityConfig(rebalance=False)))
     for event in events:
         evidence.note(event)
     diagnosis = evidence.diagnose(

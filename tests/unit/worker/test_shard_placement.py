@@ -104,7 +104,7 @@ def test_a_change_that_does_not_fit_is_refused(keys: list[int], servers: list[in
 
 def test_without_moves_only_pinned_shards_may_lie_elsewhere() -> None:
     """Two of six tensors are the user's on server 2: they are no reason to refuse servers 0 and 1."""
-    routing = RoutingConfig(move=False, servers=(0, 1))
+    routing = RoutingConfig(migrate=False, servers=(0, 1))
     config = dataclasses.replace(CONFIG, routing=routing)
     specs = tuple(dataclasses.replace(spec, server=2 if index in (1, 4) else -1) for index, spec in enumerate(TENSORS))
     route = place_shards(specs, config=config, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
@@ -115,7 +115,7 @@ def test_without_moves_only_pinned_shards_may_lie_elsewhere() -> None:
 
 
 def test_servers_that_hold_everything_already_are_fine_without_moves() -> None:
-    routing = RoutingConfig(move=False, servers=(0, 2))
+    routing = RoutingConfig(migrate=False, servers=(0, 2))
     config = dataclasses.replace(CONFIG, routing=routing)
     route = place_shards(TENSORS, config=config, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
     check_servers([0, 1, 2], route=route, routing=routing)
