@@ -97,16 +97,13 @@ docs: venv ## regenerate docs/reference, the performance page and the pictures
 site: venv ## build the documentation site in build/site; a broken link or anchor is an error
 	$(PY) -m mkdocs build --strict
 
-bench: ## benchmarks: ONLY=race or ONLY=race,net chooses parts, ONLY=help lists them
-ifeq ($(ONLY),help)
+bench: ## list the benchmarks; ONLY=race or ONLY=race,article runs them (ARGS=--help)
+ifeq ($(ONLY),)
 	@$(PYTHON) $(DISPATCH)
 else
 	@targets=$$($(PYTHON) $(DISPATCH) --targets) && $(MAKE) --no-print-directory $$targets
 	@$(PY) $(DISPATCH) -- $(ARGS)
 endif
-
-bench-%:
-	@$(MAKE) --no-print-directory bench ONLY=$*
 
 $(PROGRAMS_DIR)/torchrec/.installed: tests/bench/recommender_torchrec.txt
 $(PROGRAMS_DIR)/torchft/.installed: tests/bench/stale_torchft.txt

@@ -32,7 +32,7 @@ __all__ = [
 CHUNK_S = 0.002
 """Transfer time of a chunk on the slowest link. A step waits for at least two chunks after backward."""
 IN_FLIGHT_S = 0.016
-"""Transfer time of the writes that a rank keeps in flight. Measured by ``make bench-race``."""
+"""Transfer time of the writes that a rank keeps in flight. Measured by ``make bench ONLY=race``."""
 SMALLEST_BYTES, LARGEST_BYTES = 62 * KiB, 4 * MiB
 """The lower bound and its doublings stay below MPI eager limits; chunks above the upper bound gain nothing."""
 _WAKE_INTERVAL_S = 0.003

@@ -32,7 +32,7 @@ SHARDS_PER_WORKER = 2
 SMALLEST_BYTES = 256 * KiB
 """Lower bound on `shard_size`, because every shard has a fixed cost."""
 LARGEST_BYTES = 32 * MiB
-"""Upper bound on `shard_size`. These four limits are measured by ``make bench-net`` and ``make bench``."""
+"""Upper bound on `shard_size`. These four limits were measured on one host and over links of 1 Gb/s."""
 MAX_OWNERS = 8
 """Further workers add no shards: each worker handles every shard, so its messages would grow with the world."""
 SHARD_S = 4e-4

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import exchange_cpu
-from net import Setup, open_lab, run_setups
+from net import open_lab, step_seconds
 from race import run_once, some_of
 from race_courses import COURSES, NUM_LAYERS
 from runs import ROOT, Figure
@@ -122,8 +122,7 @@ def measure(part: str, contestant: str, out: Path) -> float:
     with open_lab():
         if part == "cpu":
             return exchange_cpu.measure(contestant)["cpu_s"]
-        setup = Setup(side=contestant, num_workers=8)
-        return run_setups([setup], out.with_suffix(".log"), min_steps=NUM_NET_STEPS)[0].step_s
+        return step_seconds(contestant, out.with_suffix(".log"), num_workers=8, num_steps=NUM_NET_STEPS)
 
 
 def ratio(row: Row, turn: Mapping[str, float]) -> float:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import difflib
+import json
 import os
+import re
 import sys
 from pathlib import Path
 
-import clicks
 import pytest
 from launching import ROOT
 
 DATA = Path(os.environ.get("HPCPS_DATA", ROOT.parent / "shared" / "data"))
+PLAIN, CONVERTED, RANK = (
+    Path(__file__).with_name("clicks") / f"clicks_{name}.py" for name in ("plain", "converted", "rank")
+)
 
 SCRIPT = """
 import torch
@@ -63,9 +68,23 @@ def test_tables_with_local_steps_and_evaluation(run_mpi, num_workers):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not (DATA / "ctr").exists(), reason=f"no public data sets in {DATA}; HPCPS_DATA names their folder")
-def test_five_changed_lines_give_the_auc_of_one_process(tmp_path, monkeypatch):
-    monkeypatch.setenv("HPCPS_DATA", str(DATA))
-    assert clicks.count_changed_lines(clicks.CONVERTED) == 5
-    plain = clicks.plain_auc("din", tmp_path)
+def test_five_changed_lines_give_the_auc_of_one_process(run_mpi):
+    old, new = ([line for line in each.read_text().splitlines() if line.strip()] for each in (PLAIN, CONVERTED))
+    blocks = difflib.SequenceMatcher(None, old, new, autojunk=False).get_opcodes()
+    assert sum(max(end - begin, stop - start) for kind, begin, end, start, stop in blocks if kind != "equal") == 5
+
+    data = ["env", f"HPCPS_DATA={DATA}", sys.executable]
+    alone = run_mpi.finish(*run_mpi.start([*data, str(PLAIN), "din", "1"]), timeout_s=120)
+    assert alone.rc == 0, alone.output
+    plain = float(re.findall(r"test AUC (\S+)", alone.output)[0])
     assert plain > 0.75
-    assert clicks.job_auc("din", "sync", tmp_path, speeds=(3, 1), num_servers=1) == pytest.approx(plain, abs=1e-4)
+
+    flags = "-m hpcps launch -n 3 --ddp=off --heterogeneous --server-num=1"
+    flags += " --set capacity.prior=3:1 --set capacity.rebalance=false --set capacity.warmup_steps=1000"
+    job = run_mpi.finish(*run_mpi.start([*data, *flags.split(), str(RANK), str(CONVERTED), "din", "1"]), timeout_s=120)
+    assert job.rc == 0, job.output
+    facts = json.loads(re.findall(r"facts (\{.*\})", job.output)[0])
+    assert facts == facts | {"rows": "fp32", "dense_codecs": ["none"], "num_groups": 1, "period": 0}
+    assert max(facts["samples"]) > 2 * min(facts["samples"])
+    assert facts["aucs"] == [pytest.approx(plain, abs=1e-4)] * 2
+    assert len(set(facts["aucs"])) == 1

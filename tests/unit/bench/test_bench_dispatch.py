@@ -9,13 +9,9 @@ from pathlib import Path
 
 import dispatch
 import pytest
-from dispatch import BENCHMARKS, ROOT, Benchmark, Command, main
+from dispatch import BENCHMARKS, ROOT, Benchmark, main
 
 ONE_THREAD = "OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1"
-RECOMMENDER = "PYTHONPATH=ROOT/.programs/torchrec/site-packages python recommender.py"
-OLD_TARGETS = """host flights race article converge real finetune stale target recommender steps net plan scale soak
-codecs rows chooser quality mechanisms adaptive large embeddings checkpoint cpu loss events diagnosis ends idle
-verdicts"""
 
 
 def make(*words: str) -> subprocess.CompletedProcess[str]:
@@ -27,11 +23,8 @@ def make(*words: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        ("--only= --", ["python bench.py"]),
-        ("--only=race,net,race -- --help {x}", ["python race.py --help {x}", "python net.py"]),
-        ("--only=verdicts", ["python diagnosis.py"]),
-        ("--only=recommender --", [RECOMMENDER, f"{ONE_THREAD} python files.py", f"{ONE_THREAD} python clicks.py"]),
-        ("--only=recommender -- --store", [f"{RECOMMENDER} --store"]),
+        ("--only=race,cpu,race -- --help {x}", ["python race.py --help {x}", "python exchange_cpu.py --help {x}"]),
+        ("--only=scale -- --store", [f"PYTHONPATH=tests/support {ONE_THREAD} python scale.py --store"]),
         ("--only=real --programs=/other", ["PYTHONPATH=/other/libraries/site-packages python real.py"]),
         ("--only=loss", ["PYTHONPATH=ROOT/tests/support tests/net/inside.sh openmpi 4 python host_loss.py"]),
     ],
@@ -44,7 +37,7 @@ def test_commands(words: str, expected: list[str], monkeypatch: pytest.MonkeyPat
 
 
 def test_every_script_exists() -> None:
-    scripts = {command.script for each in BENCHMARKS.values() for command in each.commands}
+    scripts = {each.script for each in BENCHMARKS.values()}
     assert scripts <= {path.name for path in (ROOT / "tests" / "bench").iterdir()}
 
 
@@ -54,31 +47,27 @@ def test_a_failure_ends_the_run_with_its_code(tmp_path: Path, monkeypatch: pytes
     script.write_text("import os\nprint(os.environ['PYTHONPATH'], file=open('seen', 'a'), flush=True)\nos._exit(3)")
     monkeypatch.setattr(dispatch, "ROOT", tmp_path)
     monkeypatch.setattr(dispatch.signal, "signal", lambda *_: None)
-    monkeypatch.setitem(BENCHMARKS, "host", Benchmark("", [Command("fails.py", path=path) for path in "ab"]))
-    assert main([]) == 3
+    for name in "ab":
+        monkeypatch.setitem(BENCHMARKS, name, Benchmark("fails.py", "", path=name))
+    assert main(["--only=a,b"]) == 3
     assert (tmp_path / "seen").read_text() == "a\n"
 
 
 def test_make_lists_the_benchmarks_without_an_environment(tmp_path: Path) -> None:
-    listed = make("bench", "ONLY=help", f"VENV={tmp_path / 'none'}").stdout
+    listed = make("bench", f"VENV={tmp_path / 'none'}").stdout
     assert [line.split()[0] for line in listed.splitlines()] == list(BENCHMARKS)
 
 
 def test_make_installs_what_the_benchmarks_need(tmp_path: Path) -> None:
-    only = ",".join(OLD_TARGETS.split())
+    only = ",".join(BENCHMARKS)
     done = make("-n", "bench", f"ONLY={only}", f"PROGRAMS_DIR={tmp_path}", f"MPI_DIR={tmp_path}")
     assert done.returncode == 0, done.stderr
     for needed in ("build_ext", "stale_torchft.txt", "recommender_torchrec.txt", "programs/install.sh", "openmpi=="):
         assert needed in done.stdout
 
 
-def test_an_old_target_reaches_the_dispatcher() -> None:
-    done = make("-n", "bench-race", "ARGS=--runs 1")
-    assert done.stdout.endswith("dispatch.py --only='race' --programs='.programs' -- --runs 1\n")
-
-
 def test_an_unknown_name_is_refused_before_anything_is_built() -> None:
     done = make("-n", "bench", "ONLY=race,nett")
     assert done.returncode != 0
-    assert "cannot run ONLY=race,nett: need some of host flights" in done.stderr
+    assert "cannot run ONLY=race,nett: need some of race article" in done.stderr
     assert "build_ext" not in done.stdout

@@ -1,4 +1,4 @@
-"""Runs a converted script of ``clicks.py`` unchanged, and then prints how its job has really trained."""
+"""Runs a converted script unchanged, and then prints how its job has really trained."""
 
 import json
 import runpy

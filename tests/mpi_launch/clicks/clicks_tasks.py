@@ -1,4 +1,4 @@
-"""The data and the models of ``clicks.py``, in plain PyTorch. The plain and the converted scripts share them unchanged.
+"""The data and the models of two recommenders, in plain PyTorch. The plain and the converted script share them.
 
 Data, in ``$HPCPS_DATA/ctr``: Adult (Becker and Kohavi, 1996; CC BY 4.0), and MovieLens latest-small (Harper and
 Konstan, 2015; GroupLens's usage licence).
