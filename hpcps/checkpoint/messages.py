@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from msgspec import field
 
-from hpcps.protocol.control_base import ControlMessage, Sender
+from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, Sender, check_lengths
 
 __all__ = [
     "StopRequest",
@@ -26,8 +26,7 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResumeRequest(ControlMessage):
+class ResumeRequest(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: resume from the newest checkpoint, and save periodically. All workers send equal settings.
 
     Args:
@@ -38,15 +37,14 @@ class ResumeRequest(ControlMessage):
         keep: number of checkpoints to keep.
     """
 
-    rank: int
+    rank: Natural
     directory: str
-    every_steps: int
-    every_s: float
-    keep: int
+    every_steps: Natural
+    every_s: NonNegative
+    keep: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResumeResponse(ControlMessage):
+class ResumeResponse(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to worker: the outcome of the resume. With a path, the servers have loaded that checkpoint.
 
     Args:
@@ -63,15 +61,14 @@ class ResumeResponse(ControlMessage):
 
     path: str
     refusal: str
-    epochs: list[int]
-    num_repeated: list[int]
-    first_loader: int
+    epochs: list[Natural]
+    num_repeated: list[Natural]
+    first_loader: Natural
     script_state: bytes
-    cursors: list[int] = field(default_factory=list)
+    cursors: list[Natural] = field(default_factory=list)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LoadCheckpoint(ControlMessage):
+class LoadCheckpoint(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to every server: read your shards from a checkpoint, or apply what you have read.
 
     Args:
@@ -85,8 +82,7 @@ class LoadCheckpoint(ControlMessage):
     apply: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LoadResult(ControlMessage):
+class LoadResult(ControlMessage, frozen=True, kw_only=True):
     """Server to coordinator: the response to `LoadCheckpoint` or `GatherReplicas`.
 
     Args:
@@ -96,12 +92,11 @@ class LoadResult(ControlMessage):
 
     sender = Sender.SERVER
 
-    server: int
+    server: Natural
     problem: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GatherReplicas(ControlMessage):
+class GatherReplicas(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to every server: copy the in-memory checkpoints of earlier attempts to the checkpoint directory.
 
     Args:
@@ -115,8 +110,7 @@ class GatherReplicas(ControlMessage):
     directory: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CommitReplica(ControlMessage):
+class CommitReplica(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to every server: an in-memory checkpoint is complete; delete the older ones.
 
     Args:
@@ -130,8 +124,7 @@ class CommitReplica(ControlMessage):
     index: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StopRequest(ControlMessage):
+class StopRequest(ControlMessage, frozen=True, kw_only=True):
     """Any rank to coordinator: save a checkpoint and exit.
 
     Args:
@@ -139,12 +132,11 @@ class StopRequest(ControlMessage):
         reason: the reason, for the log.
     """
 
-    rank: int
+    rank: Natural
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SaveQuery(ControlMessage):
+class SaveQuery(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator, before an epoch of the script or at the end of training: is a checkpoint due?
 
     Args:
@@ -154,14 +146,13 @@ class SaveQuery(ControlMessage):
         is_final: training has ended, and the worker has all its pull responses.
     """
 
-    rank: int
-    index: int
-    num_steps: int
+    rank: Natural
+    index: Natural
+    num_steps: Natural
     is_final: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SaveDecision(ControlMessage):
+class SaveDecision(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to worker: whether to save a checkpoint now.
 
     Args:
@@ -175,8 +166,7 @@ class SaveDecision(ControlMessage):
     exits: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SaveResult(ControlMessage):
+class SaveResult(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to worker: the outcome of a checkpoint that the workers wait for.
 
     Args:
@@ -192,8 +182,7 @@ class SaveResult(ControlMessage):
     problem: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerPaused(ControlMessage):
+class WorkerPaused(ControlMessage, frozen=True, kw_only=True):
     """Worker to every server: its group has no push in flight, and sends none until the server responds.
 
     The coordinator sends it on behalf of a worker that will not reach the batch at which the others save.
@@ -210,27 +199,25 @@ class WorkerPaused(ControlMessage):
 
     sender = Sender.RANK_OR_SERVER
 
-    rank: int
+    rank: Natural
     location: str
     skips: bool
     body: bytes
-    uploads: list[int] = field(default_factory=list)
+    uploads: list[Natural] = field(default_factory=list)
     has_values: bool = False
     has_optimizer: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SnapshotStarted(ControlMessage):
+class SnapshotStarted(ControlMessage, frozen=True, kw_only=True):
     """Server to every worker: the server's snapshot is fixed, and training may continue."""
 
     sender = Sender.SERVER
 
-    server: int
+    server: Natural
     location: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileWritten(ControlMessage):
+class FileWritten(ControlMessage, frozen=True, kw_only=True):
     """Server to coordinator: the outcome of writing one file.
 
     Args:
@@ -245,17 +232,16 @@ class FileWritten(ControlMessage):
 
     sender = Sender.SERVER
 
-    server: int
-    owner: int
+    server: Natural
+    owner: Natural
     location: str
     problem: str = ""
     name: str = ""
-    num_bytes: int = 0
+    num_bytes: Natural = 0
     checksum: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StartRequest(ControlMessage):
+class StartRequest(ControlMessage, frozen=True, kw_only=True):
     """First worker to servers: read what another job's checkpoint or export has for this model.
 
     Args:
@@ -267,26 +253,28 @@ class StartRequest(ControlMessage):
         dims: the width of each table.
     """
 
-    rank: int
+    rank: Natural
     path: str
     names: list[str]
     shapes: list[str]
     tables: list[list[str]]
-    dims: list[int]
+    dims: list[Natural]
+
+    def __post_init__(self) -> None:
+        check_lengths(self.names, self.shapes)
+        check_lengths(self.tables, self.dims)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StartEntry(ControlMessage):
+class StartEntry(ControlMessage, frozen=True, kw_only=True):
     """First server to first worker: the serialized name, value, optimizer kind and optimizer state of one entry."""
 
     sender = Sender.SERVER
 
-    server: int
+    server: Natural
     body: bytes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StartResult(ControlMessage):
+class StartResult(ControlMessage, frozen=True, kw_only=True):
     """Server to first worker: the last response to a `StartRequest`.
 
     Args:
@@ -301,7 +289,7 @@ class StartResult(ControlMessage):
 
     sender = Sender.SERVER
 
-    server: int
+    server: Natural
     problem: str = ""
     path: str = ""
     tables: list[str] = field(default_factory=list)

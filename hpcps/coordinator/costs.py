@@ -6,10 +6,11 @@ which the weights are learned.
 
 from __future__ import annotations
 
-import dataclasses
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+
+import msgspec
 
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import CapacityConfig
@@ -40,10 +41,10 @@ class CostTerms:
             member: index of the worker in its group.
             again: the worker's previous assignment for this loader had the same terms, so they are omitted.
         """
-        assignment = dataclasses.replace(assignment, start=start, member=member)
+        assignment = msgspec.structs.replace(assignment, start=start, member=member)
         if again:
             return assignment
-        return dataclasses.replace(
+        return msgspec.structs.replace(
             assignment, fixed_s=self.fixed_s, unit_s=self.unit_s, caps=self.caps, cost_weights=self.weights
         )
 
@@ -62,7 +63,7 @@ class CostTermsCache:
         last = self._last.get(assignment.loader)
         if last is None or assignment.end:
             return assignment
-        return dataclasses.replace(
+        return msgspec.structs.replace(
             assignment, fixed_s=last.fixed_s, unit_s=last.unit_s, caps=last.caps, cost_weights=last.cost_weights
         )
 

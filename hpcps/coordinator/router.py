@@ -119,10 +119,10 @@ class Router:
             ProtocolError: the server or one of its shards does not exist.
         """
         self._check_servers([load.server], "a load")
-        if len(load.keys) != len(load.pushes) or not all(0 <= key < len(self.route.shards) for key in load.keys):
+        if not all(0 <= key < len(self.route.shards) for key in load.keys):
             raise version_error(
-                f"cannot accept a load of server {load.server}: {len(load.pushes)} push counts for shards"
-                f" {load.keys}, need one each of 0 to {len(self.route.shards) - 1}"
+                f"cannot accept a load of server {load.server}: got shards {load.keys},"
+                f" need 0 to {len(self.route.shards) - 1}"
             )
         self._record_load(load)
         self._fresh.add(load.server)

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 import msgspec
 
 from hpcps.errors import ProtocolError
-from hpcps.protocol.control_base import ControlMessage, Sender
+from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, Sender
 from hpcps.protocol.messages import BulkKind
 
 __all__ = [
@@ -148,8 +148,7 @@ class Repartition:
     parts: list[int]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BeginTableLoad(ControlMessage):
+class BeginTableLoad(ControlMessage, frozen=True, kw_only=True):
     """First worker to every server: the rows of an export that follow replace all stored rows of a table.
 
     Args:
@@ -159,27 +158,25 @@ class BeginTableLoad(ControlMessage):
         scale: their new standard deviation.
     """
 
-    rank: int
-    table: int
+    rank: Natural
+    table: Natural
     seed: str
-    scale: float
+    scale: NonNegative
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndTableLoad(ControlMessage):
+class EndTableLoad(ControlMessage, frozen=True, kw_only=True):
     """First worker to every server: all rows since `BeginTableLoad` have arrived."""
 
-    rank: int
-    table: int
+    rank: Natural
+    table: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TableLoadAck(ControlMessage):
+class TableLoadAck(ControlMessage, frozen=True, kw_only=True):
     """Server to first worker: the response to either message, which rows might otherwise overtake."""
 
     sender = Sender.SERVER
 
-    server: int
+    server: Natural
 
 
 _KINDS = {

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple
 
-import msgspec
+from msgspec import Meta, field
 
-from hpcps.protocol.control_base import ControlMessage, Sender
+from hpcps.protocol.control_base import ControlMessage, Finite, Natural, NonNegative, Sender, check_lengths
 
 __all__ = [
     "PROMPT_BATCHES",
@@ -34,23 +33,20 @@ STREAM_SAMPLES = 2**62
 PROMPT_BATCHES = 12
 """The first batches of a DDP script. Each is split once all workers have requested it, and proposed at once."""
 
-_Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
-
 
 class Slice(NamedTuple):
     """The fields of a `BatchAssignment` that differ between the batches of a lease."""
 
-    start: _Count
-    count: _Count  # type: ignore[assignment]
-    group_count: _Count
-    group_start: _Count
-    batch_start: _Count
-    batch_frac: Annotated[float, msgspec.Meta(ge=0, le=1)]
-    batch_count: _Count = 0
+    start: Natural
+    count: Natural  # type: ignore[assignment]
+    group_count: Natural
+    group_start: Natural
+    batch_start: Natural
+    batch_frac: Annotated[float, Meta(ge=0, le=1)]
+    batch_count: Natural = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LoaderOpen(ControlMessage):
+class LoaderOpen(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: the worker opened a loader.
 
     Args:
@@ -67,20 +63,19 @@ class LoaderOpen(ControlMessage):
         is_script: it belongs to a DDP script, whose workers step together and were written for equal sizes.
     """
 
-    rank: int
-    loader: int
-    num_samples: int
-    global_batch: int
+    rank: Natural
+    loader: Natural
+    num_samples: Natural
+    global_batch: Natural
     trains: bool
     costs: str = ""
-    num_features: int = 0
+    num_features: Natural = 0
     samples: str = ""
     is_even: bool = False
     is_script: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AssignmentRequest(ControlMessage):
+class AssignmentRequest(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: a request for a batch, with the measurements since the previous request.
 
     Args:
@@ -113,35 +108,38 @@ class AssignmentRequest(ControlMessage):
         staleness: largest staleness in the finished steps, in versions.
     """
 
-    rank: int
-    loader: int
-    epoch: int
-    index: int
-    num_epochs: int
-    timed: list[float]
+    rank: Natural
+    loader: Natural
+    epoch: Natural
+    index: Natural
+    num_epochs: Natural
+    timed: list[NonNegative]
     logged: list[str]
     sums: list[float]
-    weights: list[float]
-    staleness: int
-    num_samples: int = 0
-    sent_s: float = 0.0
-    step: list[float] = field(default_factory=list)
-    features: list[float] = field(default_factory=list)
-    link_s: list[float] = field(default_factory=list)
-    merge_wait_s: float = 0.0
-    links: list[float] = field(default_factory=list)
-    max_samples: int = 0
+    weights: list[NonNegative]
+    staleness: Natural
+    num_samples: Natural = 0
+    sent_s: NonNegative = 0.0
+    step: list[NonNegative] = field(default_factory=list)
+    features: list[NonNegative] = field(default_factory=list)
+    link_s: list[NonNegative] = field(default_factory=list)
+    merge_wait_s: NonNegative = 0.0
+    links: list[NonNegative] = field(default_factory=list)
+    max_samples: Natural = 0
     awaits_memory: bool = False
-    shape_cost_s: float = 0.0
-    micro_batch: int = 0
-    done: int = 0
-    num_prefetched: int = 0
+    shape_cost_s: NonNegative = 0.0
+    micro_batch: Natural = 0
+    done: Natural = 0
+    num_prefetched: Natural = 0
     leaves: bool = False
-    batches_per_step: int = 1
+    batches_per_step: Natural = 1
+
+    def __post_init__(self) -> None:
+        check_lengths(self.logged, self.sums, self.weights)
+        check_lengths(self.timed[::2], self.timed[1::2])
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BatchAssignment(ControlMessage):
+class BatchAssignment(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to worker: the worker's slice of the epoch's permutation for one batch.
 
     Args:
@@ -174,53 +172,50 @@ class BatchAssignment(ControlMessage):
 
     sender = Sender.COORDINATOR
 
-    loader: int
-    epoch: int
-    index: int
+    loader: Natural
+    epoch: Natural
+    index: Natural
     end: bool
-    start: int
-    count: int
-    group_count: int
-    batch_frac: float
-    generation: int
-    groups: list[list[int]]
-    group_start: int = 0
-    batch_start: int = 0
-    batch_count: int = 0
-    fixed_s: list[float] = field(default_factory=list)
-    unit_s: list[float] = field(default_factory=list)
-    caps: list[int] = field(default_factory=list)
-    member: int = 0
-    cost_weights: list[float] = field(default_factory=list)
+    start: Natural
+    count: Natural
+    group_count: Natural
+    batch_frac: NonNegative
+    generation: Natural
+    groups: list[list[Natural]]
+    group_start: Natural = 0
+    batch_start: Natural = 0
+    batch_count: Natural = 0
+    fixed_s: list[NonNegative] = field(default_factory=list)
+    unit_s: list[NonNegative] = field(default_factory=list)
+    caps: list[Natural] = field(default_factory=list)
+    member: Natural = 0
+    cost_weights: list[Finite] = field(default_factory=list)
     checkpoint_location: str = ""
     exits: bool = False
     lease: list[Slice] = field(default_factory=list)
-    period: int = 0
-    group_runs: list[list[int]] = field(default_factory=list)
+    period: Natural = 0
+    group_runs: list[list[Natural]] = field(default_factory=list)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PositionRequest(ControlMessage):
+class PositionRequest(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to the workers that hold a lease: report every batch, for a bound on leads or an early exit."""
 
     sender = Sender.COORDINATOR
 
-    loader: int
-    epoch: int
+    loader: Natural
+    epoch: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PositionReport(ControlMessage):
+class PositionReport(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: the ``done`` of the last `AssignmentRequest` that its lease made unnecessary."""
 
-    rank: int
-    loader: int
-    epoch: int
-    done: int
+    rank: Natural
+    loader: Natural
+    epoch: Natural
+    done: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ControlFlowCheck(ControlMessage):
+class ControlFlowCheck(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: the worker's next collective operation, so that diverging control flow is detected.
 
     Args:
@@ -231,15 +226,14 @@ class ControlFlowCheck(ControlMessage):
         options: the optimizer's hyperparameters, such as learning rates; empty: not compared.
     """
 
-    rank: int
-    index: int
+    rank: Natural
+    index: Natural
     operation: str
-    num_steps: int = 0
+    num_steps: Natural = 0
     options: list[float] = field(default_factory=list)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LongWait(ControlMessage):
+class LongWait(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: the worker has waited for a long time or is leaving, so its group may be deadlocked.
 
     Args:
@@ -251,16 +245,15 @@ class LongWait(ControlMessage):
         collective: the last of those, as a verb phrase for error messages.
     """
 
-    rank: int
-    generation: int
-    group: int
-    num_sums: int
-    num_collectives: int
+    rank: Natural
+    generation: Natural
+    group: Natural
+    num_sums: Natural
+    num_collectives: Natural
     collective: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepDropped(ControlMessage):
+class StepDropped(ControlMessage, frozen=True, kw_only=True):
     """Worker to its group, through the coordinator: it does not push, or did not contribute to, the group's gradient.
 
     Args:
@@ -271,40 +264,36 @@ class StepDropped(ControlMessage):
         position: during accumulation, position of the batch that produced no gradient; 0: not that case.
     """
 
-    member: int
-    generation: int
-    number: int
+    member: Natural
+    generation: Natural
+    number: Natural
     accumulates: bool = False
-    position: float = 0.0
+    position: NonNegative = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BarrierEnter(ControlMessage):
+class BarrierEnter(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: the worker has reached the barrier with this index."""
 
-    rank: int
-    index: int
+    rank: Natural
+    index: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BarrierLeave(ControlMessage):
+class BarrierLeave(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to workers: all workers have reached the barrier."""
 
     sender = Sender.COORDINATOR
 
-    index: int
+    index: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LocalStepsSupport(ControlMessage):
+class LocalStepsSupport(ControlMessage, frozen=True, kw_only=True):
     """First worker to coordinator: whether groups can step their own optimizers from now on."""
 
-    rank: int
+    rank: Natural
     is_supported: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Pause(ControlMessage):
+class Pause(ControlMessage, frozen=True, kw_only=True):
     """A DDP script's worker to coordinator: it has reached a point between two steps; see ``coordinator/pauses.py``.
 
     Args:
@@ -319,18 +308,17 @@ class Pause(ControlMessage):
         site: the file and line of that call, unless it is a part of the training loop.
     """
 
-    rank: int
-    step: int
-    place: list[int]
+    rank: Natural
+    step: Natural
+    place: list[Natural]
     waits: bool = False
     wants_merge: bool = False
-    num_calls: int = 0
+    num_calls: Natural = 0
     call: str = ""
     site: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PauseEnd(ControlMessage):
+class PauseEnd(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to a paused worker: continue.
 
     Args:
@@ -342,12 +330,11 @@ class PauseEnd(ControlMessage):
     sender = Sender.COORDINATOR
 
     merges: bool
-    steps: list[int] = field(default_factory=list)
+    steps: list[Natural] = field(default_factory=list)
     is_overtaken: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RowMigrationRequest(ControlMessage):
+class RowMigrationRequest(ControlMessage, frozen=True, kw_only=True):
     """First worker to coordinator: synchronize all workers before a batch, so that embedding rows can migrate.
 
     Args:
@@ -356,6 +343,6 @@ class RowMigrationRequest(ControlMessage):
         reason: the text for the log.
     """
 
-    rank: int
-    generation: int
+    rank: Natural
+    generation: Natural
     reason: str

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from msgspec import field
 
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
-from hpcps.protocol.control_base import ControlMessage, Sender
+from hpcps.protocol.control_base import ControlMessage, Finite, Natural, NonNegative, Sender, check_lengths
 from hpcps.protocol.table_spec import TableSpec
 
 __all__ = [
@@ -28,8 +28,7 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Register(ControlMessage):
+class Register(ControlMessage, frozen=True, kw_only=True):
     """Worker to every server: the digest of its shard layout. The first worker also sends the layout itself.
 
     Args:
@@ -44,26 +43,24 @@ class Register(ControlMessage):
         measures_memory: the worker will measure its device memory, so its first batches must not be enlarged.
     """
 
-    rank: int
+    rank: Natural
     digest: str
     route: str
     tensors: str
     rules: list[str]
     tables: list[TableSpec] = field(default_factory=list)
-    min_batch_size: int = 0
+    min_batch_size: Natural = 0
     on_workers: bool = False
     measures_memory: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RegisterResponse(ControlMessage):
+class RegisterResponse(ControlMessage, frozen=True, kw_only=True):
     """Server to worker: an empty refusal means that the server accepts pushes."""
 
     refusal: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerFacts(ControlMessage):
+class ServerFacts(ControlMessage, frozen=True, kw_only=True):
     """Server to every worker, before registration: the server's capacity.
 
     Args:
@@ -74,13 +71,12 @@ class ServerFacts(ControlMessage):
 
     sender = Sender.SERVER
 
-    server: int
-    bytes_per_s: float
-    memory_bytes: int
+    server: Natural
+    bytes_per_s: NonNegative
+    memory_bytes: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServerLoad(ControlMessage):
+class ServerLoad(ControlMessage, frozen=True, kw_only=True):
     """Server to coordinator, every ``routing.interval_steps`` versions: a load sample.
 
     Args:
@@ -103,33 +99,34 @@ class ServerLoad(ControlMessage):
 
     sender = Sender.SERVER
 
-    server: int
-    version: int
-    seconds: float
-    busy_s: float
-    cpu_s: float
-    raw_bytes: int
-    keys: list[int]
-    pushes: list[int]
-    queue: int
-    memory_bytes: int
-    num_pushes: int
-    num_late: int
-    offset_s: float
-    staleness: float
-    agreement: float
+    server: Natural
+    version: Natural
+    seconds: NonNegative
+    busy_s: NonNegative
+    cpu_s: NonNegative
+    raw_bytes: Natural
+    keys: list[Natural]
+    pushes: list[Natural]
+    queue: Natural
+    memory_bytes: Natural
+    num_pushes: Natural
+    num_late: Natural
+    offset_s: NonNegative
+    staleness: NonNegative
+    agreement: Finite
+
+    def __post_init__(self) -> None:
+        check_lengths(self.keys, self.pushes)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrainTo(ControlMessage):
+class DrainTo(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: from now on, only these servers may hold shards."""
 
-    rank: int
-    servers: list[int]
+    rank: Natural
+    servers: list[Natural]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Move(ControlMessage):
+class Move(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to the server that holds a shard: migrate it.
 
     Args:
@@ -140,13 +137,12 @@ class Move(ControlMessage):
 
     sender = Sender.COORDINATOR
 
-    key: int
-    epoch: int
-    target: int
+    key: Natural
+    epoch: Natural
+    target: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Moved(ControlMessage):
+class Moved(ControlMessage, frozen=True, kw_only=True):
     """Target server to coordinator: a migrated shard has arrived.
 
     Args:
@@ -159,15 +155,14 @@ class Moved(ControlMessage):
 
     sender = Sender.SERVER
 
-    key: int
-    epoch: int
-    server: int
-    num_bytes: int
-    seconds: float
+    key: Natural
+    epoch: Natural
+    server: Natural
+    num_bytes: Natural
+    seconds: NonNegative
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RouteChange(ControlMessage):
+class RouteChange(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to workers: the new locations of shards.
 
     Args:
@@ -178,36 +173,36 @@ class RouteChange(ControlMessage):
 
     sender = Sender.COORDINATOR
 
-    epoch: int
-    keys: list[int]
-    servers: list[int]
+    epoch: Natural
+    keys: list[Natural]
+    servers: list[Natural]
+
+    def __post_init__(self) -> None:
+        check_lengths(self.keys, self.servers)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SyncLevel(ControlMessage):
+class SyncLevel(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to every server: how close to synchronous the windows must be; see `policy.divergence`."""
 
     sender = Sender.COORDINATOR
 
-    level: int
+    level: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndOfData(ControlMessage):
+class EndOfData(ControlMessage, frozen=True, kw_only=True):
     """A group's first worker to every server: optimizer ``part`` pushes nothing after this clock until it resumes.
 
     With local steps, ``shard_clocks`` has a clock for each shard instead.
     """
 
-    generation: int
-    group: int
-    clock: int
-    part: int = 0
-    shard_clocks: list[int] = field(default_factory=list)
+    generation: Natural
+    group: Natural
+    clock: Natural
+    part: Natural = 0
+    shard_clocks: list[Natural] = field(default_factory=list)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OptimizerStateRequest(ControlMessage):
+class OptimizerStateRequest(ControlMessage, frozen=True, kw_only=True):
     """Worker to a shard's server, forwarded if the shard has moved: a request for its optimizer state.
 
     Args:
@@ -219,21 +214,19 @@ class OptimizerStateRequest(ControlMessage):
 
     sender = Sender.RANK_OR_SERVER
 
-    rank: int
-    key: int
+    rank: Natural
+    key: Natural
     wants: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DecisionReport(ControlMessage):
+class DecisionReport(ControlMessage, frozen=True, kw_only=True):
     """First worker to coordinator: a decision, for the log and the bottleneck diagnosis."""
 
-    rank: int
+    rank: Natural
     event: OptimizerEvent | ExchangeEvent | PathEvent | ScriptEvent | TopologyEvent
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OptimizerStateMessage(ControlMessage):
+class OptimizerStateMessage(ControlMessage, frozen=True, kw_only=True):
     """The optimizer state of a shard: a server's response, or the state that a worker wants the server to load.
 
     Args:
@@ -244,13 +237,12 @@ class OptimizerStateMessage(ControlMessage):
 
     sender = Sender.RANK_OR_SERVER
 
-    rank: int
-    key: int
+    rank: Natural
+    key: Natural
     body: bytes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StartTrace(ControlMessage):
+class StartTrace(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to workers: trace the next steps under this name."""
 
     sender = Sender.COORDINATOR
@@ -258,22 +250,23 @@ class StartTrace(ControlMessage):
     trace: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClockSync(ControlMessage):
+class ClockSync(ControlMessage, frozen=True, kw_only=True):
     """Worker to every server between two traced steps: the sender's clock. Servers respond to all but the last one."""
 
-    rank: int
+    rank: Natural
     trace: str
-    sent_s: float
+    sent_s: NonNegative
     is_last: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Done(ControlMessage):
+class Done(ControlMessage, frozen=True, kw_only=True):
     """Worker to every server: its last message, with the measurements that no `AssignmentRequest` has carried."""
 
-    rank: int
-    num_samples: int = 0
+    rank: Natural
+    num_samples: Natural = 0
     logged: list[str] = field(default_factory=list)
     sums: list[float] = field(default_factory=list)
-    weights: list[float] = field(default_factory=list)
+    weights: list[NonNegative] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        check_lengths(self.logged, self.sums, self.weights)

@@ -1,19 +1,31 @@
-"""The base class of control messages. A package declares its own messages by subclassing it.
+"""The base class of control messages, and the types of their numbers. A package declares its own by subclassing it.
+
+The decoder checks every field against its type, and then calls ``__post_init__`` for what a type cannot express.
 
 Example:
-    @dataclass(frozen=True, slots=True, kw_only=True)
-    class Flush(ControlMessage):
+    class Flush(ControlMessage, frozen=True, kw_only=True):
         sender = Sender.COORDINATOR
 
-        path: str
+        num_bytes: Natural
 """
 
 from __future__ import annotations
 
 import enum
-from typing import ClassVar
+import functools
+import operator
+import sys
+from collections.abc import Sized
+from typing import Annotated, ClassVar, TypeAlias
 
-__all__ = ["MESSAGE_TYPES", "ControlMessage", "Sender"]
+import msgspec
+
+__all__ = ["ControlMessage", "Finite", "Natural", "NonNegative", "Sender", "check_lengths", "control_decoder"]
+
+Natural: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+"""Large enough for any count or size, and small enough for int64 arithmetic."""
+NonNegative: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.max)]
+Finite: TypeAlias = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
 
 
 class Sender(enum.Enum):
@@ -29,18 +41,23 @@ class Sender(enum.Enum):
     """The first server."""
 
 
-MESSAGE_TYPES: dict[str, type[ControlMessage]] = {}
-"""All imported subclasses of `ControlMessage` by class name, which is their tag on the wire."""
+class ControlMessage(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
+    """A small two-sided message. The name of a direct subclass is its tag on the wire, so it must be unique."""
 
-
-class ControlMessage:
-    """A small, infrequent, two-sided message. Subclasses are dataclasses with job-wide unique names."""
-
-    __slots__ = ()
     sender: ClassVar[Sender] = Sender.RANK
 
     def __init_subclass__(cls) -> None:
-        # ``dataclass(slots=True)`` creates each class twice; the second one replaces the first.
-        known = MESSAGE_TYPES.get(cls.__name__, cls)
-        assert known.__module__ == cls.__module__, f"{known.__module__} already defines a message {cls.__name__}"
-        MESSAGE_TYPES[cls.__name__] = cls
+        control_decoder.cache_clear()
+
+
+@functools.cache
+def control_decoder() -> msgspec.msgpack.Decoder[ControlMessage]:
+    """The decoder of the tagged union of all imported messages."""
+    return msgspec.msgpack.Decoder(functools.reduce(operator.or_, ControlMessage.__subclasses__()))
+
+
+def check_lengths(first: Sized, *others: Sized) -> None:
+    """Raise `ValueError` unless parallel lists are equally long."""
+    for other in others:
+        if len(other) != len(first):
+            raise ValueError(f"parallel lists differ in length: {len(first)} and {len(other)}")

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
-from hpcps.protocol.control_base import ControlMessage, Sender
+from hpcps.protocol.control_base import ControlMessage, Natural, Sender
 
 __all__ = ["SAME_ORDER", "OrderDigest", "OrderLength", "SampleSketch", "StreamRefusal"]
 
@@ -15,8 +13,7 @@ SAME_ORDER = (
 """The remedy for orders that differ."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OrderLength(ControlMessage):
+class OrderLength(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator, before it requests the batches concerned: where an epoch ends.
 
     Args:
@@ -27,15 +24,14 @@ class OrderLength(ControlMessage):
         num_samples: samples at these positions, for the progress line; 0: unknown.
     """
 
-    rank: int
-    loader: int
-    epoch: int
-    length: int
-    num_samples: int
+    rank: Natural
+    loader: Natural
+    epoch: Natural
+    length: Natural
+    num_samples: Natural
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OrderDigest(ControlMessage):
+class OrderDigest(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: the digest of consecutive global batches, which must be equal on all workers.
 
     Args:
@@ -46,15 +42,14 @@ class OrderDigest(ControlMessage):
         digest: a digest of their sizes and sample indices.
     """
 
-    rank: int
-    loader: int
-    epoch: int
-    first: int
+    rank: Natural
+    loader: Natural
+    epoch: Natural
+    first: Natural
     digest: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SampleSketch(ControlMessage):
+class SampleSketch(ControlMessage, frozen=True, kw_only=True):
     """Worker to coordinator: a summary of some samples, which must be the same ones on all workers.
 
     Args:
@@ -71,11 +66,11 @@ class SampleSketch(ControlMessage):
         is_stream: False for a map-style dataset, which has one sketch.
     """
 
-    rank: int
-    loader: int
-    epoch: int = 0
-    start: int = 0
-    count: int = 0
+    rank: Natural
+    loader: Natural
+    epoch: Natural = 0
+    start: Natural = 0
+    count: Natural = 0
     fields: dict[str, bytes]
     randomness: str = ""
     files: tuple[str, ...] = ()
@@ -84,14 +79,13 @@ class SampleSketch(ControlMessage):
     is_stream: bool = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StreamRefusal(ControlMessage):
+class StreamRefusal(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to a worker: raise ``text`` in place of batch ``index``. The worker returns it when it does."""
 
     sender = Sender.RANK_OR_SERVER
 
-    rank: int
-    loader: int
-    epoch: int
-    index: int
+    rank: Natural
+    loader: Natural
+    epoch: Natural
+    index: Natural
     text: str

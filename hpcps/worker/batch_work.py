@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from dataclasses import dataclass
 from typing import TypeAlias
 
+import msgspec
 import numpy as np
 import numpy.typing as npt
 
@@ -47,5 +47,5 @@ class SampleSelector:
             costs: the cost of each sample of that batch, shape [group_count].
         """
         chosen = self._policy.decide(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps)
-        own = dataclasses.replace(assignment, count=chosen.counts[assignment.member])
+        own = msgspec.structs.replace(assignment, count=chosen.counts[assignment.member])
         return own, chosen.members == assignment.member

@@ -120,9 +120,8 @@ def rerouted(route: Route, change: RouteChange) -> Route:
     Raises:
         ProtocolError: a shard or server does not exist.
     """
-    moves = list(zip(change.keys, change.servers, strict=False))
-    fits = all(0 <= key < len(route.shards) and 0 <= server < route.num_servers for key, server in moves)
-    if not fits or len(change.keys) != len(change.servers):
+    moves = list(zip(change.keys, change.servers, strict=True))
+    if not all(0 <= key < len(route.shards) and 0 <= server < route.num_servers for key, server in moves):
         raise version_error(
             f"cannot apply a route change: {change}, need shards below {len(route.shards)} and servers below"
             f" {route.num_servers}",

@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
+import msgspec
+
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import Device
@@ -207,7 +209,7 @@ class TrainingLoop:
             self._latest_groups = assignment.generation, assignment.groups
         elif self.client.grouping.generation < assignment.generation == self._latest_groups[0]:
             # The groups came with another assignment, possibly of an epoch that the script only peeked at.
-            assignment = replace(assignment, groups=self._latest_groups[1])
+            assignment = msgspec.structs.replace(assignment, groups=self._latest_groups[1])
         epoch.on_assignment(assignment, waited_s=time.monotonic() - began_s)
         return assignment
 

@@ -84,7 +84,7 @@ LIBRARIES = {
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator.progress_meter",
     "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli"
-    " ddp.data.packing",
+    " coordinator torch ddp",
     "safetensors": "checkpoint.export_file",
     "threadpoolctl": "torch.device.devices",
     "accelerate": "integrations.accelerate",

@@ -11,10 +11,10 @@ take the plain mean, which leaves the carried part as it is.
 
 from __future__ import annotations
 
-import dataclasses
 import statistics
 from collections.abc import Callable, Sequence
 
+import msgspec
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
@@ -180,7 +180,7 @@ class LocalSteps:
         if self._merger is not None and self._last_groups is not None:
             workers = list(self._worker.roles.workers)
             generation = self._client.grouping.generation + 1
-            self._regroup(dataclasses.replace(self._last_groups, generation=generation, groups=[workers], period=0))
+            self._regroup(msgspec.structs.replace(self._last_groups, generation=generation, groups=[workers], period=0))
         self.close()
 
     def note_batch(self, size_ratio: float) -> None:

@@ -5,7 +5,6 @@ If samples have costs, each member reads the costs of its group's batch, and tak
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import logging
 import math
@@ -15,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any
 
+import msgspec
 import numpy as np
 import torch
 
@@ -90,7 +90,9 @@ class FileCosts:
         bounds = cut_by_cost(costs, nominal.fixed_s, nominal.unit_s, caps=nominal.caps, least=least)
         own = np.arange(bounds[nominal.member], bounds[nominal.member + 1])
         work = BatchWork(own=float(costs[own].sum()), group=float(costs.sum()), features=table.sums(own))
-        return dataclasses.replace(nominal, start=nominal.group_start + bounds[nominal.member], count=len(own)), work
+        return msgspec.structs.replace(
+            nominal, start=nominal.group_start + bounds[nominal.member], count=len(own)
+        ), work
 
     def _columns(self, batch: LazyBatch) -> Floats:
         values = self._cost(batch) if callable(self._cost) else batch[self._cost]

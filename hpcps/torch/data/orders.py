@@ -6,7 +6,6 @@ nominal batch, and the workers scale their parts to it.
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import itertools
 import operator
@@ -14,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
+import msgspec
 import numpy as np
 
 from hpcps.errors import DataError
@@ -170,7 +170,7 @@ class DrawnOrder:
 
         start, count = scale(assignment.start, assignment.count)
         group_start, group_count = scale(assignment.group_start, assignment.group_count)
-        scaled = dataclasses.replace(
+        scaled = msgspec.structs.replace(
             assignment,
             start=assignment.batch_start + start,
             count=count,

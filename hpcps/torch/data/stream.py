@@ -5,11 +5,12 @@ All workers read the same sequence, even if the stream shuffles with the generat
 
 from __future__ import annotations
 
-import dataclasses
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
+
+import msgspec
 
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.data.epochs import Batch
@@ -94,7 +95,7 @@ class Stream:
         if self._ended:
             group_count = min(assignment.group_count, max(0, self._position - assignment.group_start))
             size = max(1, self._position - assignment.batch_start)
-            assignment = dataclasses.replace(
+            assignment = msgspec.structs.replace(
                 assignment, count=len(own), group_count=group_count, batch_count=size, batch_frac=group_count / size
             )
         return assignment, own

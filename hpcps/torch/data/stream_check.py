@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
+import msgspec
 
 from hpcps.core.opened_files import digest_file
 from hpcps.errors import DataError
@@ -57,14 +57,14 @@ class StreamCheck:
         )
         if (watched := self._watched) is not None and watched.buckets is not None:
             self._files = self._files or tuple(filter(None, map(digest_file, watched.files)))
-            sketch = dataclasses.replace(
+            sketch = msgspec.structs.replace(
                 sketch, fields=watched.buckets.pack(), randomness=watched.digest_randomness(), files=self._files
             )
         self._unsent.append(sketch)
         if self._epoch.num_done:
             self.flush()
         else:  # after a mere peek the order may still change, for example by set_epoch
-            self._client.control.send_to_coordinator(dataclasses.replace(sketch, fields={}, is_early=True))
+            self._client.control.send_to_coordinator(msgspec.structs.replace(sketch, fields={}, is_early=True))
 
     def flush(self) -> None:
         """Send the reports that have been held back."""

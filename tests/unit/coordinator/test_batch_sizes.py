@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import random
 from typing import Any
 
+import msgspec
 import pytest
 from ranks import as_read
 
@@ -50,7 +50,7 @@ class Job:
             staleness=0,
             done=max(0, index - 2),
         )
-        for to, order in self.made.on_request(dataclasses.replace(request, **facts)):
+        for to, order in self.made.on_request(msgspec.structs.replace(request, **facts)):
             assert isinstance(order, BatchAssignment)
             self.orders[to].append(order)
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
-
+import msgspec
 import numpy as np
 import pytest
 from ranks import as_read
@@ -381,5 +380,5 @@ def test_terms_are_sent_once_and_a_worker_keeps_them() -> None:
     assert known.fill(short) == short, "never told"
     assert known.fill(whole) == whole
     assert known.fill(short) == whole
-    over, other = dataclasses.replace(assignment, end=True), dataclasses.replace(assignment, loader=3)
+    over, other = msgspec.structs.replace(assignment, end=True), msgspec.structs.replace(assignment, loader=3)
     assert (known.fill(over), known.fill(other)) == (over, other)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import pytest
 from ranks import as_read
 
@@ -73,7 +74,7 @@ class Cluster:
             staleness=0.0,
             agreement=1.0,
         )
-        return self.router.on_load(replace(load, **fields))
+        return self.router.on_load(msgspec.structs.replace(load, **fields))
 
     def report_loads(self, *byte_ns: float) -> list[tuple[int, Move]]:
         """All servers that hold shards report."""
@@ -313,9 +314,9 @@ def test_invalid_messages_are_refused() -> None:
     cluster = Cluster(make_route(2, 8))
     with pytest.raises(ProtocolError, match=r"cannot accept a load: got servers \[2\], need 0 to 1"):
         cluster.load(0, 1, server=2)
-    with pytest.raises(ProtocolError, match=r"cannot accept a load of server 0: 1 push counts for shards \[0, 8\]"):
-        cluster.load(0, 1, keys=[0, 8], pushes=[1])
-    with pytest.raises(ProtocolError, match=r"for shards \[-1\], need one each of 0 to 7"):
+    with pytest.raises(ProtocolError, match=r"cannot accept a load of server 0: got shards \[0, 8\]"):
+        cluster.load(0, 1, keys=[0, 8], pushes=[1, 1])
+    with pytest.raises(ProtocolError, match=r"got shards \[-1\], need 0 to 7"):
         cluster.load(0, 1, keys=[-1], pushes=[1])
     with pytest.raises(ProtocolError, match=r"cannot accept a choice of servers: got servers \[0, 7\], need 0 to 1"):
         cluster.router.on_drain(DrainTo(rank=3, servers=[0, 7]))
@@ -327,6 +328,6 @@ def test_invalid_messages_are_refused() -> None:
     assert caught.value.key == 1
     cluster.report_loads(1, 4)
     messages = cluster.report_loads(1, 4)
-    for wrong in (replace(messages[0][1], epoch=9), replace(messages[0][1], target=1)):
+    for wrong in (msgspec.structs.replace(messages[0][1], epoch=9), msgspec.structs.replace(messages[0][1], target=1)):
         with pytest.raises(ProtocolError, match=r"in flight are \[1, 3\]"):
             cluster.finish(wrong)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 
 import msgspec
@@ -22,7 +21,7 @@ from hpcps.protocol.control import (
     ServerFacts,
     SyncLevel,
 )
-from hpcps.protocol.control_base import MESSAGE_TYPES, ControlMessage, Sender
+from hpcps.protocol.control_base import ControlMessage, Natural, Sender
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 
 MESSAGES: list[ControlMessage] = [
@@ -83,16 +82,16 @@ def test_other_bytes_are_refused(data: bytes) -> None:
         None,
         3,
         "Done",
-        ["Done"],
-        ["Done", {"rank": 1}, 2],
-        ["Nobody", {}],
-        [["Done"], {"rank": 1}],
-        ["Done", {}],
-        ["Done", {"rank": True}],
-        ["Done", {"rank": 1.0}],
-        ["Done", {"rank": "1"}],
-        ["Done", ["rank"]],
-        ["RegisterResponse", {"refusal": None}],
+        ["Done", {"rank": 1}],
+        {"rank": 1},
+        {"type": "Nobody"},
+        {"type": "ControlMessage"},
+        {"type": ["Done"], "rank": 1},
+        {"type": "Done"},
+        {"type": "Done", "rank": True},
+        {"type": "Done", "rank": 1.0},
+        {"type": "Done", "rank": "1"},
+        {"type": "RegisterResponse", "refusal": None},
     ],
 )
 def test_other_values_are_refused(value: object) -> None:
@@ -102,39 +101,41 @@ def test_other_values_are_refused(value: object) -> None:
 
 @pytest.mark.parametrize("groups", [[1, 2], [["a"]], [[1.5]], "ab", {"a": [1]}, [[True]]])
 def test_nested_lists_are_checked(groups: object) -> None:
-    name, fields = msgspec.msgpack.decode(encode_control(MESSAGES[4]))
+    fields = msgspec.msgpack.decode(encode_control(MESSAGES[4]))
     with pytest.raises(ProtocolError, match=r"groups"):
-        decode_control(msgspec.msgpack.encode([name, {**fields, "groups": groups}]))
+        decode_control(msgspec.msgpack.encode({**fields, "groups": groups}))
 
 
 # message, what is changed, what is said
 OUT_OF_RANGE = [
-    (MESSAGES[5], {"group": -1}, "field group is -1, need finite numbers of 0 or more"),
-    (MESSAGES[3], {"index": -1}, "field index is -1"),
-    (MESSAGES[3], {"timed": [4.0, math.nan]}, "field timed is"),
-    (MESSAGES[3], {"timed": [4.0, math.inf]}, "field timed is"),
-    (MESSAGES[3], {"timed": [4.0]}, "field timed has an odd length"),
-    (MESSAGES[3], {"link_s": [-0.5]}, "field link_s is"),
-    (MESSAGES[3], {"num_samples": -3}, "field num_samples is -3"),
-    (MESSAGES[3], {"sums": []}, "fields logged, sums, weights differ in length"),
-    (MESSAGES[4], {"groups": [[1, -2]]}, "field groups is"),
-    (MESSAGES[5], {"clock": -1}, "field clock is -1"),
-    (RouteChange(epoch=1, keys=[0], servers=[1]), {"servers": []}, "fields keys, servers differ in length"),
-    (MESSAGES[6], {"index": 2**63}, "field index is 9223"),
-    (MESSAGES[9], {"bytes_per_s": math.inf}, "field bytes_per_s is"),
-    (MESSAGES[4], {"cost_weights": [math.nan]}, "field cost_weights or agreement is not finite"),
+    (MESSAGES[5], {"group": -1}, "Expected .* at `..group"),
+    (MESSAGES[3], {"index": -1}, "Expected .* at `..index"),
+    (MESSAGES[3], {"timed": [4.0, math.nan]}, "Expected .* at `..timed"),
+    (MESSAGES[3], {"timed": [4.0, math.inf]}, "Expected .* at `..timed"),
+    (MESSAGES[3], {"timed": [4.0]}, "differ in length"),
+    (MESSAGES[3], {"link_s": [-0.5]}, "Expected .* at `..link_s"),
+    (MESSAGES[3], {"num_samples": -3}, "Expected .* at `..num_samples"),
+    (MESSAGES[3], {"sums": []}, "differ in length"),
+    (MESSAGES[4], {"groups": [[1, -2]]}, "Expected .* at `..groups"),
+    (MESSAGES[4], {"cost_weights": [-math.inf]}, "Expected .* at `..cost_weights"),
+    (MESSAGES[8], {"logged": ["loss"]}, "differ in length"),
+    (MESSAGES[5], {"clock": -1}, "Expected .* at `..clock"),
+    (RouteChange(epoch=1, keys=[0], servers=[1]), {"servers": []}, "differ in length"),
+    (MESSAGES[6], {"index": 2**63}, "Expected .* at `..index"),
+    (MESSAGES[9], {"bytes_per_s": math.inf}, "Expected .* at `..bytes_per_s"),
+    (MESSAGES[4], {"cost_weights": [math.nan]}, "Expected .* at `..cost_weights"),
 ]
 
 
 @pytest.mark.parametrize(("message", "change", "said"), OUT_OF_RANGE)
 def test_numbers_out_of_range_are_refused(message: ControlMessage, change: dict[str, object], said: str) -> None:
-    name, fields = msgspec.msgpack.decode(encode_control(message))
+    fields = msgspec.msgpack.decode(encode_control(message))
     with pytest.raises(ProtocolError, match=said):
-        decode_control(msgspec.msgpack.encode([name, {**fields, **change}]))
+        decode_control(msgspec.msgpack.encode({**fields, **change}))
 
 
 def test_a_script_may_log_any_number() -> None:
-    message = dataclasses.replace(MESSAGES[3], sums=[-math.inf])  # type: ignore[type-var]
+    message = msgspec.structs.replace(MESSAGES[3], sums=[-math.inf])  # type: ignore[type-var]
     assert decode_control(encode_control(message)) == message
 
 
@@ -167,18 +168,16 @@ def test_a_message_with_a_wrong_sender_is_refused(message: ControlMessage, sourc
         check_sender(message, source, servers=(0, 1), workers=(2, 3))
 
 
-def test_another_package_can_declare_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.protocol.control_base.MESSAGE_TYPES", types := dict(MESSAGE_TYPES))
-    monkeypatch.setattr("hpcps.protocol.control_wire.MESSAGE_TYPES", types)
+def test_another_package_can_declare_a_message() -> None:
+    decode_control(encode_control(Done(rank=3)))  # the decoder exists before the new message does
 
-    @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-    class Flush(ControlMessage):
+    class Flush(ControlMessage, frozen=True, kw_only=True):
         sender = Sender.COORDINATOR
 
-        num_bytes: int
+        num_bytes: Natural
 
     assert decode_control(encode_control(Flush(num_bytes=3))) == Flush(num_bytes=3)
-    with pytest.raises(ProtocolError, match="field num_bytes is -1"):
+    with pytest.raises(ProtocolError, match="Expected .* at `..num_bytes"):
         decode_control(encode_control(Flush(num_bytes=-1)))
     with pytest.raises(ProtocolError, match="only rank 0 may send it"):
         check_sender(Flush(num_bytes=3), 1, servers=(0, 1), workers=(2, 3))
@@ -195,9 +194,9 @@ def test_random_bytes_give_only_protocol_errors(data: bytes) -> None:
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(message=st.sampled_from(MESSAGES), data=st.data())
 def test_one_changed_field_is_valid_or_a_protocol_error(message: ControlMessage, data: st.DataObject) -> None:
-    name, fields = msgspec.msgpack.decode(encode_control(message))
+    fields = msgspec.msgpack.decode(encode_control(message))
     field = data.draw(st.sampled_from(sorted(fields)))
-    changed = msgspec.msgpack.encode([name, {**fields, field: data.draw(values)}])
+    changed = msgspec.msgpack.encode({**fields, field: data.draw(values)})
     try:
         decoded = decode_control(changed)
     except ProtocolError:
@@ -223,4 +222,4 @@ def test_groups_round_trip_in_a_message_of_constant_size(groups: list[list[int]]
 )
 def test_runs_that_describe_no_groups_are_refused(runs: list[list[int]]) -> None:
     with pytest.raises(ProtocolError):
-        decode_control(encode_control(dataclasses.replace(with_groups([]), group_runs=runs)))
+        decode_control(encode_control(msgspec.structs.replace(with_groups([]), group_runs=runs)))

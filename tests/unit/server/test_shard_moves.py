@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 
@@ -326,7 +327,7 @@ def test_a_shard_that_moves_repeatedly_reuses_its_memory() -> None:
     assert max(old_server.channel.num_allocated, new_server.channel.num_allocated) <= 2
 
 
-@pytest.mark.parametrize("move", [MOVE, dataclasses.replace(MOVE, key=1, target=1), Move(key=0, epoch=1, target=2)])
+@pytest.mark.parametrize("move", [MOVE, msgspec.structs.replace(MOVE, key=1, target=1), Move(key=0, epoch=1, target=2)])
 def test_moves_of_absent_shards_are_refused(move: Move) -> None:
     old_server, _ = loaded()
     if move is MOVE:
