@@ -1,13 +1,34 @@
-"""Fixtures for all suites."""
+"""The choice of cases of slow tests (see pairs.py), and fixtures for all suites."""
 
 from __future__ import annotations
 
 import gc
 import sys
+from collections import defaultdict
 from collections.abc import Generator, Iterator
 from dataclasses import replace
 
 import pytest
+from pairs import cover_pairs, option_values
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all-combinations", action="store_true", help="of the options of slow tests, not only pairs")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("all_combinations"):
+        return
+    functions = defaultdict(list)
+    for item in items:
+        # a case that is named on the command line is the only one of its function, and stays
+        if item.get_closest_marker("slow") and hasattr(item, "callspec"):
+            functions[item.nodeid.partition("[")[0]].append(item)
+    dropped = set()
+    for cases in functions.values():
+        dropped |= set(cases) - {cases[index] for index in cover_pairs([option_values(case) for case in cases])}
+    config.hook.pytest_deselected(items=list(dropped))
+    items[:] = [item for item in items if item not in dropped]
 
 
 def _force_servers(monkeypatch: pytest.MonkeyPatch) -> None:
