@@ -16,7 +16,6 @@ __all__ = [
     "PlanError",
     "PlanMismatchError",
     "ProtocolError",
-    "RankLost",
     "StorageError",
 ]
 
@@ -72,13 +71,6 @@ class DataError(HpcpsError):
 
 class NotBuiltError(HpcpsError):
     """An optional component is missing; the message names the root cause and the remedy."""
-
-
-class RankLost(BaseException):
-    """Another rank died, so this rank abandons the current attempt and restarts with the remaining ranks.
-
-    It is not an ``Exception``, so that a script's ``except Exception`` does not swallow it.
-    """
 
 
 class StorageError(HpcpsError):

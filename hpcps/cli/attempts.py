@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import signal
 import socket
 import sys
@@ -52,7 +53,7 @@ _RETURN_TIMEOUTS = 10
 _PEER_DIED = 14
 """Exit code of Open MPI's ranks after another rank has died."""
 _MAX_LOSSES = 10
-"""Requeues after a loss, where no new checkpoint of hpcps shows that the job gets any further."""
+"""Requeues or fault-tolerant restarts, while no new checkpoint of hpcps shows that the job gets any further."""
 _REQUEUE_S = 60.0
 """Time to wait for Slurm to end a requeued job; a job that exits earlier would count as failed."""
 
@@ -72,6 +73,12 @@ class Outcome:
     is_intended: bool
     has_progressed: bool
     has_lost_host: bool = False
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether a process was killed or a host has failed, as opposed to an error of the script."""
+        is_killed = (self.code > 128 or self.code == _PEER_DIED) and self.code != OUT_OF_MEMORY
+        return (is_killed or self.has_lost_host) and not self.is_intended
 
 
 def saves_itself(request: Request) -> bool:
@@ -107,13 +114,11 @@ def run_job(request: Request, environ: Mapping[str, str]) -> int:
     _warn_of_private_shm(request)
     outcome = run_attempts(request, environ)
     code = outcome.code
-    is_killed = (code > 128 or code == _PEER_DIED) and code != OUT_OF_MEMORY
-    is_lost = (is_killed or outcome.has_lost_host) and not outcome.is_intended
-    if request.requeue and (code == REQUEUE or is_lost):
+    if request.requeue and (code == REQUEUE or outcome.is_lost):
         if obstacle := _why_not_requeue(request, environ, outcome):
             _say(f"{obstacle}; not requeuing it")
         else:
-            _requeue(environ, "lost" if is_lost else "saved")
+            _requeue(environ, "lost" if outcome.is_lost else "saved")
     elif request.requeue and not code:
         remove_record(request.resolved.config.checkpoint)
     return code
@@ -126,8 +131,10 @@ def run_attempts(request: Request, environ: Mapping[str, str]) -> Outcome:
     launch_id = uuid.uuid4().hex
     attempt = request
     has_progressed = False
+    num_restarts = 0
+    num_losses = 0
     with contextlib.closing(_Hosts(request, environ)) as hosts:
-        for count in range(request.restarts + 1):
+        for count in itertools.count():
             attempt = dataclasses.replace(
                 attempt, variables={**attempt.variables, **_counts(request, count, launch_id)}
             )
@@ -137,7 +144,10 @@ def run_attempts(request: Request, environ: Mapping[str, str]) -> Outcome:
                 break
             outcome = dataclasses.replace(outcome, has_lost_host=hosts.check())
             left_s = checkpoint.time_limit_s + began_s - time.monotonic()
-            if count == request.restarts:
+            num_losses = 1 if outcome.has_progressed else num_losses + 1
+            is_tolerated = request.resolved.config.fault_tolerant and outcome.is_lost and num_losses <= _MAX_LOSSES
+            num_restarts += not is_tolerated
+            if num_restarts > request.restarts:
                 break
             if checkpoint.time_limit and left_s <= 0:
                 _say("the time limit has passed; not restarting the job")
@@ -151,7 +161,8 @@ def run_attempts(request: Request, environ: Mapping[str, str]) -> Outcome:
                 break
             limit = [f"--time-limit={max(left_s, 1):.0f}s"] if checkpoint.time_limit else []
             attempt = dataclasses.replace(placed, flags=(*placed.flags, *limit))
-            _say(f"the job failed with exit code {outcome.code}; restarting it ({request.restarts - count} left)")
+            why = "--fault-tolerant" if is_tolerated else f"{request.restarts - num_restarts + 1} left"
+            _say(f"the job failed with exit code {outcome.code}; restarting it ({why})")
     return dataclasses.replace(outcome, has_progressed=has_progressed)
 
 
@@ -167,7 +178,7 @@ class _Hosts:
         self._moved: Layout | None = None
         """The layout of the current attempt, unless it is the first."""
         self._has_lost = False
-        if request.restarts and len(request.hosts) > 1 and request.num_ranks != 1:
+        if _may_restart(request) and len(request.hosts) > 1 and request.num_ranks != 1:
             self._first = expected_layout(request, environ)
             node = [environ["SLURMD_NODENAME"]] if request.requeue and "SLURMD_NODENAME" in environ else []
             argv = [sys.executable, "-m", "hpcps.launch.sentinel", *node]
@@ -266,7 +277,6 @@ def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Ou
         num_ranks_of(request, environ),
         limit_s=exit_timeout_s(environ),
         is_local=is_local,
-        tolerates_loss=config.fault_tolerant,
         say=_say,
     )
     with contextlib.closing(watch), contextlib.ExitStack() as stack:
@@ -287,7 +297,7 @@ def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Ou
             watch=watch,
         )
     hosts.note_report(connection)
-    may_hide_loss = Path(command.argv[0]).name != "srun" and not (config.fault_tolerant or watch.is_overdue)
+    may_hide_loss = Path(command.argv[0]).name != "srun" and not watch.is_overdue
     if not code and may_hide_loss and connection is not None and _is_cut_short(connection, hosts):
         _say("the launcher has reported success, but the job did not reach its end")
         code = LOST
@@ -303,6 +313,10 @@ def _is_cut_short(connection: JobConnection, hosts: _Hosts) -> bool:
     return connection.is_open and set(connection.layout.ranks_by_host) != {socket.gethostname()}
 
 
+def _may_restart(request: Request) -> bool:
+    return bool(request.restarts) or request.resolved.config.fault_tolerant
+
+
 def _is_stuck(request: Request, outcome: Outcome) -> bool:
     """Whether the script has failed by itself, and another attempt would fail alike."""
     has_excuse = outcome.has_progressed or outcome.has_lost_host or request.restarts_always
@@ -312,12 +326,12 @@ def _is_stuck(request: Request, outcome: Outcome) -> bool:
 def _counts(request: Request, num_restarts: int, launch_id: str) -> dict[str, str]:
     """The variables by which torchrun tells a script about restarts, and the name that all attempts share."""
     counts = {"TORCHELASTIC_RESTART_COUNT": str(num_restarts), "TORCHELASTIC_MAX_RESTARTS": str(request.restarts)}
-    return {**counts, LAUNCH_VARIABLE: launch_id} if request.restarts else {}
+    return {**counts, LAUNCH_VARIABLE: launch_id} if _may_restart(request) else {}
 
 
 def _newest(request: Request) -> list[Path]:
     """The newest checkpoint, if there is one and it may decide on another attempt."""
-    if not (request.restarts or request.requeue):
+    if not (_may_restart(request) or request.requeue):
         return []
     from hpcps.checkpoint.directory import CheckpointDirectory  # imported late, because it loads numpy
 

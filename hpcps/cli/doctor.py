@@ -268,7 +268,7 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
 
     roles = place_roles(world, config).roles
     events = []
-    channel = open_channel(world, roles.workers, config.comm, fault_tolerant=config.fault_tolerant)
+    channel = open_channel(world, roles.workers, config.comm)
     if world.rank in roles.workers:
         client = WorkerClient(channel, config, roles=roles, events=EventLog(None, rank=world.rank))
         if len(roles.workers) > 1:

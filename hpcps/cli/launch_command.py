@@ -46,7 +46,7 @@ _FORWARD = (
 def relays_signals(request: Request) -> bool:
     """Whether terminating signals go to the scripts, and not to the launcher."""
     config = request.resolved.config
-    return not (config.checkpoint.is_on or config.fault_tolerant or request.num_ranks == 1 or request.dry_run)
+    return not (config.checkpoint.is_on or request.num_ranks == 1 or request.dry_run)
 
 
 def wants_reports(request: Request, environ: Mapping[str, str]) -> bool:
@@ -81,7 +81,6 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
         forward=list(dict.fromkeys([*_forwarded(environ), *variables, *address])),
         parts=parts,
         saves=request.resolved.config.checkpoint.is_on,
-        fault_tolerant=request.resolved.config.fault_tolerant,
         may_overcommit=request.may_overcommit,
         may_span_hosts=not parts and any(each in environ for each in ALLOCATIONS),
         follows_loss=request.follows_loss,

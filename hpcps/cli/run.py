@@ -26,7 +26,7 @@ from hpcps.core.endpoints import host_of
 from hpcps.core.host_memory import paused_collector
 from hpcps.core.opened_files import OPENED
 from hpcps.core.settings import SLURM, Layer, nested_layer, parse_assignment, resolve, show
-from hpcps.errors import ConfigError, HpcpsError, RankLost
+from hpcps.errors import ConfigError, HpcpsError
 
 __all__ = ["check_program", "main", "make_parser", "print_settings", "program_words", "report_once", "with_defaults"]
 
@@ -82,6 +82,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     PROCESS.cli_layers = request.layers
     PROCESS.default_layers = (defaults,)
     PROCESS.start_dir = os.getcwd()
+    PROCESS.is_run_command = True
     # Processes that the script starts are no ranks.
     PROCESS.exit_report.connect(os.environ.pop(EXIT_WATCH_VARIABLE, ""), rank=0 if hint is None else hint.rank or 0)
     if request.resolved.config.checkpoint.is_on:
@@ -162,44 +163,16 @@ def check_program(program: Sequence[str], command: str) -> None:
 
 
 def _execute(program: Sequence[str], config: RunConfig) -> None:
-    """Run the script or module; in a fault-tolerant job, run it again whenever a rank is lost."""
-    from hpcps.runtime.bootstrap import begin_attempt
-    from hpcps.runtime.failures import exit_if_fault_tolerant, leave_script
-    from hpcps.runtime.interpreter import flush_files
+    """Run the script or module as ``__main__``."""
+    from hpcps.launch.programs import python_program
+    from hpcps.runtime.failures import abort_on_error, leave_script
+    from hpcps.runtime.interpreter import flush_files, run_as_main
     from hpcps.runtime.process import PROCESS
 
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # under srun and MPICH it is a pipe
     # The job keeps the script's objects alive, and the last garbage collection may close a file before its buffer.
     atexit.register(flush_files, closes_archives=True)
-    directory = os.getcwd()
-    begin_attempt(PROCESS)
-    try:
-        while not _run_once(program, config):
-            begin_attempt(PROCESS)
-            import multiprocessing
-
-            # The script expects its original directory, and may set the start method only once.
-            os.chdir(directory)
-            multiprocessing.set_start_method(None, force=True)
-    except BaseException as error:
-        leave_script(PROCESS, error)
-        exit_if_fault_tolerant(error)
-        raise
-    leave_script(PROCESS)
-    exit_if_fault_tolerant()
-
-
-def _run_once(program: Sequence[str], config: RunConfig) -> bool:
-    """Run the script or module as ``__main__``.
-
-    Returns: False if a rank was lost.
-    """
-    from hpcps.launch.programs import python_program
-    from hpcps.runtime.failures import abort_on_error
-    from hpcps.runtime.interpreter import run_as_main
-    from hpcps.runtime.process import PROCESS
-
     OPENED.is_wanted = not config.ddp  # a DDP script has its own checkpoints and loaders
     try:
         with abort_on_error(PROCESS), explain_if_never_joined(PROCESS):
@@ -208,9 +181,10 @@ def _run_once(program: Sequence[str], config: RunConfig) -> bool:
             if config.ddp:
                 _patch_torch(program)
             run_as_main(python_program(program) or program)
-        return True
-    except RankLost:
-        return False
+    except BaseException as error:
+        leave_script(PROCESS, error)
+        raise
+    leave_script(PROCESS)
 
 
 def _patch_torch(program: Sequence[str]) -> None:

@@ -113,8 +113,8 @@ class Channel(Inbox):
         self._copies = PeerCopies(transport)
         self._sums = InOrder(transport)
         self._small_sums: dict[bool, SmallSums] = {}
-        """By ``everyone``. A fault-tolerant job keeps MPI's collectives, which fail when a member dies."""
-        if 1 < len(workers) <= MAX_MEMBERS and all(map(self._is_local, workers)) and not transport.is_fault_tolerant:
+        """By ``everyone``."""
+        if 1 < len(workers) <= MAX_MEMBERS and all(map(self._is_local, workers)):
             self._small_sums[False] = SmallSums(transport, workers, tag=Tag.GROUP_SUM)
             self._small_sums[True] = SmallSums(transport, workers, tag=Tag.WORKERS_SUM)
         if self.rank in workers:
@@ -166,10 +166,6 @@ class Channel(Inbox):
     def abort(self, code: int) -> None:
         """Terminate all ranks of the job with an exit code. Returns only if there is no other process."""
         self.transport.abort(code)
-
-    def abandon(self) -> None:
-        """Give up the channel after ``RankLost``, without completing anything. No other call may follow."""
-        self.transport.abandon()
 
     # --- control and collectives -----------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from hpcps.errors import ChannelError, DeadlineError, RankLost
+from hpcps.errors import ChannelError, DeadlineError
 from hpcps.transport.base import Message
 from hpcps.transport.timeline import Timeline, nothing
 
@@ -86,10 +86,6 @@ class Inbox:
         self._until: Callable[[], bool] | None = None
         """Condition of the current wait. Notifiers test it first, which avoids spurious wakeups."""
         self._failure: BaseException | None = None
-
-    def mark_rank_lost(self) -> None:
-        """Report that another rank has died: current and future waits raise ``RankLost``. Thread-safe."""
-        self._fail(RankLost())
 
     def interrupt(self, error: ChannelError) -> None:
         """Make current and future waits raise an error. Thread-safe."""
@@ -201,8 +197,6 @@ class Inbox:
             self._changed.notify_all()
 
     def _raise_failure(self) -> None:
-        if isinstance(self._failure, RankLost):
-            raise RankLost
         if self._failure is not None:
             raise ChannelError(
                 f"cannot continue at rank {self.rank}: the transport failed with {self._failure!r};"

@@ -1,7 +1,4 @@
-"""Copies of a buffer from one worker to another. Progress thread only.
-
-They use messages, which a fault-tolerant job can abandon when a rank dies; it cannot abandon a large MPI collective.
-"""
+"""Copies of a buffer from one worker to another. Progress thread only."""
 
 from __future__ import annotations
 

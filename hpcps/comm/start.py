@@ -26,7 +26,6 @@ def open_channel(
     settings: CommConfig,
     *,
     link_bytes_per_s: float = 0.0,
-    fault_tolerant: bool = False,
     is_probe: bool = False,
 ) -> Channel:
     """Create this rank's channel. Collective: all ranks, same arguments.
@@ -36,7 +35,6 @@ def open_channel(
         workers: world ranks of the workers.
         settings: the ``comm`` settings.
         link_bytes_per_s: emulated link bandwidth; 0 disables emulation.
-        fault_tolerant: the job continues when a rank dies.
         is_probe: measure the links long enough to estimate the error.
 
     Raises:
@@ -51,7 +49,7 @@ def open_channel(
     if has_wakeups:
         wakeup.add(world.event_loops)
     memory_ids = gather_memory_ids(world, local_peers)
-    slots = _why_no_windows(settings.mode, memory_ids, fault_tolerant=fault_tolerant) or open_windows(world, workers)
+    slots = _why_no_windows(settings.mode, memory_ids) or open_windows(world, workers)
     if isinstance(slots, str) and settings.mode == "rma":
         raise ChannelError(f"cannot accept comm.mode=rma: {slots}; use --comm-mode auto", rank=world.rank)
     transport = MpiTransport(
@@ -63,7 +61,6 @@ def open_channel(
         wakeup=wakeup,
         backoff=Backoff(settings.poll_max_s, has_wakeups=has_wakeups),
         link_bytes_per_s=link_bytes_per_s,
-        fault_tolerant=fault_tolerant,
         slots=None if isinstance(slots, str) else slots,
     )
     channel = Channel(
@@ -80,11 +77,9 @@ def open_channel(
     return channel
 
 
-def _why_no_windows(mode: str, memory_ids: Sequence[int], *, fault_tolerant: bool) -> str:
+def _why_no_windows(mode: str, memory_ids: Sequence[int]) -> str:
     if mode in ("p2p", "messages"):
         return f"comm.mode={mode}"
-    if fault_tolerant:
-        return "--fault-tolerant rules out windows, because a flush to a dead server never returns"
     return "all ranks share one host" if mode == "auto" and len(set(memory_ids)) == 1 else ""
 
 

@@ -32,7 +32,7 @@ _Batch = TypeVar("_Batch")
 
 def _join() -> Session | None:
     """Return None if there is nothing to do: under another launcher, and under ``--ddp``, whose patches do it all."""
-    if PROCESS.attempt:
+    if PROCESS.is_run_command:
         return join(PROCESS) if PROCESS.ddp_session is None else None
     hint = launcher_hint(os.environ)
     is_main = multiprocessing.current_process().name == "MainProcess"

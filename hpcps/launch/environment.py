@@ -27,7 +27,6 @@ __all__ = [
     "in_slurm_step",
     "installed_wheels_conflict",
     "is_cray_mpich",
-    "is_fault_tolerant",
     "is_installed",
     "kill_launcher",
     "mpi_defaults",
@@ -211,7 +210,6 @@ def mpi_defaults(
     *,
     ranks_exceed_cores: bool,
     has_fabric: bool = False,
-    has_infiniband: bool = False,
     installed: Callable[[str], bool] | None = None,
 ) -> dict[str, str]:
     """The environment variables to set before MPI loads, without those that the user has set.
@@ -222,7 +220,6 @@ def mpi_defaults(
         environ: the current environment.
         ranks_exceed_cores: this host has more ranks than cores, so waiting ranks must yield.
         has_fabric: the host has a high-speed network device, so Open MPI keeps its own choice of transport.
-        has_infiniband: the older name of ``has_fabric``.
         installed: tells whether a Python distribution is installed; None: asks this environment.
 
     Source: measured. With pml and btl set, 8 ranks start in 0.5 s instead of 1.8 s, because probing the ofi and uct
@@ -231,7 +228,7 @@ def mpi_defaults(
         the lines exceed the 1024 bytes that Slurm's pmi2 reads at once, and the job fails.
     """
     wanted = {"OMPI_MCA_btl_tcp_eager_limit": str(256 * KiB)}  # on every host, because both ends must agree
-    if not (has_fabric or has_infiniband):
+    if not has_fabric:
         wanted["OMPI_MCA_pml"] = "ob1"
         wanted["OMPI_MCA_btl"] = "^ofi,uct,openib"
         wanted["OMPI_MCA_osc"] = "^ucx"  # over TCP its windows hang when freed, and it prints errors when unused
@@ -249,11 +246,6 @@ def _is_mpich_wheel(environ: Mapping[str, str], installed: Callable[[str], bool]
     if library:
         return any((Path(library).parent / "mpich").glob("libfabric*"))
     return (installed or is_installed)("mpich")
-
-
-def is_fault_tolerant(environ: Mapping[str, str]) -> bool:
-    """True if the launcher keeps the other ranks running when one dies: Open MPI 5's mpirun with ``--with-ft ulfm``."""
-    return environ.get("OMPI_MCA_mpi_ft_enable") == "1"
 
 
 def notify_launcher(environ: Mapping[str, str], code: int) -> None:

@@ -79,7 +79,6 @@ class ExitWatch:
         num_ranks: of the job.
         limit_s: see `exit_timeout_s`.
         is_local: listen on loopback only.
-        tolerates_loss: the job goes on without a rank that dies.
         say: prints a line.
 
     Attributes:
@@ -88,14 +87,11 @@ class ExitWatch:
         is_overdue: `poll` has found that the launcher must be ended.
     """
 
-    def __init__(
-        self, num_ranks: int, *, limit_s: float, is_local: bool, tolerates_loss: bool, say: Callable[[str], None]
-    ) -> None:
+    def __init__(self, num_ranks: int, *, limit_s: float, is_local: bool, say: Callable[[str], None]) -> None:
         if num_ranks + BASE > _USUAL_FILES:
             raise_limit(num_ranks + BASE)
         self._num_ranks = num_ranks
         self._limit_s = limit_s
-        self._tolerates_loss = tolerates_loss
         self._say = say
         self._listener = Listener(is_local=is_local, backlog=num_ranks + BASE)
         self._listener.socket.setblocking(False)
@@ -149,7 +145,7 @@ class ExitWatch:
         return {each.stage for each in self._ranks if not (each.has_exited and self._is_gone(each))}
 
     def _is_gone(self, rank: _Rank) -> bool:
-        return rank.stage is not Stage.ABORTING and (self._tolerates_loss or rank.stage is not Stage.RUNNING)
+        return rank.stage is not Stage.ABORTING and rank.stage is not Stage.RUNNING
 
     def _is_timed(self, stages: set[Stage]) -> bool:
         if Stage.ABORTING in stages:

@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from hpcps.core.units import GiB, MiB, counted, format_bit_rate, format_bytes, format_number
+from hpcps.core.units import GiB, MiB, counted, format_bit_rate, format_bytes
 from hpcps.launch.threads import choose_threads
 
-__all__ = ["Finding", "Folder", "RankHealth", "by_host", "find_faults", "format_rate", "num_threads"]
+__all__ = ["Finding", "Folder", "RankHealth", "by_host", "find_faults", "num_threads"]
 
 _MAX_SKEW_S = 1.0
 """Largest clock skew between hosts, whose file times and logs are compared."""
@@ -156,11 +156,6 @@ def num_threads(ranks: Sequence[RankHealth]) -> list[int]:
         ).number
         for rank in ranks
     ]
-
-
-def format_rate(bytes_per_s: float) -> str:
-    """A bandwidth in bytes per second, for callers of earlier releases."""
-    return f"{format_number(bytes_per_s / 1e9)} GB/s" if bytes_per_s >= 999.5e6 else f"{bytes_per_s / 1e6:.3g} MB/s"
 
 
 def _errors(hosts: _Hosts) -> Iterator[Finding]:

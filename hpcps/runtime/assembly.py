@@ -90,7 +90,7 @@ def run_server(context: RankContext) -> None:
     make_rule = rules_on(device, where=config.compression.where)
     hosts = [context.world.ranks[rank].host for rank in roles.servers]
     if context.world.rank == roles.servers[0]:
-        config = _with_time_limit(context.process, config)
+        config = _with_time_limit(config)
         if warning := shortfall(hosts, [each.host for each in context.world.ranks], config.checkpoint.replicas):
             logger.warning("%s", warning)
     with contextlib.closing(context.events), contextlib.closing(context.progress):
@@ -159,7 +159,7 @@ def build_single_process(
     server_end.transport.link.emulated_bytes_per_s = Emulation(config).link_bytes_per_s
     server = ServerLoop(
         server_end,
-        _with_time_limit(process, config),
+        _with_time_limit(config),
         roles=roles,
         make_rule=rules_on("cpu", where=config.compression.where),
         events=events,
@@ -212,11 +212,9 @@ def _register(process: ProcessState, job: Job) -> Job:
     return job
 
 
-def _with_time_limit(process: ProcessState, config: RunConfig) -> RunConfig:
-    """The first server's settings with the time that remains of the user's time limit, or else of Slurm's."""
-    limit_s = config.checkpoint.time_limit_s
-    spent_s = time.monotonic() - process.first_attempt_s if process.attempt > 1 else 0.0
-    left_s = max(1.0, limit_s - spent_s) if limit_s else seconds_left(os.environ)
+def _with_time_limit(config: RunConfig) -> RunConfig:
+    """The first server's settings with Slurm's remaining time as the time limit, unless the user has set one."""
+    left_s = 0.0 if config.checkpoint.time_limit_s else seconds_left(os.environ)
     if not left_s:
         return config
     return dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, time_limit=f"{left_s:.0f}s"))
@@ -232,17 +230,15 @@ def _join_detector(
     """Connect to the failure detector. If that fails, each wait of the channel keeps its own deadline instead."""
     config = context.config
     channel = context.channel
-    who = "the job" if config.fault_tolerant else "the same command"
     hooks = JobHooks(
         deadline_s=config.comm.deadline_s,
         heartbeat_timeout_s=config.comm.heartbeat_timeout_s,
         end=partial(end_job, channel),
-        restart=channel.mark_rank_lost if config.fault_tolerant else None,
         is_server=context.roles.is_server(channel.rank),
         waits_for=waits_for,
-        resume_hint=lambda: resume_hint(checkpoint_dir(), who=who, copied=config.checkpoint.replicas > 0),
+        resume_hint=lambda: resume_hint(checkpoint_dir(), copied=config.checkpoint.replicas > 0),
     )
-    if not (config.fault_tolerant or config.checkpoint.is_on):  # such jobs have their own response to signals
+    if not config.checkpoint.is_on:  # such jobs have their own response to signals
         shutdown = RankShutdown(channel, context.detector.send, is_server=hooks.is_server, num_steps=num_steps)
         hooks = dataclasses.replace(hooks, shutdown=shutdown, supervisor=_supervisor(context))
     try:

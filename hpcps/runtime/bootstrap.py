@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import dataclasses
-import gc
 import importlib.metadata
 import logging
 import os
@@ -22,7 +21,7 @@ from hpcps.checkpoint.replicas import last_written_s
 from hpcps.comm.tracing import trace_on_signal
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.cluster import Cluster, Host, RankPlace
-from hpcps.core.config import DEFAULT_DIR, RunConfig
+from hpcps.core.config import DEFAULT_DIR, LAUNCH_VARIABLE, RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.layout import Roles
@@ -35,7 +34,6 @@ from hpcps.launch.environment import (
     check_world,
     has_fabric,
     installed_wheels_conflict,
-    is_fault_tolerant,
     launcher_hint,
     local_size,
     mpi_defaults,
@@ -63,11 +61,10 @@ from hpcps.transport.world import (
     gather_texts,
     open_world,
     show_all_ranks,
-    shrink_to_survivors,
     synchronize_finalize,
 )
 
-__all__ = ["begin_attempt", "place_roles", "return_to_script", "start"]
+__all__ = ["place_roles", "return_to_script", "start"]
 
 logger = logging.getLogger(__name__)
 
@@ -109,10 +106,13 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
         if config.worker_num > 1 and resolved.sources["worker_num"] == COMMAND_LINE:
             raise _too_few_ranks(config, hint)
         return _start_single_process(process, config)
+    if config.fault_tolerant and LAUNCH_VARIABLE not in os.environ:
+        raise LaunchError(
+            "cannot run a fault-tolerant job: nothing would restart it; start it with hpcps launch --fault-tolerant,"
+            " or turn fault_tolerant off"
+        )
     world = _start_mpi(process, hint, resolved, version=version)
     config = dataclasses.replace(config, server_num=_num_servers(config, world, resolved.sources["server_num"]))
-    if config.fault_tolerant:
-        config = _fault_tolerant_config(process, config, world.size)
     if world.size == 1:
         process.aborter = None
         return _start_single_process(process, config)
@@ -124,28 +124,6 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
     if config.capacity.purpose.stops_script:  # the workers of a probe exit too
         raise SystemExit(0)
     return None
-
-
-def begin_attempt(process: ProcessState) -> None:
-    """Prepare for a run of the script: the first, or another one after a rank was lost.
-
-    Before another attempt this drops everything of the failed job, except for memory that MPI may still write to.
-
-    Collective: all remaining ranks, from the second attempt on.
-    """
-    process.attempt += 1
-    process.exit_report.run()
-    process.servers_exited = False
-    if process.attempt == 1:
-        process.first_attempt_s = time.monotonic()
-        return
-    if process.detector is not None:
-        process.detector.close(restart=True)
-    if process.channel is not None:
-        process.channel.abandon()
-    process.detector = process.channel = process.job = None
-    gc.collect()
-    shrink_to_survivors()
 
 
 def return_to_script() -> None:
@@ -222,8 +200,7 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
     with warn_of_silent_peers(hint.rank or 0, after_s=_CONNECT_WARNING_S):
         world = open_world(versions=versions, gpus=gpus, settings=settings, component=component_of(os.environ))
     install_hooks(process, rank=world.rank, abort=world.abort if world.size > 1 else None)
-    if process.attempt <= 1:
-        check_world(hint, mpi_size=world.size, library=world.library)
+    check_world(hint, mpi_size=world.size, library=world.library)
     if hint.launcher == "srun" and process.exit_report.is_watched and process.wait_for_ranks is None:
         process.wait_for_ranks = synchronize_finalize()
     return world
@@ -247,7 +224,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     directory = run_dir(config.log.dir, world_size=world.size)
     archive_previous_run(directory, rank=rank, world_size=world.size)
     open_logs(directory, rank=rank, world_size=world.size, host=hosts[rank], role=role, level=config.log.level)
-    displays = open_displays(config.log, is_alone=False, restarts=_is_restart(process)) if rank == first else []
+    displays = open_displays(config.log, is_alone=False, restarts=_is_restart()) if rank == first else []
     detector = FailureDetector(rank, _rank_names(hosts, roles), hosts=hosts, first=first)
     address = gather_texts(world.control, detector.address)[first]
     show_workers(world.control, roles.workers)
@@ -258,7 +235,6 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
         roles.workers,
         config.comm,
         link_bytes_per_s=Emulation(config).link_bytes_per_s,
-        fault_tolerant=config.fault_tolerant,
         is_probe=config.capacity.purpose.needs_exact_times,
     )
     process.aborter = Aborter(rank, channel.abort)
@@ -310,7 +286,7 @@ def _start_single_process(process: ProcessState, config: RunConfig) -> Job:
     roles = PlaceRoles(config.server_num, config.worker_num).decide(cluster).roles
     Emulation(config).check(roles)
     directory = run_dir(config.log.dir or (DEFAULT_DIR if config.log.trace_at else ""), world_size=1)
-    displays = open_displays(config.log, is_alone=True, restarts=_is_restart(process))
+    displays = open_displays(config.log, is_alone=True, restarts=_is_restart())
     archive_previous_run(directory, rank=0, world_size=1)
     open_logs(directory, rank=0, world_size=1, host=platform.node(), role="server and worker", level=config.log.level)
     num_tasks = sum(part.num_tasks for part in components(os.environ))
@@ -321,9 +297,9 @@ def _start_single_process(process: ProcessState, config: RunConfig) -> Job:
     return build_single_process(process, config, roles=roles, events=events, progress=progress)
 
 
-def _is_restart(process: ProcessState) -> bool:
-    """True after a rank was lost, and in a job that Slurm has requeued."""
-    return process.attempt > 1 or is_requeued(os.environ)
+def _is_restart() -> bool:
+    """True in a job that ``hpcps launch`` has restarted, or Slurm has requeued."""
+    return os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0" or is_requeued(os.environ)
 
 
 def _open_events(
@@ -337,32 +313,6 @@ def _open_events(
     )
     trace_on_signal(events.folder)
     return events
-
-
-def _fault_tolerant_config(process: ProcessState, config: RunConfig, world_size: int) -> RunConfig:
-    """The settings of a fault-tolerant job, adapted to the ranks that remain.
-
-    Raises:
-        LaunchError: the launcher or the other settings rule out fault tolerance.
-    """
-    if not (process.attempt and is_fault_tolerant(os.environ)):
-        raise LaunchError(
-            "cannot run a fault-tolerant job: need Open MPI 5's mpirun with --with-ft ulfm, and a script started by"
-            " hpcps run; use hpcps launch --fault-tolerant, or turn fault_tolerant off"
-        )
-    if Emulation(config).has_devices:
-        raise LaunchError("cannot emulate speeds in a fault-tolerant job: ranks are renumbered when one is lost")
-    if len(config.precision) > 1:
-        raise LaunchError("cannot choose a precision for each worker in a fault-tolerant job; give one for all")
-    if process.attempt == 1:
-        return config
-    return dataclasses.replace(
-        config,
-        server_num=max(1, min(config.server_num, world_size - 1)),
-        worker_num=0,
-        server_endpoints=(),
-        worker_endpoints=(),
-    )
 
 
 def _rank_names(hosts: Sequence[str], roles: Roles) -> list[str]:

@@ -51,11 +51,8 @@ _LINE_BYTES = 1 << 20
 _SPARE_BACKLOG = 100
 """Connections that may wait to be accepted besides those of the ranks."""
 _BYE = b"bye\n"
-_LOST = b"lost\n"
-"""A rank was lost, and the others restart."""
 _WHERE = b"where\n"
 _ABORTING = "%s was lost (killed, or its host failed); the job ends: %s"
-_RESTARTING = "%s was lost (killed, or its host failed); the others run the script again without it: %s"
 _NOTE = b"["
 """How the notes of ``shutdown.py`` begin."""
 _MAX_THREADS, _MAX_FRAMES = 50, 40
@@ -74,7 +71,6 @@ class JobHooks:
         waits_for: returns what this rank is waiting for from other ranks; empty: nothing.
         resume_hint: returns a sentence that says from where the job can resume.
         end: aborts the job; its argument is True if a rank was lost, for which the launcher might wait.
-        restart: makes this rank restart without the lost one; None: end the job instead.
         shutdown: receives the notes to this rank.
         supervisor: receives the notes of all ranks, on the monitor's rank.
     """
@@ -85,7 +81,6 @@ class JobHooks:
     waits_for: Callable[[], str]
     resume_hint: Callable[[], str]
     end: Callable[[bool], None]
-    restart: Callable[[], None] | None = None
     shutdown: RankShutdown | None = None
     supervisor: Supervisor | None = None
 
@@ -137,12 +132,10 @@ class FailureDetector:
         if self._monitor is not None and self._socket is not None:
             self._monitor.has_said_bye.wait(CONNECT_S)
 
-    def close(self, *, restart: bool = False) -> None:
-        """Disconnect, because all ranks have finished or, with ``restart``, because one was lost."""
+    def close(self) -> None:
+        """Disconnect, because all ranks have finished."""
         self._done = True
-        if self._monitor is not None and restart:
-            self._monitor.is_lost = True  # before its thread reads the line below, and reports this rank as lost
-        self._write(_LOST if restart else _BYE)
+        self._write(_BYE)
         if self._monitor is not None:
             self._monitor.close()
 
@@ -158,7 +151,7 @@ class FailureDetector:
         before = None
         before_s = 0.0
         with contextlib.suppress(OSError), connection, connection.makefile("rb") as lines:
-            while (line := lines.readline()) not in (b"", _LOST):
+            while line := lines.readline():
                 ends |= line == _BYE
                 if line == _WHERE:  # json, not msgspec.json, which rejects file names that are not UTF-8
                     now = position(job)
@@ -171,11 +164,7 @@ class FailureDetector:
                     job.shutdown.receive(msgspec.json.decode(line, type=Note))
                 elif job.shutdown is not None and ends:
                     job.shutdown.close()
-        if job.restart is not None and not (self._done or ends):
-            if self._rank == self._reporter and line != _LOST:
-                logger.error(_RESTARTING, self._names[self._first], job.resume_hint())
-            job.restart()
-        elif not self._done:
+        if not self._done:
             self._end_soon(job, _END_S if ends else _LAUNCHER_S)
             if self._rank == self._reporter and not ends:
                 logger.error(_ABORTING, self._names[self._first], job.resume_hint())
@@ -208,8 +197,6 @@ class _Monitor:
         """A rank has announced its exit, so all others will exit too."""
         self.has_said_bye = threading.Event()
         """The ranks have been told so, and will not report the monitor's rank as lost."""
-        self.is_lost = False
-        """A rank was lost, and all others disconnect to restart."""
         self._is_aborting = False
         """A rank was lost, and the launcher's signals to the others are only the consequence."""
         self._notes = b""
@@ -242,7 +229,7 @@ class _Monitor:
             self._report_waits(self._hang_detector.poll(self._positions, time.monotonic()))
             self._positions = {}
             self._broadcast(_WHERE)
-        self._broadcast(_LOST if self.is_lost else _BYE)
+        self._broadcast(_BYE)
         server.close()
         while len(asyncio.all_tasks()) > 1:  # each connection has a task; the ranks disconnect by themselves
             for stranger in self._connections.difference(self._writers.values()):
@@ -269,7 +256,7 @@ class _Monitor:
         line = b""
         launcher_s = _LAUNCHER_S
         try:
-            while (line := await reader.readline()) not in (b"", _BYE, _LOST):
+            while (line := await reader.readline()) not in (b"", _BYE):
                 if line.startswith(_NOTE):
                     self._pass_on(line)
                 else:
@@ -277,18 +264,13 @@ class _Monitor:
         except OSError:  # the host is unresponsive, so the launcher will not end the job
             launcher_s = _OUTPUT_S
         del self._writers[rank]
-        if self._done.is_set() or self.is_lost:
+        if self._done.is_set():
             return
         if line == _BYE:
             if not self._is_ending:
                 self._broadcast(_BYE)
             self._is_ending = True
             self.has_said_bye.set()
-        elif self._job.restart is not None and not self._is_ending:
-            self.is_lost = True
-            self._broadcast(_LOST)
-            if line != _LOST:
-                logger.error(_RESTARTING, self._names[rank], self._job.resume_hint())
         else:
             interrupts.discard()
             self._is_aborting = True

@@ -21,21 +21,20 @@ from typing import NoReturn, TypeGuard
 
 from hpcps.comm.channel import Channel
 from hpcps.core.patching import patch
-from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError, RankLost
-from hpcps.launch.environment import is_fault_tolerant, kill_launcher, launcher_hint, notify_launcher
+from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
+from hpcps.launch.environment import kill_launcher, launcher_hint, notify_launcher
 from hpcps.launch.signal_relay import GRACE_S
 from hpcps.runtime.interpreter import exit_code, finish_script, flush_files
 from hpcps.runtime.process import Aborter, ProcessState
 from hpcps.runtime.shutdown import call_after
-from hpcps.transport.script_world import finalize, finalize_if_manual, is_loaded, is_manual
-from hpcps.transport.world import abort_world, leave_launcher, load_library
+from hpcps.transport.script_world import finalize, finalize_if_manual, is_manual
+from hpcps.transport.world import abort_world, load_library
 
 __all__ = [
     "abort_on_error",
     "abort_with_error",
     "disconnect",
     "end_job",
-    "exit_if_fault_tolerant",
     "install_hooks",
     "intercept_os_exit",
     "leave_script",
@@ -119,7 +118,7 @@ def intercept_os_exit(process: ProcessState) -> None:
 def abort_with_error(process: ProcessState, error: BaseException) -> None:
     """Report an error with this rank's number, then end every rank of the job. Returns if there are none to end."""
     aborter = process.aborter
-    if aborter is None or (isinstance(error, RankLost) and process.attempt):
+    if aborter is None:
         return
     if isinstance(error, SystemExit) and process.has_joined and process.channel is None:  # an exit after the job
         process.aborter = None
@@ -166,29 +165,7 @@ def disconnect(process: ProcessState, channel: Channel) -> None:
         process.detector.close()
         process.detector = None
     # Under hpcps run an error must still end the other ranks: they may be waiting for this one in the next job.
-    process.aborter = Aborter(channel.rank, _abort_outside_job) if process.attempt else None
-
-
-def exit_if_fault_tolerant(error: BaseException | None = None) -> None:
-    """Under a fault-tolerant launcher, shut Python down and exit without ``MPI_Finalize``; else do nothing.
-
-    ``MPI_Finalize`` may wait forever for dead ranks.
-
-    Args:
-        error: the exception that ended the script, if any.
-    """
-    if not is_fault_tolerant(os.environ) or not is_loaded():
-        return
-    if isinstance(error, SystemExit):
-        if not isinstance(error.code, int | None):
-            sys.stderr.write(f"{error.code}\n")
-    elif error is not None:
-        traceback.print_exception(error)
-    finish_script()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    leave_launcher()
-    os._exit(exit_code(error))
+    process.aborter = Aborter(channel.rank, _abort_outside_job) if process.is_run_command else None
 
 
 def leave_script(process: ProcessState, error: BaseException | None = None) -> None:
@@ -209,8 +186,7 @@ def leave_script(process: ProcessState, error: BaseException | None = None) -> N
     _stay_if_given_up(process)
     if process.wait_for_ranks is not None:
         process.wait_for_ranks()
-    if not is_fault_tolerant(os.environ):
-        finalize_if_manual()
+    finalize_if_manual()
 
 
 def _close_channel(process: ProcessState, channel: Channel) -> None:
@@ -292,7 +268,7 @@ def _on_exit(process: ProcessState) -> None:
             rank=process.aborter.rank,
         )
         abort_with_error(process, error)
-    if not process.attempt:  # hpcps run does so after the last exit handler
+    if not process.is_run_command:  # hpcps run does so after the last exit handler
         finalize_if_manual()
 
 

@@ -1,6 +1,6 @@
 """The state that belongs to the process rather than to one job, in a single object.
 
-A process can run several jobs in turn (``hpcps.run``), and a fault-tolerant job runs its script once per attempt.
+A process can run several jobs in turn (``hpcps.run``).
 """
 
 from __future__ import annotations
@@ -54,8 +54,7 @@ class ProcessState:
         servers_exited: the server processes exit with the current job, so no other job can follow.
         hosts: the host of each rank of the most recent job.
         ddp_session: this worker's view of a DDP script, if it runs one.
-        attempt: how often ``hpcps run`` has started the script; 0 if the script was started without it.
-        first_attempt_s: monotonic time at which the first attempt started.
+        is_run_command: ``hpcps run`` has started the script.
     """
 
     cli_layers: tuple[Layer, ...] | None = None
@@ -75,8 +74,7 @@ class ProcessState:
     servers_exited: bool = False
     hosts: tuple[str, ...] = ()
     ddp_session: object = None
-    attempt: int = 0
-    first_attempt_s: float = 0.0
+    is_run_command: bool = False
 
     def overrides(self) -> tuple[Layer, ...]:
         """The layers that override the script's settings: those of ``hpcps run``, else the ``HPCPS_CONFIG`` file.

@@ -21,7 +21,7 @@ from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import REAL_DEVICE, Device
-from hpcps.errors import ProtocolError, RankLost, version_error
+from hpcps.errors import ProtocolError, version_error
 from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.control import (
@@ -131,9 +131,6 @@ class ServerLoop:
         """Run until every worker is done."""
         try:
             self._serve()
-        except RankLost:
-            self.stop(job_ended=False)
-            raise
         finally:
             self.release()
 

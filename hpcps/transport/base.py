@@ -86,7 +86,6 @@ class Transport(abc.ABC):
         kinds: by tag, the message class if it is not `Message`.
         max_inflight: by tag, how many unreleased bodies a receiver may hold from one sender; the rest queue.
         is_single_process: this rank is the whole job, and passes pushes and pull responses by reference.
-        is_fault_tolerant: the job continues when a rank dies.
         may_reduce_on_device: `reduce` accepts device memory wherever `reads_devices` holds.
         wake_interval_s: while the script computes, arrivals of streams may be handled in batches this far apart.
         engine: can take over the two-sided streams of the exchange with other hosts; None if there is none.
@@ -94,7 +93,6 @@ class Transport(abc.ABC):
     """
 
     is_single_process = False
-    is_fault_tolerant = False
     may_reduce_on_device = False
     wake_interval_s = 0.0
     engine: Engine | None = None
@@ -128,10 +126,6 @@ class Transport(abc.ABC):
     @abc.abstractmethod
     def close(self) -> None:
         """Free all resources, after `drain`. Main thread."""
-
-    @abc.abstractmethod
-    def abandon(self) -> None:
-        """Stop after a rank died, and leave all requests pending. Main thread."""
 
     @abc.abstractmethod
     def abort(self, code: int) -> None:

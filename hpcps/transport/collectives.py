@@ -28,10 +28,7 @@ _REDUCTIONS = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, 
 
 
 class _Reduction(MPI.Request):
-    """The request of a reduction, which keeps its buffers alive as mpi4py's other requests do.
-
-    After a rank is lost, only the requests outlive the job, and MPI may still complete the survivors' reductions.
-    """
+    """The request of a reduction, which keeps its buffers alive as mpi4py's other requests do."""
 
     buffers: tuple[object, ...]
 

@@ -98,13 +98,6 @@ class EngineRequests(Requests):
         self._by_address[address] = request, then
         self._engine.add(address)
 
-    @property
-    def pending(self) -> list[MPI.Request]:
-        return [request for request, _ in self._by_address.values()]
-
-    def buffer_owner(self) -> object:
-        return self  # the receiver of the reports holds the arrays to which the engine points
-
     def poll(self) -> bool:
         engine = self._engine
         progressed: bool = engine.poll()

@@ -16,7 +16,7 @@ from mpi4py import MPI
 from hpcps.transport.base import Bytes
 from hpcps.transport.requests import Requests
 
-__all__ = ["ENVELOPE_BYTES", "may_use_wildcards", "post_receives"]
+__all__ = ["ENVELOPE_BYTES", "post_receives"]
 
 ENVELOPE_BYTES = 4000
 """Below the eager limit of every MPI."""
@@ -24,11 +24,6 @@ NUM_WILDCARDS = 16
 
 OnEnvelope = Callable[[int, int, bytes], None]
 """Gets the source, the tag and the content."""
-
-
-def may_use_wildcards(library: str, *, fault_tolerant: bool) -> bool:
-    """False where receives for any source fail: after a rank's death, and in MPICH with UCX over TCP."""
-    return library.startswith("Open MPI") and not fault_tolerant
 
 
 def post_receives(comm: MPI.Intracomm, requests: Requests, then: OnEnvelope, *, wildcards: bool) -> None:

@@ -97,9 +97,6 @@ class LoopbackTransport(Transport):
     def close(self) -> None:
         """Do nothing: there are no resources."""
 
-    def abandon(self) -> None:
-        """Do nothing: there is no thread."""
-
     def abort(self, code: int) -> None:
         error = ChannelError(f"cannot continue: rank {self.rank} aborted the job with code {code}", rank=self.rank)
         for end in (self, *self.fabric.ends.values()):

@@ -218,7 +218,7 @@ class Messenger:
         """Send a body a few pieces at a time. Its tag must stay unique until they complete; see ``NUM_BODIES``."""
         parts = body_pieces(message.body, message.tag)
         sends = [partial(self.bodies.Isend, [piece, MPI.BYTE], dest=message.rank, tag=tag) for piece in parts]
-        self.requests.add_batch(sends, lambda: self._on_sent(message), max_inflight=_MAX_INFLIGHT, are_sends=True)
+        self.requests.add_batch(sends, lambda: self._on_sent(message), max_inflight=_MAX_INFLIGHT)
 
     def _send_envelope(self, message: _Outgoing, path: int, place: Place | None = None) -> None:
         self._number += 1
@@ -232,9 +232,9 @@ class Messenger:
         self.sent[message.rank] += 1
         data = np.frombuffer(envelope, np.uint8)
         request = self.envelopes.Isend([data, MPI.BYTE], dest=message.rank, tag=message.tag)
-        if not self.requests.test_send(request):
+        if not request.Test():
             self._num_envelopes += 1
-            self.requests.add_send(request, lambda _, kept=data: self._on_envelope_sent(message.rank))  # type: ignore[misc]
+            self.requests.add(request, lambda _, kept=data: self._on_envelope_sent(message.rank))  # type: ignore[misc]
         self.local_peers.notify(message.rank)
 
     def _on_envelope_sent(self, rank: int) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -11,13 +10,12 @@ from typing import Any
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.errors import ChannelError, RankLost
+from hpcps.errors import ChannelError
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
 from hpcps.transport.chunking import pieces
 from hpcps.transport.collectives import Collectives, WorkerComms
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
 from hpcps.transport.engine_requests import EngineRequests, NoEngine, open_engine
-from hpcps.transport.envelopes import may_use_wildcards
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
 from hpcps.transport.progress_thread import Backoff, Operation, ProgressThread, wakeup_timeout_s
@@ -30,18 +28,12 @@ from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import Slots, Windows
 from hpcps.transport.world import World
 
-__all__ = ["MpiError", "MpiTransport"]
-
-logger = logging.getLogger(__name__)
-
-MpiError = MPI.Exception
+__all__ = ["MpiTransport"]
 
 _STOP_S = 10.0
 """Time allowed for the progress thread to stop."""
 _ABORT_S = 1.0
 """Time allowed for the progress thread to call Abort. If it has exited, the caller does; if it hangs, no thread may."""
-_abandoned: list[object] = []
-"""Kept alive because MPI may still write into their buffers."""
 
 
 class MpiTransport(Transport):
@@ -56,7 +48,6 @@ class MpiTransport(Transport):
         wakeup: wakes the progress thread.
         backoff: sleep schedule of the progress thread.
         link_bytes_per_s: emulated bandwidth of each worker, per direction; 0 disables emulation.
-        fault_tolerant: the job continues when a rank dies.
         slots: the job's RMA windows, if it has any.
     """
 
@@ -71,7 +62,6 @@ class MpiTransport(Transport):
         wakeup: WakeupPipe,
         backoff: Backoff,
         link_bytes_per_s: float,
-        fault_tolerant: bool,
         slots: Slots | None,
     ) -> None:
         super().__init__(world.rank)
@@ -86,13 +76,12 @@ class MpiTransport(Transport):
         """All-reduces and broadcasts in flight."""
         self._is_built_for_devices = is_built_for_devices()
         self._is_throttled = link_bytes_per_s > 0 and world.rank in workers
-        self.is_fault_tolerant = fault_tolerant
         # Open MPI accepts device memory only in blocking reductions
         self.may_reduce_on_device = not world.library.startswith("Open MPI")
-        # A fault-tolerant job must test each send by itself, and an emulated link delays the streams in Python.
-        wants_engine = len(set(memory_ids)) > 1 and not (fault_tolerant or link_bytes_per_s)
+        # An emulated link delays the streams in Python.
+        wants_engine = len(set(memory_ids)) > 1 and not link_bytes_per_s
         self.engine = open_engine(world.data, wakeup) if wants_engine else None
-        self.requests = Requests(fault_tolerant=fault_tolerant)
+        self.requests = Requests()
         self._engine: Any = NoEngine()
         engine_sleep = None
         if self.engine is not None:
@@ -112,7 +101,7 @@ class MpiTransport(Transport):
             engine_sleep=engine_sleep,
             wakeup=wakeup,
             backoff=backoff,
-            on_error=self._fail,
+            on_error=lambda error: self._on_error(error),
         )
         if link_bytes_per_s:
             self.link = EmulatedLink(link_bytes_per_s, self.progress.submit)
@@ -135,7 +124,7 @@ class MpiTransport(Transport):
             deliver=lambda tag, message: self.handlers[tag](message),
             call=self.progress.call,
             windows=self.windows,
-            wildcards=may_use_wildcards(world.library, fault_tolerant=fault_tolerant),
+            wildcards=world.library.startswith("Open MPI"),  # they fail in MPICH with UCX over TCP
         )
 
     def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
@@ -252,37 +241,29 @@ class MpiTransport(Transport):
         done()
 
     def _completion(self, request: MPI.Request) -> Operation:
-        """Wait for a request. It joins the pending ones, whose buffers `abandon` keeps alive."""
         statuses: list[MPI.Status] = []
         self.requests.add(request, statuses.append)
         while not statuses:
             yield False
 
     def close(self) -> None:
-        self._close_wakeups(has_stopped=self.progress.stop(_STOP_S))
-        self.collectives.leave()
-        self._world.control.Free()
-        self._world.data.Free()
-        self._comms.free()
-
-    def abandon(self) -> None:
-        self._close_wakeups(has_stopped=self.progress.abandon(_STOP_S))
-        _abandoned.append(self.requests.buffer_owner())
-
-    def abort(self, code: int) -> None:
-        self.progress.call(lambda: all_ranks().Abort(code))
-        if self.progress.stop(_ABORT_S):
-            all_ranks().Abort(code)
-        os._exit(code)
-
-    def _close_wakeups(self, *, has_stopped: bool) -> None:
-        if not has_stopped:
+        if not self.progress.stop(_STOP_S):
             raise ChannelError(
                 f"cannot shut down rank {self.rank}: the progress thread hangs; see its stack", rank=self.rank
             )
         self._engine.close()
         self._wakeup.close()
         self._local_peers.close()
+        self.collectives.leave()
+        self._world.control.Free()
+        self._world.data.Free()
+        self._comms.free()
+
+    def abort(self, code: int) -> None:
+        self.progress.call(lambda: all_ranks().Abort(code))
+        if self.progress.stop(_ABORT_S):
+            all_ranks().Abort(code)
+        os._exit(code)
 
     def _sleep_in_engine(self) -> bool:
         has_inflight = self.messenger.has_inflight or self.collectives.has_inflight or self._is_streaming()
@@ -314,13 +295,6 @@ class MpiTransport(Transport):
         self._num_collectives += 1
         starts = [partial(start, piece) for piece in pieces(buffer)]
         self.requests.add_batch(starts, finish, max_inflight=len(starts))
-
-    def _fail(self, error: BaseException) -> None:
-        # a ChannelError counts because a dead local peer's shared memory disappears with it
-        if self.is_fault_tolerant and isinstance(error, MpiError | ChannelError):
-            logger.info("a rank may be lost: %s", error)
-            error = RankLost()
-        self._on_error(error)
 
 
 def _once(when: Callable[[], bool], function: Callable[[], None]) -> Operation:

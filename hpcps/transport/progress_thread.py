@@ -77,7 +77,7 @@ class ProgressThread:
         self._queue: queue.SimpleQueue[Operation] = queue.SimpleQueue()
         self._calls: deque[Callable[[], None]] = deque()
         self._woken_s = 0.0
-        self._stopping = self._abandoned = False
+        self._stopping = False
         self._thread = threading.Thread(target=self._run, name=self.name, daemon=True)
 
     def start(self) -> None:
@@ -98,11 +98,6 @@ class ProgressThread:
         """Wake the thread if it sleeps."""
         self.wakeup.notify()
 
-    def abandon(self, timeout_s: float) -> bool:
-        """Stop without finishing the running operations; return False if the thread hangs."""
-        self._abandoned = True
-        return self.stop(timeout_s)
-
     def stop(self, timeout_s: float) -> bool:
         """Stop after the running operations; return False if the thread hangs."""
         self._stopping = True
@@ -115,7 +110,7 @@ class ProgressThread:
         active: list[Operation] = []
         progressed_s = 0.0
         try:
-            while not self._abandoned and (not self._stopping or active or self._has_new()):
+            while not self._stopping or active or self._has_new():
                 progressed = self._take_new(active)
                 if active:
                     progressed |= _advance(active)

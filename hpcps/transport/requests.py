@@ -40,63 +40,23 @@ class _Batch:
 
 
 class Requests:
-    """The pending requests of one rank and their callbacks. Progress thread only.
+    """The pending requests of one rank and their callbacks. Progress thread only."""
 
-    Args:
-        fault_tolerant: the job continues when a rank dies.
-    """
-
-    def __init__(self, *, fault_tolerant: bool = False) -> None:
-        self._fault_tolerant = fault_tolerant
+    def __init__(self) -> None:
         self._requests: list[MPI.Request] = []
         self._callbacks: list[Callable[[MPI.Status], None]] = []
         self._statuses: list[MPI.Status] = []
-        self._sends: list[tuple[MPI.Request, Callable[[MPI.Status], None]]] = []
-        """Sends that are tested individually, in fault-tolerant mode."""
 
     def add(self, request: MPI.Request, then: Callable[[MPI.Status], None]) -> None:
         """Call ``then`` when the request completes."""
         self._requests.append(request)
         self._callbacks.append(then)
 
-    @property
-    def pending(self) -> list[MPI.Request]:
-        """All pending requests."""
-        return [*self._requests, *(send for send, _ in self._sends)]
-
-    def buffer_owner(self) -> object:
-        """Return an object that keeps alive all memory that MPI may still use."""
-        return self.pending
-
-    def test_send(self, send: MPI.Request) -> bool:
-        """Return whether a send has completed, so that its buffer may be reused."""
-        if not self._fault_tolerant:
-            return bool(send.Test())
-        # Open MPI aborts the job if a send fails after its request was freed, which Test does
-        status = MPI.Status()
-        if not send.Get_status(status):
-            return False
-        if status.Get_error() != MPI.SUCCESS:
-            raise MPI.Exception(status.Get_error())
-        return bool(send.Test())
-
-    def add_send(self, request: MPI.Request, then: Callable[[MPI.Status], None]) -> None:
-        """Like `add`, for a send to another rank."""
-        if self._fault_tolerant:
-            self._sends.append((request, then))
-        else:
-            self.add(request, then)
-
     def add_batch(
-        self,
-        starts: Iterable[Callable[[], MPI.Request]],
-        then: Callable[[], None],
-        *,
-        max_inflight: int,
-        are_sends: bool = False,
+        self, starts: Iterable[Callable[[], MPI.Request]], then: Callable[[], None], *, max_inflight: int
     ) -> None:
         """Start one or more requests, ``max_inflight`` at a time, and call ``then`` when all have completed."""
-        batch = _Batch(starts, self.add_send if are_sends else self.add, then)
+        batch = _Batch(starts, self.add, then)
         for _ in range(min(max_inflight, batch.num_left)):
             batch.start_next()
 
@@ -106,22 +66,14 @@ class Requests:
         indices = MPI.Request.Testsome(self._requests, self._statuses) or MPI.Request.Testsome(
             self._requests, self._statuses
         )
-        sent = self._poll_sends() if self._sends else False
         if not indices:
-            return sent
+            return False
         done = [self._callbacks[index] for index in indices]
         for index in sorted(indices, reverse=True):
             del self._requests[index], self._callbacks[index]
         for then, status in zip(done, self._statuses, strict=False):
             then(status)
         return True
-
-    def _poll_sends(self) -> bool:
-        completed = [pair for pair in self._sends if self.test_send(pair[0])]
-        for pair in completed:
-            self._sends.remove(pair)
-            pair[1](MPI.Status())
-        return bool(completed)
 
     def cancel(self, chosen: Callable[[Callable[[MPI.Status], None]], bool] = lambda then: True) -> None:
         """Cancel receives that no send will match: all of them, or those whose callback ``chosen`` selects."""

@@ -27,9 +27,8 @@ __all__ = [
     "finalize",
     "finalize_if_manual",
     "import_mpi",
-    "is_loaded",
     "is_manual",
-    "show",
+    "show_all_ranks",
     "show_workers",
 ]
 
@@ -94,11 +93,6 @@ def import_mpi(*, begins: bool = True) -> Any:
     return MPI
 
 
-def is_loaded() -> bool:
-    """Return whether this process has loaded MPI."""
-    return _state.module is not None or _NAME in sys.modules
-
-
 def is_manual() -> bool:
     """Return whether the script has told mpi4py not to finalize MPI at exit."""
     return _state.is_manual
@@ -120,23 +114,22 @@ def show_workers(ranks: MPI.Intracomm, workers: Sequence[int]) -> None:
     is_worker = ranks.rank in workers
     own = ranks.Split(0 if is_worker else 1 + ranks.rank, workers.index(ranks.rank) if is_worker else 0)
     own.Set_name("MPI_COMM_WORLD")
-    show(cast("MPI.Intracomm", own))
+    _show(cast("MPI.Intracomm", own))
     _state.workers = cast("MPI.Intracomm", own)
 
 
-def show(ranks: MPI.Intracomm | None = None) -> None:
-    """Make ``COMM_WORLD`` stand for a communicator; None: for all ranks again.
-
-    The object itself changes, because a script may have bound it to a name before the job began.
-    """
-    mpi = _state.module
-    if mpi is None:
-        return
-    shown = ranks or all_ranks()
-    ctypes.memmove(mpi._addressof(mpi.COMM_WORLD), mpi._addressof(shown), mpi._sizeof(shown))
-    if _state.workers is not None and ranks is None:  # a communicator that has lost a rank cannot be freed
+def show_all_ranks() -> None:
+    """Put the servers back into the script's ``COMM_WORLD``, because they run the script again."""
+    if _state.workers is not None:
+        _show(all_ranks())
         _state.workers.Free()
-    _state.workers = None
+        _state.workers = None
+
+
+def _show(ranks: MPI.Intracomm) -> None:
+    """Change the object ``COMM_WORLD`` itself, because a script may have bound it to a name before the job began."""
+    mpi = _state.module
+    ctypes.memmove(mpi._addressof(mpi.COMM_WORLD), mpi._addressof(ranks), mpi._sizeof(ranks))
 
 
 def finalize() -> None:

@@ -91,7 +91,7 @@ class Streams:
         if self._windows is not None and stream in ONE_SIDED:
             self._windows.write(rank, stream, buffer, on_matched)
         else:
-            self._requests.add_send(self._comm.Issend(buffer, rank, stream), on_matched)
+            self._requests.add(self._comm.Issend(buffer, rank, stream), on_matched)
         if rank in self._local_ranks:
             self.num_local += 1
             self._local_peers.notify(rank)

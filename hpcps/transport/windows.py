@@ -241,7 +241,7 @@ class Windows:
             self.flush_s += time.monotonic() - began_s
             peer.num_announced += 1
             notice = self.comm.Issend([first.notice, MPI.INT64_T], server, NOTICE_TAG)
-            self.requests.add_send(notice, partial(self._on_match, server, peer.num_announced))
+            self.requests.add(notice, partial(self._on_match, server, peer.num_announced))
             self.local_peers.notify(server)
             if first.done is not None:
                 first.done()

@@ -15,13 +15,13 @@ import struct
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 import numpy as np
 
 from hpcps.errors import LaunchError
-from hpcps.transport.script_world import all_ranks, finalize, import_mpi, show
+from hpcps.transport.script_world import all_ranks, finalize, import_mpi, show_all_ranks
 from hpcps.transport.wakeup import find_event_loops
 
 if TYPE_CHECKING:
@@ -34,9 +34,7 @@ __all__ = [
     "finalize",
     "gather_texts",
     "gather_values",
-    "leave_launcher",
     "show_all_ranks",
-    "shrink_to_survivors",
     "load_library",
     "open_world",
     "synchronize_finalize",
@@ -48,8 +46,6 @@ _COLLECT_DATA = struct.pack("=512sI4xH6x?23x", b"pmix.collect", 0, 1, True)
 """A pmix_info_t of PMIx 2 to 5: key, flags, type of the value (1 is bool), value."""
 _FINALIZE_POLL_S = 0.01
 
-_survivors: MPI.Intracomm | None = None
-"""The surviving ranks, after a rank has died."""
 _event_loops: frozenset[int] | None = None
 """The epoll descriptors of the loaded MPI library."""
 
@@ -147,9 +143,8 @@ def open_world(
         )
     if _event_loops is None:  # before version 5, Open MPI uses poll, which has no descriptor
         _event_loops = find_event_loops() - others if library.startswith("Open MPI v5") else frozenset()
-    if _survivors is None:
-        _wait_for_all()
-    everyone = _survivors or all_ranks()
+    _wait_for_all()
+    everyone = all_ranks()
     control = everyone.Dup()
     data = everyone.Dup()
     host = control.Split_type(mpi.COMM_TYPE_SHARED, key=control.rank)
@@ -195,32 +190,6 @@ def load_library(*, begins: bool = True) -> str:
             " and set MPI4PY_LIBMPI"
         ) from error
     return version.split("\n")[0].split(",")[0].strip("\0 ")
-
-
-def shrink_to_survivors() -> None:
-    """Restrict the next world to the surviving ranks. Collective over them; no other thread may be calling MPI.
-
-    Raises:
-        LaunchError: no rank has died.
-    """
-    global _survivors
-    before = _survivors or all_ranks()
-    _survivors = cast("MPI.Intracomm", before.Shrink())
-    if _survivors.size == before.size:
-        raise LaunchError("cannot recover: MPI failed although no rank died; see the logs of the ranks")
-    show_all_ranks()
-
-
-def show_all_ranks() -> None:
-    """Put the servers back into the script's ``COMM_WORLD``, because they run the script again."""
-    show(_survivors)
-
-
-def leave_launcher() -> None:
-    """Report completion to the launcher without MPI_Finalize, which may wait forever for dead ranks."""
-    pmix = ctypes.CDLL("libpmix.so.2", mode=os.RTLD_NOLOAD)
-    while pmix.PMIx_Initialized():  # once for each PMIx_Init by the MPI library
-        pmix.PMIx_Finalize(None, ctypes.c_size_t(0))
 
 
 def synchronize_finalize() -> Callable[[], None]:

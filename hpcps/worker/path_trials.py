@@ -349,7 +349,6 @@ def _trial_bytes(client: WorkerClient, model_bytes: int) -> int:
 def _why_not_mpi(client: WorkerClient) -> str:
     reasons = {
         "MPI cannot sum compressed gradients": client.config.compression.may_be_lossy(),
-        "--fault-tolerant cannot abort a large collective that includes a failed rank": client.config.fault_tolerant,
         "emulated links do not slow MPI's collectives": _is_emulated(client),
     }
     return next((reason for reason, holds in reasons.items() if holds), "")

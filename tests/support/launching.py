@@ -6,7 +6,9 @@ and that left the group of its launcher.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -58,6 +60,17 @@ def processes(mark: str) -> dict[int, str]:
                 found[int(entry.name)] = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
         except OSError:  # it ended meanwhile, or belongs to someone else; a zombie has an empty environment
             continue
+    return found
+
+
+def ranks_of(mark: str) -> dict[int, int]:
+    """The pid of each rank that mpirun has started."""
+    found = {}
+    for pid in sorted(processes(mark), reverse=True):  # a rank's children have its variables, and later pids
+        with contextlib.suppress(OSError):
+            environ = Path(f"/proc/{pid}/environ").read_bytes()
+            if rank := re.search(rb"(?:^|\0)(?:OMPI_COMM_WORLD|PMI)_RANK=(\d+)", environ):
+                found[int(rank[1])] = pid
     return found
 
 

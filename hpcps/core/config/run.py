@@ -202,9 +202,7 @@ class RunConfig:
         "fp32, bf16 or fp16 for job.autocast(), one for all workers or one each in rank order; empty: by device",
         example="bf16, or bf16,fp16,fp32 for three workers",
     )
-    fault_tolerant: bool = setting(
-        False, "if a rank dies, the others resume from the newest checkpoint without it; needs Open MPI 5"
-    )
+    fault_tolerant: bool = setting(False, "if a rank dies, hpcps launch restarts the job from the newest checkpoint")
     worker_endpoints: tuple[str, ...] = setting((), "the workers' hosts, as host or host:port, separated by commas")
     server_endpoints: tuple[str, ...] = setting((), "the servers' hosts, as host or host:port, separated by commas")
     capacity: CapacityConfig = setting(CapacityConfig(), "throughput measurement")
@@ -228,17 +226,6 @@ class RunConfig:
         require(is_valid, "local_steps", self.local_steps, f"auto, off or 1 to {MAX_PERIOD}", "try auto")
         has_groups = self.sync_mode != "sync" or not self.fixed_period
         require(has_groups, "local_steps", self.local_steps, "off in sync mode", "add --sync-mode hybrid")
-        remedy = "leave out --fault-tolerant, or write --comm-mode auto"
-        need = "another mode with --fault-tolerant, because an RMA flush to a dead server never returns"
-        require(not (self.fault_tolerant and self.comm.mode == "rma"), "comm.mode", self.comm.mode, need, remedy)
-        need = "another method with --fault-tolerant, because a large collective cannot be interrupted when a rank dies"
-        require(
-            not (self.fault_tolerant and self.comm.reduce in ("mpi", "torch")),
-            "comm.reduce",
-            self.comm.reduce,
-            need,
-            "leave it at auto",
-        )
         if self.ddp:
             self._check_ddp()
 

@@ -226,7 +226,7 @@ class GroupLibraries:
         config = client.config
         exchange = self._exchange
         is_forced = exchange.reduction == "torch"
-        is_off = config.fault_tolerant or config.comm.reduce == "mpi" or exchange.use.is_sharded
+        is_off = config.comm.reduce == "mpi" or exchange.use.is_sharded
         if is_off or (not is_forced and (config.comm.intra_node_reduce == "host" or exchange.is_separate)):
             return None
         nccl = IntraNodeAllReduce(client, gradients)

@@ -195,7 +195,6 @@ def guarded(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         seen.append("leave")
 
     monkeypatch.setattr("hpcps.runtime.failures.abort_on_error", abort_stub)
-    monkeypatch.setattr("hpcps.runtime.bootstrap.begin_attempt", lambda _: None)
     monkeypatch.setattr(process, "PROCESS", process.ProcessState())
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
     monkeypatch.setattr(sys, "argv", ["before"])
@@ -407,6 +406,16 @@ def test_a_script_that_fails_twice_alike_is_not_started_again(
     assert second.split("--time-limit=")[-2].startswith(("59s", "60s"))
     assert first.endswith("'exit 2 --time-limit=7'")
     assert second.endswith("'exit 2 --time-limit=7'")
+
+
+@pytest.mark.parametrize(
+    ("flags", "code", "num_restarts"), [([], 137, 10), ([], 1, 0), (["--restarts=2"], 137, 12)], ids=str
+)
+def test_a_fault_tolerant_job_restarts_after_ten_losses_but_not_after_an_error(
+    mpirun: Path, capsys: pytest.CaptureFixture[str], flags: list[str], code: int, num_restarts: int
+) -> None:
+    assert main(["launch", "-n", "2", "--fault-tolerant", *flags, "train.py", f"exit {code}"]) == code
+    assert capsys.readouterr().err.count("; restarting it") == num_restarts
 
 
 def test_a_launcher_that_vanishes_is_an_error(capsys: pytest.CaptureFixture[str]) -> None:

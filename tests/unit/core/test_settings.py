@@ -199,8 +199,8 @@ def test_a_value_out_of_range_names_its_source() -> None:
         ),
         ({"divergence": 1}, "it is a section, need one setting; set one of divergence.enabled, "),
         (
-            {"fault_tolerant": True, "comm.mode": "rma"},
-            r"--fault-tolerant.*\(fault_tolerant is set by the script, comm.mode",
+            {"fault_tolerant": True, "ddp": True},
+            r"for a DDP script.*\(fault_tolerant is set by the script",
         ),
     ],
 )

@@ -25,9 +25,9 @@ def watched():
     """Return a function that makes a watch of three ranks, which have sent some reports; `exit` closes a connection."""
     with contextlib.ExitStack() as stack:
 
-        def make(*ranks, tolerates_loss=False):
+        def make(*ranks):
             said = []
-            watch = ExitWatch(3, limit_s=LIMIT_S, is_local=True, tolerates_loss=tolerates_loss, say=said.append)
+            watch = ExitWatch(3, limit_s=LIMIT_S, is_local=True, say=said.append)
             stack.callback(watch.close)
             token, port, host = watch.address.split(",")
             connections = [stack.enter_context(socket.create_connection((host, int(port)), 60)) for _ in ranks]
@@ -86,12 +86,6 @@ def test_work_that_may_remain_has_no_limit(watched, ranks):
     assert not watch.is_overdue and not said
 
 
-def test_a_fault_tolerant_job_does_not_wait_for_a_dead_rank(watched):
-    watch, said, _ = watched("ended 0", "ended 0", "running 0, exit", tolerates_loss=True)
-    poll(watch, said)
-    assert watch.is_overdue and watch.code == 0
-
-
 @pytest.mark.parametrize(("report", "code"), [(b"ended 0\n", 0), (b"", 1)], ids=["goes on", "is stuck"])
 def test_a_script_that_waits_for_the_job_to_close_is_told_to_go_on(watched, report, code):
     watch, said, connections = watched("serving 0, closing 0", "ended 0", "closing 0")
@@ -107,9 +101,7 @@ def test_a_server_reports_the_end_of_its_checkpoint():
     said = []
     is_saving = threading.Event()
     is_saving.set()
-    with contextlib.closing(
-        ExitWatch(2, limit_s=LIMIT_S, is_local=True, tolerates_loss=False, say=said.append)
-    ) as watch:
+    with contextlib.closing(ExitWatch(2, limit_s=LIMIT_S, is_local=True, say=said.append)) as watch:
         server = ExitReport()
         server.serve(is_saving.is_set)
         worker = ExitReport()
@@ -141,9 +133,7 @@ signal.pause()
 @pytest.mark.parametrize("kind", ["plain", pytest.param("deaf", marks=pytest.mark.slow)])
 def test_a_launcher_that_outlives_its_ranks_is_ended(kind):
     said = []
-    with contextlib.closing(
-        ExitWatch(1, limit_s=LIMIT_S, is_local=True, tolerates_loss=False, say=said.append)
-    ) as watch:
+    with contextlib.closing(ExitWatch(1, limit_s=LIMIT_S, is_local=True, say=said.append)) as watch:
         assert run_child([sys.executable, "-S", "-c", LAUNCHER, watch.address, kind], {}, watch=watch) == (3, False)
     assert "but the launcher has not" in said[0]
 

@@ -303,10 +303,3 @@ def test_the_launcher_is_notified_over_its_socket() -> None:
         assert sent.read() == b"cmd=abort exitcode=7\n"
     notify_launcher({}, 7)
     notify_launcher({"PMI_FD": "9999"}, 7)
-
-
-def test_the_released_name_of_has_fabric_works() -> None:
-    for has in (False, True):
-        released = mpi_defaults({}, has_infiniband=has, ranks_exceed_cores=False)
-        assert released == mpi_defaults({}, has_fabric=has, ranks_exceed_cores=False)
-        assert ("OMPI_MCA_pml" in released) != has

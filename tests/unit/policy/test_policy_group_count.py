@@ -13,10 +13,9 @@ import pytest
 from hpcps.coordinator.cluster_facts import with_event, with_route
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.stalls import Stalls
-from hpcps.core.config import CommConfig, CompressionConfig, RunConfig, StalenessConfig
+from hpcps.core.config import CompressionConfig, RunConfig, StalenessConfig
 from hpcps.core.events import Event, GroupingEvent, GroupingKeptEvent, OptimizerEvent, TopologyEvent
 from hpcps.core.layout import Group, Grouping, Piece, Route, Shard
-from hpcps.errors import ConfigError
 from hpcps.policy.capacity import TimedStep
 from hpcps.policy.cost_model import ClusterFacts, CostModel, WorkerFacts
 from hpcps.policy.group_count import ChooseLocalGroups
@@ -261,12 +260,6 @@ def test_an_explicit_pull_wait_fraction_is_bounded_only_on_request() -> None:
         {"pull_wait_frac": 0.5, "pull_wait_s": 0.0},
     ]
     assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2, 0.0]
-
-
-@pytest.mark.parametrize(("comm", "name"), [({"mode": "rma"}, "comm.mode"), ({"reduce": "mpi"}, "comm.reduce")])
-def test_a_path_that_is_not_fault_tolerant_is_refused(comm: dict[str, str], name: str) -> None:
-    with pytest.raises(ConfigError, match=f"{name}: .*--fault-tolerant.*auto"):
-        RunConfig(fault_tolerant=True, comm=CommConfig(**comm))
 
 
 @pytest.mark.parametrize("size", [0, 3])

@@ -163,10 +163,9 @@ def test_a_rank_that_gave_up_joining_is_not_reported_as_dead(log: pytest.LogCapt
     assert not any(end.is_set() for end in ranks.ends)
 
 
-@pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("sent", [b"", b"GET / HT", b"token 1\n"], ids=["silent", "half a line", "wrong token"])
 def test_an_unknown_client_is_disconnected_when_the_job_ends(
-    log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, sent: bytes, restart: bool
+    log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, sent: bytes
 ) -> None:
     """A task that outlives the monitor's loop would print a traceback when the process exits."""
     monkeypatch.setattr(detector_module, "CONNECT_S", 60.0)
@@ -179,32 +178,9 @@ def test_an_unknown_client_is_disconnected_when_the_job_ends(
     with socket.create_connection((host, int(port)), timeout=10) as stranger:
         stranger.sendall(sent)
         detector.join(detector.address, hooks)  # connections are accepted in order
-        detector.close(restart=restart)
+        detector.close()
         assert not asyncio.all_tasks(monitor._loop)
         assert monitor._loop.is_closed()
         assert stranger.recv(100) == greeting_of(token)
         assert stranger.recv(1) == b""
-    assert not log.records
-
-
-def test_a_monitor_that_reads_its_own_restart_before_it_stops_logs_nothing(log, monkeypatch) -> None:
-    detector = FailureDetector(0, NAMES[:1], hosts=["a"], first=0)
-    monitor = detector._monitor
-    has_read = threading.Event()
-    serve = monitor._serve
-    close = monitor.close
-
-    async def serve_and_tell(*args) -> None:
-        await serve(*args)
-        has_read.set()
-
-    def close_late() -> None:
-        assert has_read.wait(60)
-        close()
-
-    monkeypatch.setattr(monitor, "_serve", serve_and_tell)
-    monkeypatch.setattr(monitor, "close", close_late)
-    hooks = JobHooks(deadline_s=60, heartbeat_timeout_s=5, is_server=True, waits_for=str, resume_hint=str, end=print)
-    detector.join(detector.address, hooks)
-    detector.close(restart=True)
     assert not log.records

@@ -1,4 +1,4 @@
-"""The per-process state: which settings override the script's, and what an attempt resets."""
+"""The per-process state: which settings override the script's, and when no job can start."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from hpcps.core.settings import Layer
 from hpcps.errors import LaunchError
-from hpcps.runtime.bootstrap import begin_attempt, start
+from hpcps.runtime.bootstrap import start
 from hpcps.runtime.process import ProcessState
 
 
@@ -23,9 +23,7 @@ def test_command_line_layers_replace_the_file_of_the_environment(
     assert ProcessState(cli_layers=()).overrides() == ()
 
 
-def test_no_job_starts_without_servers_until_the_next_attempt() -> None:
+def test_no_job_starts_without_servers() -> None:
     process = ProcessState(servers_exited=True)
     with pytest.raises(LaunchError, match="^cannot start another job: the server processes exited"):
         start(process, {}, version="0")
-    begin_attempt(process)
-    assert (process.attempt, process.servers_exited) == (1, False)
