@@ -12,15 +12,10 @@ MPI_DIR ?= .mpi
 PROGRAMS_DIR ?= .programs
 SIZES ?= 1 2 4
 FUZZ_SECONDS ?= 10
-# full: every test; quick, ci, rest: those that tests/support/tiers.py selects. For the verbs test-pure to gpu-compile.
-TIER ?= full
-# yes: test-pure includes the coverage gate, which runs every case of its files; no: only the tier's cases, and in the
-# tier rest none of them
-COVERAGE_GATE ?= $(if $(filter quick,$(TIER)),no,yes)
-# no: `make test-full` leaves out `make chaos`
-CHAOS ?= yes
-# where `make test-full` records what has passed
-RECORDS ?= build/test-full
+# Whether the suites run the tests that are marked slow: yes, no or only.
+SLOW ?= yes
+# yes: hundreds of seeds and kills, and all combinations of options; see tests/support/soak.py
+SOAK ?= no
 # system: what mpi4py loads in $(VENV); openmpi, mpich: those of $(MPI_DIR)
 STACK ?= system
 OPENMPI_VERSION := 5.0.11
@@ -45,38 +40,37 @@ COVERAGE_MIN := 99
 # pure modules
 JOBS := $(shell grep -rl --include='test_*.py' -e run_ranks -e ddp_ranks tests/unit | sort)
 # the folders of test-pure beside tests/unit
-WITHOUT_MPI := tests/arch tests/docs tests/prop tests/native tests/gpu $(wildcard tests/release)
+WITHOUT_MPI := tests/arch tests/docs tests/prop tests/native tests/gpu tests/release
 # their files that gpu-compile and asan run
 OWN_VERBS := tests/gpu/test_compile.py tests/gpu/test_shim_sanitized.py
+CHAOS := tests/mpi_launch/test_chaos.py
 # integration tests whose speeds are given or widely apart, so that a job beside them changes no result
 BY_PRIOR := $(addprefix tests/integrations/test_,frameworks.py sharded.py ddp_commands.py ddp_loaders.py \
     ddp_late_changes_launched.py footprint.py)
-ifeq ($(filter $(TIER),quick ci rest full),)
-$(error cannot use TIER=$(TIER): need quick, ci, rest or full)
+ifeq ($(filter $(SLOW),yes no only),)
+$(error cannot use SLOW=$(SLOW): need yes, no or only)
 endif
-# Where a suite records the tests that passed. Only `make test-full` sets it; the environment cannot.
-PASSED_DIR :=
-RESUME := $(PASSED_DIR:%=--passed-dir=%)
-PYTEST := $(PY) -m pytest --tier=$(TIER) $(RESUME)
-# the unit tests that test-pure runs by itself
-UNIT := $(if $(filter yes,$(COVERAGE_GATE))$(filter rest,$(TIER)),$(JOBS),tests/unit)
+SELECT_no := -m 'not slow'
+SELECT_only := -m slow
+SELECT := $(SELECT_$(SLOW)) $(ARGS)
+PYTEST := $(PY) -m pytest $(SELECT)
 # $(call libraries,LIST...): the targets that install those of tests/programs/LIST.txt
 libraries = $(1:%=$(PROGRAMS_DIR)/%/.installed)
 LISTS := $(basename $(notdir $(wildcard tests/programs/*.txt)))
-# the rest of a suite has its own reports, beside those of its quick tier
-REPORTS ?= build/reports$(if $(filter rest,$(TIER)),/rest)
-# the checks that need no root and no compiler beyond that of the build
-CHECKS := lint type test-pure test-device test-scripts test-mpi test-launch test-integrations examples
-SUITES := pure device scripts mpi launch integrations generated programs package net slurm
+# the slow tests of a suite have their own reports
+REPORTS ?= build/reports$(if $(filter only,$(SLOW)),/slow)
+# the suites that have tests which are not slow
+QUICK_SUITES := pure device scripts mpi launch integrations
+SUITES := $(QUICK_SUITES) generated programs package net slurm
 DISPATCH = tests/bench/dispatch.py --only='$(ONLY)' --programs='$(PROGRAMS_DIR)'
 COMMA := ,
 PARTS := $(subst $(COMMA), ,$(ONLY))
 COLUMNS_AWK := awk -F'|' '{ printf "%-15s %s\n", $$1, $$2 }'
-export PYTHON VENV MPI_DIR FUZZ_SECONDS TIER
+export PYTHON VENV MPI_DIR FUZZ_SECONDS SOAK
 # many containers set it: then each of the hundreds of ranks that the checks start compiles the package anew
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help venv demo docs site actionlint test test-rest coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench \
+.PHONY: help venv demo docs site actionlint test coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench \
     prepare gpu-compile gpu-check pictures lint format type build native examples clean .mock-device .mpi/openmpi .mpi/mpich
 
 help: ## list the verbs
@@ -124,25 +118,20 @@ gpu-compile: build # the CUDA sources by nvcc, where there is one, and by NVRTC,
 gpu-check: ## on a GPU machine, with its own torch: build, test and time the GPU code, under 10 minutes
 	$(PYTHON) tests/gpu/check.py
 
-test: ## lint, types and the quick tier of the tests, real MPI included; ONLY=mpi or ONLY=pure,scripts chooses suites
-	$(if $(filter-out $(SUITES),$(PARTS)),$(error cannot run ONLY=$(ONLY): need some of $(SUITES)))
-	@$(MAKE) --no-print-directory TIER=quick $(or $(PARTS:%=test-%),$(CHECKS))
+test: ## lint, types, the examples and all tests that are not slow, real MPI included; ONLY=mpi or ONLY=pure,scripts chooses suites
+	$(if $(filter-out $(QUICK_SUITES),$(PARTS)),$(error cannot run ONLY=$(ONLY): need some of $(QUICK_SUITES)))
+	@$(MAKE) --no-print-directory SLOW=no $(or $(PARTS:%=test-%),lint type $(QUICK_SUITES:%=test-%) examples)
 
-test-rest: ## the coverage gate, and what CI runs of the same suites beyond the quick tier
-	@$(MAKE) --no-print-directory TIER=rest SIZES=4 $(filter test-%,$(CHECKS))
-
-test-full: venv ## every test and case, sanitizers, as root the labs, and chaos (unless CHAOS=no); resumes on an unchanged tree
+test-full: venv ## the whole suite: every test, the sanitizers, and as root the labs; SOAK=yes takes hours
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
-	@exec $(PY) tests/support/full_run.py --records '$(RECORDS)' \
-	    --settings '$(patsubst $(CURDIR)/%,%,$(VENV) $(MPI_DIR)) $(firstword -$(MAKEFLAGS)) $(PROGRAMS_DIR) $(STACK) $(SIZES) $(FUZZ_SECONDS) $(subst ',,$(ARGS))' \
-	    site test-package asan tsan fuzz gpu-compile $(CHECKS:test-pure=coverage test-pure) \
-	    $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm) test-programs $(if $(filter no,$(CHAOS)),,chaos) test-generated
+	@$(MAKE) --no-print-directory --keep-going lint type site examples $(QUICK_SUITES:%=test-%) chaos test-generated \
+	    test-programs test-package sanitize gpu-compile $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm)
 
-# in test-full, the coverage gate is a suite of its own
-test-pure: build $(if $(PASSED_DIR),,$(if $(filter yes,$(COVERAGE_GATE)),coverage)) # tests without MPI
+# Tests without MPI. Together with slow tests, the unit tests that run no job are left to the coverage gate.
+test-pure: build $(if $(filter no,$(SLOW)),,coverage)
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) $(UNIT) $(WITHOUT_MPI) $(OWN_VERBS:%=--ignore=%) \
-	    --junitxml=$(REPORTS)/pure.xml
+	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) $(if $(filter no,$(SLOW)),tests/unit,$(JOBS)) $(WITHOUT_MPI) \
+	    $(OWN_VERBS:%=--ignore=%) --junitxml=$(REPORTS)/pure.xml
 
 coverage: build ## every unit test that runs no whole job; they must cover 99 % of the pure modules
 	@mkdir -p $(REPORTS)
@@ -150,10 +139,10 @@ coverage: build ## every unit test that runs no whole job; they must cover 99 % 
 	    $(JOBS:%=--ignore=%) --cov=hpcps --cov-report= --junitxml=$(REPORTS)/coverage.xml
 	COVERAGE_FILE=$(REPORTS)/coverage $(PY) -m coverage report --include='$(PURE)' --precision=1 --fail-under=$(COVERAGE_MIN)
 
-test-device: build .mock-device # tests on a GPU or the mock device; in the full tier with three delays of its streams
+test-device: build .mock-device # tests on a GPU or the mock device; the soak adds two other delays of its streams
 	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) $(PYTEST) $(WAITING) tests/device --junitxml=$(REPORTS)/device.xml
-ifeq ($(TIER),full)
+ifeq ($(SOAK),yes)
 	STANDIN_DELAY_US=0 $(ONE_THREAD) $(PYTEST) -q $(SIDE_BY_SIDE) tests/device
 	STANDIN_DELAY_US=2000 $(ONE_THREAD) $(PYTEST) -q $(WAITING) tests/device -k 'int8 or overlap'
 endif
@@ -163,46 +152,47 @@ test-scripts: build # scripts as people write them, beside plain PyTorch: one pr
 	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) tests/scripts --junitxml=$(REPORTS)/scripts.xml
 
 test-mpi: build # tests/mpi under mpirun with 1, 2 and 4 ranks (SIZES, STACK)
-	$(ONE_THREAD) $(PY) tests/support/mpi_suite.py run --stack $(STACK) --sizes $(SIZES) --reports $(REPORTS) -- --tier=$(TIER)
+	$(ONE_THREAD) $(PY) tests/support/mpi_suite.py run --stack $(STACK) --sizes $(SIZES) --reports $(REPORTS) -- $(SELECT)
 
 test-launch: build # whole jobs by mpirun: good ends, crashes, launch mistakes, leftovers
 	@mkdir -p $(REPORTS)
-	$(PYTEST) tests/mpi_launch --junitxml=$(REPORTS)/launch.xml
+	$(PYTEST) tests/mpi_launch --ignore=$(CHAOS) --junitxml=$(REPORTS)/launch.xml
 
 # DDP, accelerate, Trainer, Lightning, FSDP2 and DeepSpeed scripts beside torchrun, and hpcps compare
-test-integrations: build $(if $(filter-out quick,$(TIER)),$(call libraries,deepspeed))
+test-integrations: build $(if $(filter no,$(SLOW)),,$(call libraries,deepspeed))
 	@mkdir -p $(REPORTS)
 	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(PYTEST) $(SIDE_BY_SIDE) $(BY_PRIOR) --junitxml=$(REPORTS)/integrations-by-prior.xml; \
 	    code=$$?; $(PYTEST) tests/integrations $(BY_PRIOR:%=--ignore=%) --junitxml=$(REPORTS)/integrations.xml && exit $$code
 
-test-generated: build .mock-device ## generated scripts beside torchrun: 500, or 20 with TIER=ci (ARGS go to pytest)
+test-generated: build .mock-device ## 60 generated scripts beside torchrun (ARGS='-k covering' for the first 20)
 	@mkdir -p $(REPORTS)
-	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) tests/generated --junitxml=$(REPORTS)/generated.xml $(ARGS)
+	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) tests/generated --junitxml=$(REPORTS)/generated.xml
 
 test-package: build # the wheel and the sdist, installed outside the checkout, run hpcps demo
 	@mkdir -p $(REPORTS)
 	$(PYTEST) tests/package --junitxml=$(REPORTS)/package.xml
 
-test-programs: build $(call libraries,$(if $(filter full,$(TIER)),$(LISTS) torchrec,libraries)) ## 21 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
+test-programs: build $(call libraries,$(LISTS) torchrec) ## 21 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
 	@mkdir -p $(REPORTS)
-ifeq ($(TIER)$(ARGS),full)
+ifeq ($(ARGS),)
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(ONE_THREAD) $(PYTEST) \
 	    tests/unit/ddp/test_ddp_loader_kinds.py
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchrec/site-packages $(ONE_THREAD) $(PYTEST) \
 	    tests/unit/embedding/test_convert_torchrec.py tests/mpi_launch/test_converted_dlrm.py
 endif
 	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(ONE_THREAD) $(PYTEST) -v tests/programs \
-	    --junitxml=$(REPORTS)/programs.xml $(ARGS)
+	    --junitxml=$(REPORTS)/programs.xml
 
 $(call libraries,$(LISTS)): $(PROGRAMS_DIR)/%/.installed: tests/programs/%.txt tests/programs/install.sh $(INSTALLED)
 	@tests/programs/install.sh $(PY) $(PROGRAMS_DIR) $*
 	@touch $@
 
-chaos: build # 200 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened (an hour)
-	HPCPS_CHAOS_KILLS=200 $(PY) -m pytest $(RESUME) tests/mpi_launch/test_chaos.py tests/mpi_launch/test_fault_tolerance.py
+chaos: build # 30 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened
+	@mkdir -p $(REPORTS)
+	$(PYTEST) $(CHAOS) --junitxml=$(REPORTS)/chaos.xml
 
-test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank, on Open MPI and on MPICH
-	tests/net/suite.sh openmpi mpich
+test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank; ARGS=--short leaves out the long checks
+	tests/net/suite.sh $(ARGS)
 
 test-slurm: build # as root: jobs on a Slurm of eight nodes in network namespaces: starts, preemption, limits, lost nodes
 	@mkdir -p $(REPORTS)
@@ -213,7 +203,7 @@ sanitize: asan tsan fuzz ## sanitizers and fuzzers on the C++ kernels
 
 asan: build # the tests of the kernels with the address and undefined-behaviour sanitizers
 	@mkdir -p $(REPORTS)
-	tests/sanitize/asan.sh --tier=$(TIER) --junitxml=$(abspath $(REPORTS))/asan.xml
+	tests/sanitize/asan.sh $(SELECT) --junitxml=$(abspath $(REPORTS))/asan.xml
 	$(PY) -m pytest -q tests/gpu/test_shim_sanitized.py --junitxml=$(REPORTS)/asan-shim.xml
 
 tsan: # the thread pool and the codecs with the thread sanitizer

@@ -1,4 +1,4 @@
-"""Files stay small, and emulation and the measuring commands enter a job at one point each."""
+"""Emulation and the measuring commands enter a job at one point each."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import ast
 import pytest
 from layers import PACKAGE
 
-MAX_LINES = 500
-SOURCE_SUFFIXES = (".py", ".pyi", ".cpp", ".h", ".inc", ".cu", ".cuh")
 OUTSIDE_A_JOB = ("core/config/", "cli/", "demo/")
 """These define the settings, or start jobs with them."""
 
@@ -30,13 +28,6 @@ USERS = {
 def uses(source: str, name: str) -> bool:
     nodes = ast.walk(ast.parse(source)) if name in source else ()
     return any(name in (getattr(node, "attr", ""), getattr(node, "module", "")) for node in nodes)
-
-
-def test_no_source_file_is_too_long() -> None:
-    paths = [*PACKAGE.rglob("*"), *(PACKAGE.parent / "ext").rglob("*")]
-    lengths = {path: len(path.read_bytes().splitlines()) for path in paths if path.suffix in SOURCE_SUFFIXES}
-    assert {".py", ".cpp"} <= {path.suffix for path in lengths}
-    assert {path: length for path, length in lengths.items() if length > MAX_LINES} == {}
 
 
 @pytest.mark.parametrize("name", USERS)

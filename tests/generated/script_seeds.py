@@ -7,12 +7,10 @@ from collections.abc import Callable
 from script_choices import DIMENSIONS, Choices, Permission
 from script_losses import LOSSES
 
-__all__ = ["COMBINATIONS", "COVERING_SEEDS", "NUM_SCRIPTS", "seeds"]
+__all__ = ["COMBINATIONS", "COVERING_SEEDS", "seeds"]
 
 COVERING_SEEDS = (15, 24, 58, 124, 134, 165, 169, 226, 253, 290, 448, 453, 686, 820, 1007, 1683, 2462, 5430, 6157, 6731)
 """A cover of all values of all dimensions, and of `COMBINATIONS`."""
-NUM_SCRIPTS = 60
-"""The size of the suite, unless ``HPCPS_GENERATED_SCRIPTS`` gives another."""
 
 
 def seeds(count: int) -> list[int]:

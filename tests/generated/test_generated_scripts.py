@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 
@@ -10,12 +9,15 @@ import pytest
 from script_checks import faults, summary
 from script_choices import choose
 from script_runs import run_both
-from script_seeds import NUM_SCRIPTS, seeds
+from script_seeds import COVERING_SEEDS, seeds
+from soak import SOAK
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seed", seeds(int(os.environ.get("HPCPS_GENERATED_SCRIPTS", NUM_SCRIPTS))))
+@pytest.mark.parametrize(
+    "seed", seeds(500 if SOAK else 60), ids=lambda seed: f"covering-{seed}" if seed in COVERING_SEEDS else seed
+)
 def test_a_script_is_right_and_balanced(seed: int, tmp_path: Path) -> None:
     choices = choose(seed)
     if choices.device == "mock" and not shutil.which("g++"):

@@ -12,6 +12,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from ddp_ranks import BATCH, NUM_CLASSES, make_dataset, make_model, with_hpcps
+from soak import SOAK
 
 CASES_PER_JOB = 50
 NUM_STEPS = 6
@@ -115,7 +116,7 @@ def expected_gradients(terms, batches):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("job", [0, *(pytest.param(job, marks=pytest.mark.slow) for job in range(1, 100))])
+@pytest.mark.parametrize("job", range(100 if SOAK else 10))
 def test_no_gradient_differs_silently(job):
     seeds = range(job * CASES_PER_JOB, (job + 1) * CASES_PER_JOB)
 

@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 from ranks import run_ranks
 from resume_loops import check_case, draw_case
+from soak import SOAK
 
 from hpcps.core.config import RunConfig
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1000))
+@pytest.mark.parametrize("seed", range(1000 if SOAK else 60))
 def test_a_resumed_run_is_the_uninterrupted_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(os, "fsync", lambda file: None)
     rng = random.Random(seed)
