@@ -1,4 +1,4 @@
-"""Builds the native kernels in ext/ as hpcps._native, and nothing else.
+"""Builds the native kernels in ext/ as hpcps._native, and the library that keeps a local launcher on loopback.
 
 Environment:
     HPCPS_EXT       auto (default): build, and continue without the kernels if that fails; on: a failure is an
@@ -154,9 +154,10 @@ class BuildKernels(build_ext):
 
     def build_extension(self, ext: Extension) -> None:
         try:
-            self._add_nanobind(ext)
-            self._add_cuda(ext)
-            self.compiler.compile = partial(compile_in_parallel, self.compiler.compile)
+            if ext.name == "hpcps._native":
+                self._add_nanobind(ext)
+                self._add_cuda(ext)
+                self.compiler.compile = partial(compile_in_parallel, self.compiler.compile)
             super().build_extension(ext)
         except Exception as error:
             if not ext.optional or CUDA_MODE == "on":
@@ -217,6 +218,7 @@ setup(
     ext_modules=[]
     if MODE == "off"
     else [
+        Extension("hpcps.launch._loopback", sources=["ext/loopback.c"], optional=MODE == "auto"),
         Extension(
             "hpcps._native",
             sources=SOURCES,

@@ -88,6 +88,8 @@ PATCHES = (
     Patch("torch.multiprocessing", ("start_processes",), Use.DDP, _RANKS),
     Patch("torch.multiprocessing.spawn", ("start_processes",), Use.DDP, _RANKS),
     Patch("torch.distributed.launcher.api", ("launch_agent",), Use.DDP, _RANKS),
+    Patch("torch.distributed.rendezvous", ("_create_c10d_store",), Use.DDP,
+          "Makes the store of a job on one host listen on loopback only"),
     Patch("torch.distributed.distributed_c10d", ("_update_default_pg",), Use.DDP,
           "Notices that the script has become a rank, whose child processes are left alone"),
     Patch("torch.nn.parallel.distributed:DistributedDataParallel", ("__init__", "forward"), Use.DDP,

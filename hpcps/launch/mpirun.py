@@ -6,8 +6,10 @@ and hosts. Only this module knows the differences.
 
 from __future__ import annotations
 
+import importlib.util
 import re
 import shutil
+import socket
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -61,16 +63,33 @@ class HostSlots:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """A command line, the variables to add to its environment, why each flag is there, and the variables to remove."""
+    """A command line, the variables to add to its environment, why each flag is there, and the variables to remove.
+
+    A launcher that ``is_local`` starts all its ranks on this host.
+    """
 
     argv: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
     reasons: tuple[str, ...] = ()
     hidden: tuple[str, ...] = ()
+    is_local: bool = False
 
     def environment(self, environ: Mapping[str, str]) -> dict[str, str]:
         """The environment of the command, given that of this process."""
-        return {**{name: value for name, value in environ.items() if name not in self.hidden}, **self.env}
+        kept = {name: value for name, value in environ.items() if name not in self.hidden}
+        return kept | dict(self.env) | (_loopback_variables(environ) if self.is_local else {})
+
+
+def _loopback_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables that make a launcher listen on loopback only; see ``ext/loopback.c``.
+
+    There are none if a host file may name other hosts, or if the library is not built or ld.so cannot read its path.
+    """
+    library = getattr(importlib.util.find_spec("hpcps.launch._loopback"), "origin", "")
+    if not re.fullmatch(r"[^ :]+", library) or any(re.search("(?i)host_?file", name) for name in environ):
+        return {}
+    libraries = f"{environ.get('LD_PRELOAD', '')}:{library}".removeprefix(":")
+    return {"LD_PRELOAD": libraries, "HYDRA_IFACE": "lo", "I_MPI_HYDRA_IFACE": "lo"}  # Hydra's proxy connects there
 
 
 def _identify(path: str, text: str) -> Launcher | None:
@@ -254,7 +273,9 @@ def build_command(
         env["SLURM_OVERLAP"] = "1"
     words = [word for flag, _ in flags for word in flag]
     reasons = tuple(f"{' '.join(flag)}: {reason}" for flag, reason in flags if reason)
-    return Command(argv=(launcher.path, *words, *argv), env=env, reasons=reasons)
+    is_here = all(host.name in (socket.gethostname(), "localhost", "127.0.0.1") for host in hosts)
+    is_local = is_here and not (parts or may_span_hosts or launcher.kind == "srun")
+    return Command(argv=(launcher.path, *words, *argv), env=env, reasons=reasons, is_local=is_local)
 
 
 _Flags = list[tuple[tuple[str, ...], str]]

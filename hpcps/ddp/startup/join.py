@@ -6,12 +6,17 @@ import ipaddress
 import logging
 import os
 import socket
+import sys
 import zlib
 from collections import Counter
-from typing import TYPE_CHECKING, cast
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import hpcps
-from hpcps.core.patching import leave_out, unused_patches
+from hpcps.core.patching import leave_out, patch, unused_patches
 from hpcps.ddp.startup.environment import connection_variables, torchrun_environment
 from hpcps.runtime.failures import intercept_os_exit
 from hpcps.runtime.interpreter import unbuffer_output
@@ -24,6 +29,8 @@ if TYPE_CHECKING:
 __all__ = ["join", "reserve_port"]
 
 logger = logging.getLogger(__name__)
+
+_LOOPBACK = "127.0.0.1"
 
 
 def join(process: ProcessState) -> Session:
@@ -53,6 +60,11 @@ def join(process: ProcessState) -> Session:
         )
         for name in connection_variables(os.environ) if process.channel is not None else ():
             del os.environ[name]
+        if len(set(hosts)) == 1:
+            for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+                os.environ.setdefault(name, "lo")
+        rendezvous = sys.modules["torch.distributed.rendezvous"]  # the package's attribute of that name is a function
+        patch(rendezvous, "_create_c10d_store", lambda original: partial(_create_store, original, hosts))
         if len(set(Counter(hosts).values())) > 1:
             allow_unequal_hosts(hosts.count(hosts[index]))
         session = Session(job)
@@ -63,6 +75,29 @@ def join(process: ProcessState) -> Session:
             process.script_connections = ScriptConnections(store_port=port)
             intercept_os_exit(process)
     return cast("Session", process.ddp_session)
+
+
+def _create_store(
+    original: Callable[..., Any],
+    hosts: list[str],
+    hostname: str,
+    port: int,
+    rank: int,
+    world_size: int,
+    timeout: timedelta,
+    use_libuv: bool = True,
+) -> Any:
+    """Keep the store of workers on one host on loopback. torch would listen on all interfaces, whatever the address."""
+    from torch.distributed import TCPStore, is_initialized
+
+    if len(set(hosts)) > 1 or world_size != len(hosts) or is_initialized():  # its clients may be on other hosts
+        return original(hostname, port, rank, world_size, timeout, use_libuv)
+    if rank == 0:
+        with suppress(OSError):  # torch shares the store of an earlier group on this port, or reports the conflict
+            listener = socket.create_server((_LOOPBACK, port)).detach()
+            options: Any = {"multi_tenant": True, "master_listen_fd": listener, "use_libuv": use_libuv}
+            return TCPStore(_LOOPBACK, port, world_size, True, timeout, **options)
+    return original(_LOOPBACK, port, rank, world_size, timeout, use_libuv)
 
 
 def _is_own_address(name: str, *, is_for_others: bool) -> bool:

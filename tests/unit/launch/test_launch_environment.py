@@ -303,3 +303,16 @@ def test_the_launcher_is_notified_over_its_socket() -> None:
         assert sent.read() == b"cmd=abort exitcode=7\n"
     notify_launcher({}, 7)
     notify_launcher({"PMI_FD": "9999"}, 7)
+
+
+@pytest.mark.parametrize("has_fabric", [False, True])
+def test_only_a_job_on_one_host_is_kept_off_the_network(has_fabric: bool) -> None:
+    def defaults(**environ: str) -> dict[str, str]:
+        return mpi_defaults(environ, has_fabric=has_fabric, ranks_exceed_cores=False)
+
+    one_host = defaults(OMPI_COMM_WORLD_SIZE="3", OMPI_COMM_WORLD_LOCAL_SIZE="3")
+    assert one_host["OMPI_MCA_btl"].endswith(",tcp") and one_host["NCCL_SOCKET_IFNAME"] == "lo"
+    assert defaults(SLURM_STEP_ID="0", SLURM_STEP_NUM_TASKS="3", SLURM_STEP_TASKS_PER_NODE="3") == one_host
+    assert defaults(OMPI_COMM_WORLD_SIZE="3", OMPI_COMM_WORLD_LOCAL_SIZE="2") == defaults()
+    assert defaults(SLURM_STEP_ID="0", SLURM_STEP_NUM_TASKS="4", SLURM_STEP_TASKS_PER_NODE="2(x2)") == defaults()
+    assert defaults(PMIX_RANK="0") == defaults()

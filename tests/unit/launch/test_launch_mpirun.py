@@ -268,3 +268,15 @@ def test_a_wrong_endpoint_is_refused(endpoint: str) -> None:
     with pytest.raises(ConfigError) as caught:
         hosts_from_endpoints(["good:1", endpoint])
     assert str(caught.value).startswith(f"cannot read endpoint {endpoint!r}: need host or host:port")
+
+
+def test_only_a_launcher_without_other_hosts_is_local() -> None:
+    def is_local(**facts: object) -> bool:
+        return build_command(O5, num_ranks=3, argv=["x"], as_root=False, num_cores=4, **facts).is_local
+
+    assert is_local() and is_local(hosts=[HostSlots(name="localhost", slots=3)])
+    assert not is_local(hosts=HOSTS)
+    assert not is_local(may_span_hosts=True)
+    assert not is_local(parts=[Component(num_tasks=3)])
+    command = build_command(O5, num_ranks=3, argv=["x"], as_root=False, num_cores=4)
+    assert command.environment({"HYDRA_HOST_FILE": "hosts"}) == {"HYDRA_HOST_FILE": "hosts"}
