@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -56,6 +57,15 @@ _PROFILE = ("--capacity-prior", ".json")
 _OTHER = "--slurm"
 _OWN = ("--dry-run", "--test-only", "--wait", "--job-name", "--requeue")
 """Flags that are passed neither to Slurm as directives nor to ``hpcps launch``."""
+_OF_ENCLOSING_JOB = re.compile(
+    r"SLURM(?!_(CONF|CONF_SERVER|CLUSTERS|JWT|HINT)$)|SRUN_|PMI2?_|PMIX_(?!MCA_|INSTALL_)"
+    r"|(CUDA|HIP|ROCR)_VISIBLE_DEVICES$|GPU_DEVICE_ORDINAL$|ZE_AFFINITY_MASK$"
+)
+"""The variables that describe the job in which this command runs; the exceptions configure Slurm and PMIx.
+
+sbatch exports them, and Slurm overwrites only those that the new job's flags imply. A remaining ``SLURM_NTASKS=1`` of
+an interactive shell would start one process for all GPUs.
+"""
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -105,6 +115,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
 
     Returns: the exit code of Slurm's sbatch; 2 for an invalid command line; 1 if sbatch is not installed.
     """
+    if "SLURM_JOB_ID" in environ:
+        environ = {name: value for name, value in environ.items() if not _OF_ENCLOSING_JOB.match(name)}
     try:
         text, how = _script(arguments, environ)
         if "--dry-run" in how:
@@ -116,9 +128,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         print(f"hpcps sbatch: {error}", file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     words = ["sbatch", *(flag for flag in how if flag in ("--test-only", "--wait"))]
-    # In a shell that srun started, the job must not inherit the variables of that step.
-    env = {name: value for name, value in environ.items() if not name.startswith("SLURM_STEP")}
-    return subprocess.run(words, input=text, text=True, check=False, env=env).returncode
+    return subprocess.run(words, input=text, text=True, check=False, env=environ).returncode
 
 
 def _script(arguments: Sequence[str], environ: Mapping[str, str]) -> tuple[str, list[str]]:

@@ -40,15 +40,16 @@ WITH_VALUE = tuple(
     gpus-per-socket gpus-per-task gres gres-flags hint input job-name kill-on-invalid-dep licenses mail-type mail-user
     mcs-label mem mem-bind mem-per-cpu mem-per-gpu mincpus network nodefile nodelist nodes ntasks ntasks-per-core
     ntasks-per-gpu ntasks-per-node ntasks-per-socket open-mode output partition power prefer priority profile qos
-    reservation segment signal sockets-per-node switches thread-spec threads-per-core time time-min tmp tres-bind
-    tres-per-task uid wait-all-nodes wckey wrap
+    reservation resources segment signal sockets-per-node switches thread-spec threads-per-core time time-min tmp
+    tres-bind tres-per-task uid wait-all-nodes wckey wrap
     """.split()  # noqa: SIM905
 )
 SWITCHES = tuple(
     f"--{name}"
     for name in """
-    contiguous exclusive get-user-env hold ignore-pbs nice no-kill no-requeue overcommit oversubscribe parsable
-    propagate quiet reboot requeue spread-job test-only use-min-nodes verbose wait
+    consolidate-segments contiguous exclusive get-user-env hold ignore-pbs nice no-kill no-requeue oom-kill-step
+    overcommit oversubscribe parsable propagate quiet reboot requeue resv-ports spread-job spread-segments stepmgr
+    test-only use-min-nodes verbose wait
     """.split()  # noqa: SIM905
 )
 """Flags without a value, or with an optional one after ``=``."""

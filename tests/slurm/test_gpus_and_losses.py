@@ -84,6 +84,16 @@ def test_each_of_four_and_two_gpus_gets_a_worker(slurm: Slurm, flags: str) -> No
 
 
 @pytest.mark.slow
+def test_a_job_that_is_submitted_from_a_step_gets_its_own_tasks(slurm: Slurm) -> None:
+    shell = ["srun", "-p", "cpu", "-n1", "--mem-per-cpu=10M", "--mpi=pmix", sys.executable, "-m", "hpcps", "sbatch"]
+    code, output = slurm.call(*shell, "--parsable", "-p", "mixed", "--gpus=6", "--mem=100M", slurm.run.script(NATIVE))
+    assert code == 0, output
+    job = output.split()[-1]
+    slurm.marks[job] = slurm.run.marks[-1]
+    assert gpus_of_workers(slurm, job) == SIX
+
+
+@pytest.mark.slow
 def test_lightning_trains_each_sample_once_on_four_and_two_gpus(slurm: Slurm) -> None:
     job = submit(slurm, "--ddp", "-p", "mixed", "--gpus=6", slurm.run.script(LIGHTNING))
     assert gpus_of_workers(slurm, job) == SIX

@@ -285,6 +285,9 @@ def written(capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
         ("-w gpu[01-04,07]", "'--nodelist=gpu[01-04,07]'"),
         ("--requeue --no-requeue --open-mode=truncate", "--no-requeue --open-mode=truncate"),
         ("-o ~/%j.out", "--output=/home/a/%j.out"),
+        ("--stepmgr --oom-kill-step --resv-ports=2", "--stepmgr --oom-kill-step --resv-ports=2"),
+        ("--resources flat:2 --spread-segments", "--resources=flat:2 --spread-segments"),
+        ("--consolidate-segments", "--consolidate-segments"),
         ("--slurm --of-site=1", "--of-site=1"),
     ],
 )
@@ -295,6 +298,19 @@ def test_the_flags_of_sbatch_are_passed_on(
     *found, command = written(capsys, "-n3", "--heterogeneous", *line.split(), "train.py", "-o", "x", ":")
     assert found == ["--ntasks=3", *directives.split()]
     assert command.endswith(" launch --requeue --heterogeneous=on train.py -o x :")
+
+
+def test_a_job_inherits_nothing_of_the_job_that_submits_it(slurm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    of_job = """SLURM_JOB_ID SLURM_NTASKS SLURM_NPROCS SLURM_STEP_ID SLURM_MEM_PER_CPU SLURM_MEM_PER_NODE SLURM_CPU_BIND
+    SLURM_CPUS_PER_TASK SLURM_RESTART_COUNT SLURM_ARRAY_JOB_ID SLURMD_NODENAME SRUN_DEBUG PMIX_RANK PMI_FD
+    SLURM_MPI_TYPE CUDA_VISIBLE_DEVICES"""
+    of_user = {"SLURM_CONF", "SBATCH_ACCOUNT", "PMIX_MCA_gds", "CUDA_HOME"}
+    given = {*of_job.split(), *of_user}
+    for name in given:
+        monkeypatch.setenv(name, "1")
+    (slurm / "sbatch").write_text('#!/bin/sh\nenv >"$0.log"\n')
+    assert main(["sbatch", "--gpus=4", "train.py"]) == 0
+    assert given & {line.partition("=")[0] for line in (slurm / "sbatch.log").read_text().splitlines()} == of_user
 
 
 def test_the_error_for_an_unknown_flag_says_how_to_pass_it_to_sbatch(
