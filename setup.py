@@ -7,7 +7,7 @@ Environment:
     HPCPS_CUDA      auto (default): add the CUDA kernels if nvcc is found (in CUDA_HOME, else on PATH), and continue
                     without them if that fails; on: a failure is an error; off: do not build them.
     HPCPS_CUDA_ARCHS  compute capabilities to build for, for example ``80;90``; the last one also as PTX, which newer
-                    devices can run. Default: the oldest that nvcc supports, plus those in CUDA_ARCHS.
+                    devices can run. Default: every major architecture that nvcc supports, the newest also as PTX.
 """
 
 from __future__ import annotations
@@ -87,7 +87,6 @@ CUDA_DEPENDS = [
     "ext/cuda_launch.h",
     *(f"hpcps/kernels/cuda_src/{name}" for name in ("elements.h", "kernels.cuh", "topk.cuh")),
 ]
-CUDA_ARCHS = ("80", "90", "100")  # one per generation of data-center GPUs; its smaller GPUs run the same code
 NVCC_ARGS = ["-std=c++17", "-O3", "--fmad=false", "-Xcompiler", "-fPIC,-fvisibility=hidden", "-Ihpcps/kernels/cuda_src"]
 
 
@@ -105,16 +104,6 @@ def find_nvcc() -> str | None:
     return (shutil.which("nvcc", path=str(Path(home, "bin"))) if home else None) or shutil.which("nvcc")
 
 
-def choose_archs(nvcc: str) -> list[str]:
-    """Compute capabilities to build for, in ascending order."""
-    named = os.environ.get("HPCPS_CUDA_ARCHS", "").replace(",", ";").strip(";")
-    if named:
-        return [each.strip() for each in named.split(";")]
-    listed = subprocess.run([nvcc, "--list-gpu-code"], capture_output=True, text=True, check=True).stdout.split()
-    known = sorted({each.removeprefix("sm_") for each in listed}, key=int)
-    return sorted({known[0], *(each for each in CUDA_ARCHS if each in known)}, key=int)
-
-
 def find_cuda_libraries(nvcc: str) -> str:
     """The directory of the static CUDA runtime. Asks nvcc, because the one on PATH may be a wrapper."""
     plan = subprocess.run([nvcc, "--dryrun", "-x", "cu", "-c", "-"], input="", capture_output=True, text=True).stderr
@@ -128,18 +117,21 @@ def find_cuda_libraries(nvcc: str) -> str:
 
 def compile_cuda(nvcc: str, build_dir: Path) -> Path:
     """Compile the CUDA kernels unless the object file is up to date, and return its path."""
-    archs = choose_archs(nvcc)
-    made = build_dir / f"cuda_launch-{'-'.join(archs)}.o"
+    archs = os.environ.get("HPCPS_CUDA_ARCHS", "").replace(",", " ").replace(";", " ").split()
+    made = build_dir / f"cuda_launch-{'-'.join(archs) or 'all'}.o"
     if made.exists() and made.stat().st_mtime > max(Path(each).stat().st_mtime for each in CUDA_DEPENDS):
         return made
     made.parent.mkdir(parents=True, exist_ok=True)
     targets = [f"-gencode=arch=compute_{arch},code=sm_{arch}" for arch in archs]
-    targets.append(f"-gencode=arch=compute_{archs[-1]},code=compute_{archs[-1]}")
+    # Machine code runs only on GPUs of its major version, and PTX needs a driver as new as nvcc.
+    targets.append(f"-gencode=arch=compute_{archs[-1]},code=compute_{archs[-1]}" if archs else "-arch=all-major")
     threads = ["--threads", str(os.cpu_count() or 1)]
     command = [nvcc, *NVCC_ARGS, *threads, *targets, "-c", CUDA_SOURCE, "-o", str(made)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise RuntimeError(f"nvcc failed for {', '.join(archs)}: {done.stderr.strip() or done.stdout.strip()}")
+        raise RuntimeError(
+            f"nvcc failed for {', '.join(archs) or 'all architectures'}: {done.stderr.strip() or done.stdout.strip()}"
+        )
     return made
 
 
@@ -227,7 +219,7 @@ setup(
             extra_link_args=["-pthread"],
             language="c++",
             optional=MODE == "auto",
-        )
+        ),
     ],
     cmdclass={"build_ext": BuildKernels},
 )

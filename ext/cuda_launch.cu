@@ -40,7 +40,9 @@ const std::map<std::string, Entry>& entries() {
 
 int hpcps_cuda_device_count(char* why_none, size_t capacity) {
     int num_devices = 0;
-    const cudaError_t error = cudaGetDeviceCount(&num_devices);
+    cudaError_t error = cudaGetDeviceCount(&num_devices);
+    cudaFuncAttributes attributes;  // reading them loads the code, as a launch would
+    if (error == cudaSuccess) error = cudaFuncGetAttributes(&attributes, entries().begin()->second.kernel);
     snprintf(why_none, capacity, "%s", error != cudaSuccess ? cudaGetErrorString(error) : "");
     if (error != cudaSuccess) cudaGetLastError();  // so that the next call does not report it
     return error == cudaSuccess ? num_devices : 0;

@@ -6,7 +6,7 @@
 
 extern "C" {
 
-// The number of usable devices; if there are none, `why_none` gives the reason.
+// The number of devices, or 0 if the kernels do not run on the current one; `why_none` then gives the reason.
 int hpcps_cuda_device_count(char* why_none, size_t capacity);
 
 const char* hpcps_cuda_error(int error);

@@ -1,7 +1,7 @@
 """`make gpu-check`: builds, tests and benchmarks everything on a machine with a GPU, in under 10 minutes.
 
-Builds the extension in place for the local GPU (if nvcc is available), times every kernel against a device copy through
-CuPy and the extension, trains whole jobs, checks each gradient path under MPI and a DDP script against plain
+Builds the extension in place as an installation does (if nvcc is available), times every kernel against a device copy
+through CuPy and the extension, trains whole jobs, checks each gradient path under MPI and a DDP script against plain
 PyTorch, and runs tests/gpu and tests/device. Prints lines `figure NAME VALUE BAR ok|SHORT` at the end; only a failed
 test fails the run. Without a GPU it runs the tests on the CPU. Installs nothing.
 
@@ -117,12 +117,11 @@ def run_paths(until_s: float) -> list[str]:
     return [what for what, words in jobs.items() if run(what, [*launch, *words], until_s, PYTHONPATH=search)]
 
 
-def build(capability: str, until_s: float) -> int:
-    """The extension in place, with CUDA for one GPU."""
+def build(until_s: float) -> int:
+    """The extension in place, for the architectures that an installation gets."""
     (ROOT / "build").mkdir(exist_ok=True)
     words = [sys.executable, "setup.py", "-q", "build_ext", "--inplace", "--force"]
-    settings = {"HPCPS_EXT": "on", "HPCPS_CUDA": "on", "HPCPS_CUDA_ARCHS": capability}
-    return run(f"building with CUDA for sm_{capability}", words, until_s, **settings)
+    return run("building with CUDA", words, until_s, HPCPS_EXT="on", HPCPS_CUDA="on")
 
 
 # --- timing -----------------------------------------------------------------------------------------------------------
@@ -232,14 +231,17 @@ def main() -> int:
     print(f"gpu-check: {name}, sm_{found}", flush=True)
     until_s = began_s + LIMIT_S
     failed, figures = [], []
-    if not args.no_build and (shutil.which("nvcc") or os.environ.get("CUDA_HOME")):
-        failed += ["build"] if build(found, until_s) else []
+    builds = not args.no_build and (shutil.which("nvcc") or os.environ.get("CUDA_HOME"))
+    if builds and build(until_s):
+        failed.append("build")
     from rigs import why_not
 
     for place in ("cupy", "built"):
         reason = why_not(place)
         if reason:
             print(f"gpu-check: {place} left out: {reason}")
+            if place == "built" and builds:
+                failed.append(f"the built kernels do not run on sm_{found}")
             continue
         figures += report(place, measure(place, args.elems), args.elems)
     failed += [] if figures else ["timing: neither CuPy nor the extension can use the GPU"]

@@ -135,6 +135,19 @@ def test_figures_come_last(monkeypatch, capsys):
     assert said[-3:] == ["gpu-check: FAILED: tests", "figure gpu_cupy_int8_encode 0.5000 0.7 SHORT", jobs]
 
 
+def test_a_default_build_that_lacks_this_gpu_fails(monkeypatch, capsys):
+    variables = {}
+    monkeypatch.setenv("CUDA_HOME", "/cuda")
+    monkeypatch.setattr(check, "find_gpu", lambda: ("a V100", "70"))
+    monkeypatch.setattr(check, "run", lambda what, words, until_s, **settings: variables.update(settings))
+    monkeypatch.setattr(check, "measure", lambda place, numel: [check.Line("int8 encode", 1.0, 8.0, 0.5, 0.7)])
+    monkeypatch.setattr("rigs.why_not", lambda place: "" if place == "cupy" else "no kernel image")
+    monkeypatch.setattr(sys, "argv", ["check.py"])
+    assert check.main() == 1
+    assert "gpu-check: FAILED: the built kernels do not run on sm_70" in capsys.readouterr().out
+    assert variables["HPCPS_CUDA"] == "on" and "HPCPS_CUDA_ARCHS" not in variables
+
+
 def test_a_path_that_fails_is_named(monkeypatch):
     monkeypatch.setattr(check, "run", lambda what, words, until_s, **settings: int("rma" in words))
     monkeypatch.setattr(check.importlib.util, "find_spec", lambda name: object())

@@ -6,6 +6,7 @@ import ctypes
 import importlib.util
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -18,6 +19,21 @@ from hpcps.kernels.gpu.module import COMPILE_OPTIONS, SOURCES, kernel_source
 
 NVCC = shutil.which("nvcc")
 KERNEL_NAMES = sorted(re.findall(r"^HPCPS_KERNEL (hpcps_\w+)\(", kernel_source(), flags=re.MULTILINE))
+MOCK_GPU = r"""
+#include <stdio.h>
+#include <cuda_runtime_api.h>
+#include "cuda_launch.h"
+static cudaError_t loaded;
+extern "C" cudaError_t __wrap_cudaGetDeviceCount(int* count) { *count = 2; return cudaSuccess; }
+extern "C" cudaError_t __wrap_cudaFuncGetAttributes(cudaFuncAttributes*, const void*) { return loaded; }
+static void report(cudaError_t error) {
+    char why[256];
+    loaded = error;
+    const int count = hpcps_cuda_device_count(why, sizeof why);
+    printf("%d %s\n", count, why);
+}
+int main() { report(cudaSuccess); report(cudaErrorNoKernelImageForDevice); }
+"""
 
 
 def nvcc_archs() -> list[str]:
@@ -46,14 +62,33 @@ def test_nvcc_compiles_the_kernels(tmp_path, arch):
 
 @pytest.mark.slow
 @pytest.mark.skipif(NVCC is None, reason="no nvcc on PATH")
-def test_nvcc_compiles_the_launchers(tmp_path):
-    """As setup.py does, for one generation; the object has the entry points."""
-    made = tmp_path / "cuda_launch.o"
-    command = [NVCC, "-std=c++17", "--fmad=false", f"-arch=sm_{nvcc_archs()[1]}", "-Xcompiler", "-fPIC", f"-I{KERNELS}"]
-    command += ["-c", str(ROOT / "ext" / "cuda_launch.cu"), "-o", str(made)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+def test_the_launchers_refuse_a_gpu_that_has_no_code(tmp_path):
+    """Compiled as by setup.py, for one generation. The linker replaces two functions of the CUDA runtime."""
+    (tmp_path / "main.cpp").write_text(MOCK_GPU)
+    command = [NVCC, "-std=c++17", "--fmad=false", f"-arch=sm_{nvcc_archs()[1]}", f"-I{KERNELS}", f"-I{ROOT / 'ext'}"]
+    command += ["-Xlinker", "--wrap=cudaGetDeviceCount,--wrap=cudaFuncGetAttributes"]
+    command += [str(ROOT / "ext" / "cuda_launch.cu"), "main.cpp", "-o", "main"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert b"hpcps_cuda_launch" in made.read_bytes()
+    said = subprocess.run([tmp_path / "main"], capture_output=True, text=True, check=True).stdout
+    assert said.splitlines() == ["2 ", "0 no kernel image is available for execution on the device"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(NVCC is None, reason="no nvcc on PATH")
+def test_the_default_build_has_code_for_every_gpu_that_nvcc_knows(tmp_path, monkeypatch):
+    monkeypatch.setattr("setuptools.setup", lambda **_: None)
+    monkeypatch.delenv("HPCPS_CUDA_ARCHS", raising=False)
+    monkeypatch.chdir(ROOT)
+    nvcc = tmp_path / "nvcc"
+    nvcc.write_text(f'#!/bin/sh\nexec {NVCC} --dryrun "$@" 2>"$0.log"\n')
+    nvcc.chmod(0o755)
+    runpy.run_path("setup.py")["compile_cuda"](str(nvcc), tmp_path)
+    images = re.findall(r"kind=(elf|ptx),sm=(\d+)", (tmp_path / "nvcc.log").read_text())
+    built = [int(arch) for kind, arch in images if kind == "elf"]
+    for arch in map(int, nvcc_archs()):
+        assert any(each // 10 == arch // 10 and each <= arch for each in built), arch
+    assert ("ptx", str(max(built))) in images
 
 
 @pytest.mark.slow

@@ -115,7 +115,7 @@ def test_names_of_nccl_are_bytes_or_signed_numbers(monkeypatch, kind):
         (SimpleNamespace(), r"^cannot load the built CUDA kernels: hpcps._native was built without CUDA; put nvcc on"),
         (
             SimpleNamespace(cuda_launch=None, cuda_device_count=lambda: (0, "no driver")),
-            r"^cannot use the built CUDA kernels: no driver; install or repair the NVIDIA driver$",
+            r"^cannot use the built CUDA kernels: no driver; check the driver, or install CuPy$",
         ),
     ],
 )
@@ -123,6 +123,13 @@ def test_built_kernels_give_the_reason(monkeypatch, native, message):
     monkeypatch.setitem(sys.modules, "hpcps._native", native)
     with pytest.raises(NotBuiltError, match=message):
         BuiltModule()
+
+
+def test_cupy_compiles_for_a_gpu_that_the_build_lacks(monkeypatch):
+    native = SimpleNamespace(cuda_launch=None, cuda_device_count=lambda: (0, "no kernel image is available"))
+    monkeypatch.setitem(sys.modules, "hpcps._native", native)
+    monkeypatch.setitem(sys.modules, "cupy", SimpleNamespace(RawModule=dict, cuda=None))
+    assert type(find_module(0, lambda: 0)).__name__ == "CupyModule"
 
 
 def test_built_kernels_get_plain_arguments(monkeypatch):

@@ -137,7 +137,7 @@ class BuiltModule:
         stream: returns the CUDA handle of the stream to launch on; 0 is the default stream.
 
     Raises:
-        NotBuiltError: the extension was built without CUDA, or there is no device.
+        NotBuiltError: the extension was built without CUDA, there is no device, or the current one cannot run its code.
     """
 
     def __init__(self, stream: Callable[[], int] = lambda: 0) -> None:
@@ -152,7 +152,7 @@ class BuiltModule:
             )
         num_devices, why_none = native.cuda_device_count()
         if num_devices == 0:
-            raise NotBuiltError(f"cannot use the built CUDA kernels: {why_none}; install or repair the NVIDIA driver")
+            raise NotBuiltError(f"cannot use the built CUDA kernels: {why_none}; check the driver, or install CuPy")
         self._native = native
         self._stream = stream
 
@@ -179,7 +179,7 @@ def _plain(kind: str, arg: Any) -> int | float:
 
 
 def find_module(device: int, stream: Callable[[], int]) -> KernelModule:
-    """Return the kernels for a CUDA device: those built by nvcc if available, else CuPy's.
+    """Return the kernels for a CUDA device: those built by nvcc if they run on it, else CuPy's.
 
     Args:
         device: index of the current CUDA device.
