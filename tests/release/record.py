@@ -1,12 +1,8 @@
-"""Pin a release: run its code and keep what it writes, as NAME.tar.xz and NAME.json beside this file.
+"""Run a release and keep the files that it writes, as NAME.tar.xz beside this file.
 
-    python tests/release/record.py TREE NAME [--events-only | --programs]
+    python tests/release/record.py NAME
 
-TREE is a checkout of the release. --programs writes NAME.json and NAME-programs.tar.xz, with the release's examples,
-its README's program and the model that it saves, and the events of a run that adapts.
-
-A release pins its API reference, flags, settings and stored formats, and no other name. Pins are written once and never
-regenerated. Releases before 0.3.0 also pinned internal names, most of them in modules.json, which is frozen.
+Run it with the Python in which the release is installed. An archive is written once and never regenerated.
 """
 
 from __future__ import annotations
@@ -14,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import tarfile
@@ -25,6 +22,7 @@ CHECKPOINTED = {
     "adam": "-n 4 --server-num 2 --set comm.shard_bytes=1024",
     "residuals": "-n 3 --server-num 1 --compression *=onebit",
     "table": "-n 3 --server-num 1",
+    **dict.fromkeys(("rowwise", "ftrl", "hashed"), "-n 4 --server-num 2"),
     "groups": "-n 5 --server-num 1 --sync-mode hybrid --sync-group-size 2 --local-steps 4 --capacity-prior 2:2:1:1"
     " --set capacity.rebalance=off --set capacity.warmup_steps=1000 --set staleness.decay=none"
     " --set merge.max_delay_frac=0",
@@ -46,29 +44,17 @@ with hpcps.init() as job:
     if job.is_first:
         job.summary(score=0.75)
 """
-ADAPTIVE = (
-    "-n 6 --server-num 2 --heterogeneous --sync-mode hybrid --emulate-speeds 3:3:1:1 --emulate-sample-s 0.0005"
-    " --emulate-script 60:0=1 --compression 0.weight=packed,*=auto --set emulate.link_bytes_per_s=2e7"
-    " --set comm.shard_bytes=16384 --set comm.num_slots=3 --set guard.hold_steps=10"
+EXPORTS = (
+    "table/step-00000007 exports/both.pt",
+    "table/step-00000007 exports/whole-07.safetensors",
+    "table/step-00000014 exports/whole-14.safetensors --since exports/whole-07.safetensors",
+    "table exports/whole-20.safetensors --since exports/whole-07.safetensors exports/whole-14.safetensors",
+    "table/step-00000007 exports/trained-07.safetensors --trained-rows",
+    "table exports/trained-20.safetensors --since exports/trained-07.safetensors",
+    "hashed/step-00000007 exports/hashed-07.safetensors",
+    "hashed exports/hashed-20.safetensors --since exports/hashed-07.safetensors",
 )
-ADAPTIVE_SCRIPT = """
-import torch, hpcps, hpcps.torch as ht
-with hpcps.init() as job:
-    model = torch.nn.Sequential(torch.nn.Linear(8, 128), torch.nn.Linear(128, 128))
-    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
-    data, cost = torch.utils.data.TensorDataset(torch.ones(3200, 8)), 1.0 + torch.arange(3200) % 9
-    loader = ht.DistributedLoader(data, 64, job, cost=ht.LearnedCost(features=cost))
-    for epoch in job.epochs(4):
-        for (x,) in loader:
-            optimizer.zero_grad()
-            model(x).square().mean().backward()
-            optimizer.step()
-            job.log(loss=10.0**epoch)
-        if job.is_first and epoch == 0:
-            job.use_servers([0])
-    if job.is_first:
-        job.summary(score=0.75, diverged=float("nan"))
-"""
+"""Arguments of ``hpcps ckpt export``."""
 
 
 def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
@@ -76,50 +62,44 @@ def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if member.name.endswith(".log") else member
 
 
+def record(folder: Path) -> list[str]:
+    """Returns the names of what to keep."""
+
+    def hpcps(line: str) -> None:
+        environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+        subprocess.run([sys.executable, "-m", "hpcps", *line.split()], cwd=folder, env=environment, check=True)
+
+    (folder / "train.py").write_text(SCRIPT)
+    shutil.copy(HERE / "release_jobs.py", folder)
+    hpcps(f"launch {UNEVEN} --log-dir events --trace-at 50 train.py 1020")  # the last 20 steps go to HDF5
+    hpcps(f"probe {UNEVEN} --out probe train.py 100")
+    (folder / "probe" / "profile.json").rename(folder / "profile.json")
+    for case, flags in CHECKPOINTED.items():
+        saving = f"--checkpoint-dir {case} --checkpoint-every 7 --set checkpoint.keep=100"
+        hpcps(f"launch {flags} {saving} release_jobs.py {case}")
+    (folder / "exports").mkdir()
+    for arguments in EXPORTS:
+        hpcps(f"ckpt export {arguments}")
+    (folder / "finished").mkdir()
+    (folder / "table" / "step-00000020").rename(folder / "finished" / "step-00000020")
+    for case in CHECKPOINTED:
+        for later in sorted((folder / case).glob("step-*"))[1:]:
+            shutil.rmtree(later)
+    for path in [folder / "profile.json", *folder.glob("events/*.jsonl")]:
+        text = path.read_text().replace(f'"{socket.gethostname()}"', '"host"')
+        path.write_text(text.replace(str(folder), "/job").replace(sys.prefix, "/env"))
+    return ["events", "profile.json", "first_rows.npy", "state_dict.pt", "exports", "finished", *CHECKPOINTED]
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Record the checkpoints, events, profile and interface of a release.")
-    parser.add_argument("tree", type=Path, help="a checkout of the release")
-    parser.add_argument("name", help="of the files, such as the commit")
-    parser.add_argument("--events-only", action="store_true", help="for a release without checkpoints and probe")
-    parser.add_argument("--programs", action="store_true", help="record its programs and its interface instead")
-    args = parser.parse_args()
-    environment = {**os.environ, "PYTHONPATH": str(args.tree.resolve()), "OMP_NUM_THREADS": "1"}
-    reference = args.tree.resolve() / "docs" / "reference" / "api.md"
+    parser = argparse.ArgumentParser(description="Record the stored files of the installed release.")
+    parser.add_argument("name", help="of the archive, such as the commit")
+    name = parser.parse_args().name
     with tempfile.TemporaryDirectory() as scratch:
-        folder = Path(scratch)
-
-        def python(line: str, *more: object) -> bytes:
-            words = [sys.executable, *line.split(), *map(str, more)]
-            return subprocess.check_output(words, cwd=folder, env=environment)
-
-        assert Path(python("-c", "import hpcps; print(hpcps.__file__)").decode()).is_relative_to(args.tree.resolve())
-        (folder / "train.py").write_text(SCRIPT)
-        kept = ["events"]
-        if args.programs:
-            shutil.copytree(args.tree / "examples", folder / "examples", ignore=shutil.ignore_patterns("__pycache__"))
-            readme = (args.tree / "README.md").read_text()
-            (folder / "readme.py").write_text(readme.partition("```python\n")[2].partition("```")[0])
-            (folder / "train.py").write_text(ADAPTIVE_SCRIPT)
-            python("readme.py")
-            python(f"-m hpcps launch {ADAPTIVE} --log-dir events train.py")
-            kept += ["examples", "readme.py", "model.pt"]
-            (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py", reference))
-        elif args.events_only:
-            python(f"-m hpcps launch {UNEVEN} --log-dir events train.py 60")
-        else:
-            python(f"-m hpcps launch {UNEVEN} --log-dir events --trace-at 50 train.py 1020")  # the last 20 go to HDF5
-            python(f"-m hpcps probe {UNEVEN} --out probe train.py 100")
-            (folder / "probe" / "profile.json").rename(folder / "profile.json")
-            for case, flags in CHECKPOINTED.items():
-                saving = f"--checkpoint-dir {case} --checkpoint-every 7 --set checkpoint.keep=100"
-                python(f"-m hpcps launch {flags} {saving}", HERE / "release_jobs.py", case)
-                for later in sorted((folder / case).iterdir())[1:]:
-                    shutil.rmtree(later)
-            kept += ["profile.json", "first_rows.npy", *CHECKPOINTED]
-            (HERE / f"{args.name}.json").write_bytes(python("", HERE / "release_interface.py", reference))
-        with tarfile.open(HERE / f"{args.name}{'-programs' * args.programs}.tar.xz", "w:xz") as archive:
-            for name in kept:
-                archive.add(folder / name, name, filter=without_owner)
+        kept = record(Path(scratch))
+        with tarfile.open(HERE / f"{name}.tar.xz", "x:xz") as archive:
+            for each in kept:
+                archive.add(Path(scratch, each), each, filter=without_owner)
 
 
 if __name__ == "__main__":

@@ -4,6 +4,9 @@ adam        shuffled batches, Adam with weight decay and a schedule; two workers
 residuals   one-bit gradients with error feedback; two workers. The loss is linear and the optimizer is SGD, so the
             result differs from plain PyTorch by exactly the residuals that were never applied.
 table       an embedding table with Adagrad; some rows are never trained and come from the table's seed
+rowwise     the same with row-wise Adagrad, on two servers; the script also keeps a list and a tensor
+ftrl        likewise with FTRL
+hashed      likewise with Adagrad and a table that takes any id
 groups      two groups of two workers with local steps and Adam. Each group has a constant gradient of its own, so its
             optimizer state follows from its number of steps, whichever batches it got.
 """
@@ -25,6 +28,8 @@ NUM_SAMPLES, BATCH, NUM_EPOCHS = 60, 6, 2
 NUM_STEPS = NUM_EPOCHS * NUM_SAMPLES // BATCH
 NUM_ROWS, WIDTH = 50, 8
 LEARNING_RATE = 0.05
+KEEPING = ("rowwise", "ftrl", "hashed")
+WITH_TABLE = ("table", *KEEPING)
 
 
 def numbers(*shape: int, phase: int) -> torch.Tensor:
@@ -52,8 +57,17 @@ class Net(nn.Module):
         return (outputs * TARGETS[samples] if self.is_linear else (outputs - TARGETS[samples]).square()).mean()
 
 
+def make_model(case: str, *, seed: int = 5) -> Net:
+    if case not in WITH_TABLE:
+        return Net(case, None)
+    return Net(case, ht.ServerEmbedding(None if case == "hashed" else NUM_ROWS, WIDTH, seed=seed))
+
+
 def make_optimizer(case: str, model: nn.Module) -> torch.optim.Optimizer:
-    kind = {"adam": torch.optim.Adam, "residuals": torch.optim.SGD, "table": torch.optim.Adagrad}[case]
+    if case == "ftrl":
+        return ht.FTRL(model.parameters(), lr=LEARNING_RATE, l1=1e-3, l2=0.01, beta=0.1)
+    kinds = {"adam": torch.optim.Adam, "residuals": torch.optim.SGD, "rowwise": ht.RowWiseAdagrad}
+    kind = kinds.get(case, torch.optim.Adagrad)
     return kind(model.parameters(), lr=LEARNING_RATE, weight_decay=0.01 if case == "adam" else 0.0)
 
 
@@ -68,29 +82,39 @@ def step(model: Net, optimizer: Any, schedule: Any, samples: torch.Tensor) -> No
     schedule.step()
 
 
-def train(job: Any, case: str, *, first_rows_to: str = "") -> tuple[dict[str, torch.Tensor], int]:
+def weights_of(model: Net) -> dict[str, torch.Tensor]:
+    weights = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
+    if model.table is not None:
+        weights["table.weight"] = model.table.rows(torch.arange(NUM_ROWS))
+    return weights
+
+
+def train(job: Any, case: str, *, is_recording: bool = False) -> tuple[dict[str, torch.Tensor], int]:
     """Returns the final weights, and the number of steps made in this attempt."""
-    model = Net(case, ht.ServerEmbedding(NUM_ROWS, WIDTH, seed=5) if case == "table" else None)
+    model = make_model(case)
     optimizer = ht.DistributedOptimizer(make_optimizer(case, model), model, job)
     schedule = make_schedule(case, optimizer)
     loader = ht.DistributedLoader(TensorDataset(torch.arange(NUM_SAMPLES)), BATCH, job)
-    job.checkpoint(schedule=schedule)
-    if first_rows_to and model.table is not None and job.is_first:
-        np.save(first_rows_to, model.table.rows(torch.arange(NUM_ROWS)).numpy())
+    history, total = [], torch.zeros(())
+    job.checkpoint(schedule=schedule, **({"history": history, "total": total} if case in KEEPING else {}))
+    if is_recording and case == "table" and job.is_first:
+        np.save("first_rows.npy", model.table.rows(torch.arange(NUM_ROWS)).numpy())
     num_steps = 0
     for _ in job.epochs(NUM_EPOCHS):
         for (samples,) in loader:
             step(model, optimizer, schedule, samples)
             num_steps += 1
-    weights = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
-    if model.table is not None:
-        weights["table.weight"] = model.table.rows(torch.arange(NUM_ROWS))
-    return weights, num_steps
+            history.append(len(history))
+            total += 2
+    assert case not in KEEPING or (history, total) == (list(range(NUM_STEPS)), 2 * NUM_STEPS)
+    if is_recording and case == "table" and job.is_first:
+        torch.save(model.state_dict(), "state_dict.pt")
+    return weights_of(model), num_steps
 
 
 def train_plain(case: str, first_rows: torch.Tensor, num_steps: int) -> tuple[Net, torch.optim.Optimizer]:
     """The same steps without hpcps, in the release's order of samples for seed 0."""
-    table = nn.Embedding.from_pretrained(first_rows.clone(), freeze=False) if case == "table" else None
+    table = nn.Embedding.from_pretrained(first_rows.clone(), freeze=False) if case in WITH_TABLE else None
     model = Net(case, table)
     optimizer = make_optimizer(case, model)
     schedule = make_schedule(case, optimizer)
@@ -133,4 +157,4 @@ if __name__ == "__main__":
         if sys.argv[1] == "groups":
             train_groups(job)
         else:
-            train(job, sys.argv[1], first_rows_to="first_rows.npy")
+            train(job, sys.argv[1], is_recording=True)

@@ -5,28 +5,33 @@ from __future__ import annotations
 import json
 import shutil
 import tarfile
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 import h5py
 import numpy as np
 import pytest
+import safetensors.torch
 import torch
 from ranks import as_read, run_ranks
 from release_jobs import (
+    IDS,
+    KEEPING,
     LEARNING_RATE,
-    NUM_ROWS,
     NUM_STEPS,
-    WIDTH,
     Net,
     make_group_model,
+    make_model,
     make_optimizer,
     step_in_group,
     train,
     train_groups,
     train_plain,
+    weights_of,
 )
 
+import hpcps
 import hpcps.torch as ht
 from hpcps.cli.main import main
 from hpcps.core.config import CheckpointConfig, CompressionConfig, RunConfig
@@ -52,9 +57,15 @@ def unpack(name: str, folder: Path) -> Path:
     return folder
 
 
-@pytest.fixture(scope="module", params=["8d0fb8c", "7f8bbc2", "6333a8f"])
+@pytest.fixture(scope="module", params=["8d0fb8c", "7f8bbc2", "6333a8f", "42318574"])
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(request.param, tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="module")
+def with_exports(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The first release whose archive has exports, a finished job and the cases of ``KEEPING``."""
+    return unpack("42318574", tmp_path_factory.mktemp("release"))
 
 
 def plain(release: Path, case: str, num_steps: int) -> tuple[torch.nn.Module, torch.optim.Optimizer]:
@@ -135,13 +146,89 @@ def test_a_job_starts_from_a_checkpoint_with_its_optimizer_state(release: Path, 
         return model.state_dict()
 
     def worker(job: Job) -> dict[str, torch.Tensor]:
-        model = Net(case, ht.ServerEmbedding(NUM_ROWS, WIDTH) if case == "table" else None)
+        model = make_model(case, seed=6)
         optimizer = ht.DistributedOptimizer(make_optimizer(case, model), model, job)
         assert not job.checkpoint(start_from=str(release / case))
         return step_once(model, optimizer)
 
     (weights,) = run_ranks(worker, num_workers=1, num_servers=3).results
     torch.testing.assert_close(weights, step_once(*plain(release, case, SAVED_STEPS)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", KEEPING)
+def test_a_table_resumes_with_its_row_optimizer_and_the_state_of_its_script(
+    with_exports: Path, case: str, tmp_path: Path
+) -> None:
+    assert main(["ckpt", "verify", str(with_exports / case)]) == 0
+    weights = resume(with_exports, case, tmp_path, num_workers=2)
+    expected = plain(with_exports, case, NUM_STEPS)[0].state_dict()
+    if case == "hashed":  # only the ids that were trained have values
+        weights["table.weight"], expected["table.weight"] = (each["table.weight"][IDS] for each in (weights, expected))
+    torch.testing.assert_close(weights, expected)
+
+
+@pytest.mark.parametrize(("case", "name"), [("rowwise", "RowWiseAdagrad"), ("ftrl", "FTRL")])
+def test_the_stored_name_of_a_row_optimizer_resolves(with_exports: Path, case: str, name: str, tmp_path: Path) -> None:
+    assert f"hpcps.torch.optim:{name}" in (with_exports / case / NAME / "index.json").read_text()
+    assert main(["ckpt", "export", str(with_exports / case), str(tmp_path / "both.pt")]) == 0
+    both = torch.load(tmp_path / "both.pt", weights_only=True)
+    model, optimizer = plain(with_exports, case, SAVED_STEPS)
+    torch.testing.assert_close(both["model"], model.state_dict())
+    for index in range(len(list(model.layers.parameters()))):
+        torch.testing.assert_close(both["optimizer"]["state"][index], optimizer.state_dict()["state"][index])
+
+
+def test_a_finished_job_stays_finished(with_exports: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(with_exports / "finished", tmp_path / "finished")
+    config = RunConfig(checkpoint=CheckpointConfig(dir=str(folder)))
+    weights, num_steps = run_ranks(partial(train, case="table"), num_workers=2, config=config).results[0]
+    assert num_steps == 0
+    torch.testing.assert_close(weights, plain(with_exports, "table", NUM_STEPS)[0].state_dict())
+
+
+@pytest.mark.parametrize("chain", ["whole-07 whole-14 whole-20", "trained-07 trained-20", "hashed-07 hashed-20"])
+def test_increments_apply_to_the_final_model(with_exports: Path, chain: str, tmp_path: Path) -> None:
+    files = [str(with_exports / "exports" / f"{name}.safetensors") for name in chain.split()]
+    assert main(["ckpt", "apply", *files, "--out", str(tmp_path / "model.safetensors")]) == 0
+    state = safetensors.torch.load_file(tmp_path / "model.safetensors")
+    expected = plain(with_exports, "table", NUM_STEPS)[0].state_dict()
+    if not chain.startswith("whole"):
+        expected |= {"table.ids": IDS.unique(), "table.rows": expected.pop("table.weight")[IDS.unique()]}
+    torch.testing.assert_close({name: state[name] for name in expected}, expected)
+
+
+def test_a_new_increment_continues_the_exports_of_a_release(with_exports: Path, tmp_path: Path) -> None:
+    earlier = [str(with_exports / "exports" / f"whole-{steps}.safetensors") for steps in ("07", "14")]
+    increment, model = str(tmp_path / "increment.safetensors"), str(tmp_path / "model.safetensors")
+    assert main(["ckpt", "export", str(with_exports / "finished"), increment, "--since", *earlier]) == 0
+    assert main(["ckpt", "apply", *earlier, increment, "--out", model]) == 0
+    expected = plain(with_exports, "table", NUM_STEPS)[0].state_dict()
+    torch.testing.assert_close(safetensors.torch.load_file(model), expected)
+
+
+def weights_after(load: Callable[[Job, Net], object]) -> dict[str, torch.Tensor]:
+    """What a new model, whose table has another seed, holds once it has loaded a file."""
+
+    def worker(job: Job) -> dict[str, torch.Tensor]:
+        model = make_model("table", seed=6)
+        ht.DistributedOptimizer(make_optimizer("table", model), model, job)
+        load(job, model)
+        return weights_of(model)
+
+    return run_ranks(worker, num_workers=1, num_servers=2).results[0]
+
+
+@pytest.mark.parametrize("name", ["both.pt", "whole-07.safetensors", "trained-07.safetensors"])
+def test_a_job_starts_from_an_export(with_exports: Path, name: str) -> None:
+    weights = weights_after(lambda job, _: job.checkpoint(start_from=str(with_exports / "exports" / name)))
+    torch.testing.assert_close(weights, plain(with_exports, "table", SAVED_STEPS)[0].state_dict())
+
+
+def test_a_saved_state_dict_with_a_table_loads(with_exports: Path) -> None:
+    state = torch.load(with_exports / "state_dict.pt", weights_only=True)
+    weights = weights_after(lambda _, model: model.load_state_dict(state))
+    torch.testing.assert_close(weights, plain(with_exports, "table", NUM_STEPS)[0].state_dict())
 
 
 def plain_group(group: int, num_steps: int) -> tuple[torch.Tensor, dict]:
@@ -152,9 +239,12 @@ def plain_group(group: int, num_steps: int) -> tuple[torch.Tensor, dict]:
 
 
 @pytest.mark.parametrize(("sync_mode", "groups"), [("hybrid", [0, 0, 1, 1]), ("sync", [0, 0])])
-def test_groups_resume_with_their_own_optimizer_states(sync_mode: str, groups: list[int], tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["6333a8f", "42318574"])
+def test_groups_resume_with_their_own_optimizer_states(
+    name: str, sync_mode: str, groups: list[int], tmp_path: Path
+) -> None:
     """Another mode takes the state of the first group."""
-    folder = unpack("6333a8f", tmp_path) / "groups"
+    folder = unpack(name, tmp_path) / "groups"
     assert json.loads((folder / NAME / "index.json").read_text())["format"] == 4
     assert main(["ckpt", "verify", str(folder)]) == 0
     values = {"checkpoint.dir": str(folder), "sync_mode": sync_mode}
@@ -191,7 +281,7 @@ def test_a_trace_is_made_of_the_events(release: Path, tmp_path: Path) -> None:
     assert len({event["pid"] for event in json.loads((tmp_path / "trace.json").read_text())["traceEvents"]}) == 3
 
 
-@pytest.mark.parametrize("name", ["eb7048c", "eb7048c-programs"])
+@pytest.mark.parametrize("name", ["eb7048c", "eb7048c-adaptive"])
 def test_events_of_format_2_open_whole(name: str, tmp_path: Path) -> None:
     folder = unpack(name, tmp_path) / "events"
     lines = lines_of(folder)
@@ -210,7 +300,7 @@ def test_events_of_format_2_open_whole(name: str, tmp_path: Path) -> None:
 
 
 def test_settings_and_summaries_of_format_2_are_translated(tmp_path: Path) -> None:
-    run = read_run(unpack("eb7048c-programs", tmp_path) / "events")
+    run = read_run(unpack("eb7048c-adaptive", tmp_path) / "events")
     config = run.runs[0].config
     assert (config.sync_mode, config.window.deadline, config.comm.max_inflight_pushes) == ("hybrid", "mad", 3)
     assert config.compression.rules == ("0.weight=none", "*=auto")
@@ -245,12 +335,16 @@ def test_files_that_a_larger_run_of_format_2_left_behind_are_ignored(tmp_path: P
 
 @pytest.mark.slow
 def test_a_report_compares_formats_2_and_4(release: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    old = unpack("eb7048c-programs", tmp_path) / "events"
+    old = unpack("eb7048c-adaptive", tmp_path) / "events"
     assert main(["report", str(old), str(release / "events")]) == 0
     text = capsys.readouterr().out
     assert "times as fast as" in text
     assert [text.count(check) for check in ("step times: ", "queue length: ", "over equal batches: ")] == [2, 2, 2]
     assert "worker groups are now" in (old / "report.html").read_text()
+
+
+def test_the_package_has_one_version() -> None:
+    assert f'\nversion = "{hpcps.__version__}"\n' in (Path(__file__).parents[2] / "pyproject.toml").read_text()
 
 
 def test_a_profile_opens_whole_and_is_a_prior(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
