@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
-from hpcps.core import deprecated as _deprecated
-
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
@@ -20,8 +18,6 @@ __all__ = ["HDF5Dataset", "__version__", "init", "run"]
 _T = TypeVar("_T")
 
 __version__ = "0.3.0"
-
-_deprecated.install()
 
 
 def init(**settings: object) -> Job:
@@ -91,7 +87,7 @@ if not TYPE_CHECKING:  # hidden, or type checkers would accept any attribute of 
             from hpcps.torch.hdf5.dataset import HDF5Dataset
 
             return HDF5Dataset
-        return _deprecated.look_up(__name__, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def _start(settings: Mapping[str, object]) -> Job | None:

@@ -61,7 +61,6 @@ class Counters:
     pushed_bytes: int = 0
     responses: int = 0
     response_bytes: int = 0
-    reduced_bytes: int = 0
     control_messages: int = 0
     bulk_messages: int = 0
     bulk_bytes: int = 0
@@ -188,20 +187,13 @@ class Channel(Inbox):
         self._run(regroup, "the other workers to regroup")
 
     def sum(
-        self,
-        buffer: Array,
-        root: int,
-        *,
-        all_members: bool,
-        is_ready: Callable[[], bool] | None = None,
-        by_mpi: bool = True,
+        self, buffer: Array, root: int, *, all_members: bool, is_ready: Callable[[], bool] | None = None
     ) -> RequestHandle:
         """Sum floats over the group by MPI, into all buffers or only into that of the world rank ``root``.
 
-        The sum starts once ``is_ready`` says that a device has filled the buffer. ``by_mpi`` has no effect.
+        The sum starts once ``is_ready`` says that a device has filled the buffer.
         Collective: all members start their sums in the same order, while no gradient is being exchanged.
         """
-        self.counters.reduced_bytes += buffer.nbytes
         handle = RequestHandle(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
         start = partial(self.finish, handle)
         if buffer.size and len(self._group) > 1:
@@ -214,7 +206,6 @@ class Channel(Inbox):
 
         Bytes are combined by bitwise OR instead. Collective: all members start their reductions in the same order.
         """
-        self.counters.reduced_bytes += buffer.nbytes
         size = len(self._workers) if everyone else len(self._group)
         if self._small_sums and size == len(self._workers) and buffer.nbytes <= MAX_BYTES:
             return self._collective(buffer, self._small_sums[everyone].begin, size=size)

@@ -13,7 +13,6 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-import warnings
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
@@ -47,12 +46,6 @@ class Roles:
     def is_single_process(self) -> bool:
         """True if one process is both server and worker."""
         return self.servers == self.workers
-
-    @property
-    def embedded(self) -> bool:
-        """Deprecated name of `is_single_process`."""
-        warnings.warn("roles.embedded is deprecated; use roles.is_single_process", DeprecationWarning, stacklevel=2)
-        return self.is_single_process
 
     def is_server(self, rank: int) -> bool:
         """True if the rank is a server."""

@@ -9,7 +9,6 @@ import importlib
 from typing import TYPE_CHECKING
 
 from hpcps import init, run
-from hpcps.core.deprecated import look_up
 from hpcps.core.opened_files import OPENED as _OPENED
 
 if TYPE_CHECKING:
@@ -72,7 +71,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name
 
     def __getattr__(name: str) -> object:
         if name not in _MODULES:
-            return look_up(__name__, name)
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         globals()[name] = value = getattr(importlib.import_module(_MODULES[name]), name)
         return value
 

@@ -41,10 +41,9 @@ class _Reduction(MPI.Request):
 
 
 class Collectives:
-    """The bucket reductions of one worker. ``reduced_bytes`` counts what it has passed to them."""
+    """The bucket reductions of one worker."""
 
     def __init__(self, requests: Requests) -> None:
-        self.reduced_bytes = 0
         self._requests = requests
         self._comm: MPI.Comm = MPI.COMM_NULL
         self._members: Sequence[int] = ()
@@ -83,7 +82,6 @@ class Collectives:
             if num_left == 0:
                 done()
 
-        self.reduced_bytes += buffer.nbytes
         self._waiting += ((part, root, on_complete) for part in parts)
         self._start_waiting()
 

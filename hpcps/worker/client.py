@@ -6,7 +6,6 @@ It connects the worker's state machine to the channel. Only the script's thread 
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
@@ -238,7 +237,6 @@ class WorkerClient(WorkerCollectives):
         part: int = 0,
         number: int = 0,
         encoded: Mapping[int, Encoded] = MappingProxyType({}),
-        wait: Callable[[int], None] | None = None,
         sent: Collection[int] = (),
         max_inflight: int = 0,
     ) -> list[RequestHandle]:
@@ -250,7 +248,6 @@ class WorkerClient(WorkerCollectives):
             part: the optimizer index.
             number: how many gradients the group has summed.
             encoded: payloads that are already encoded, by key; their gradients are not read.
-            wait: deprecated; blocks until a shard's gradient is ready, and is called in reverse key order.
             sent: the shards whose gradients the servers already hold from `Channel.push_early`.
             max_inflight: the most shards of a single group that lack their response; 0 for no limit.
         """
@@ -260,10 +257,6 @@ class WorkerClient(WorkerCollectives):
         handles = []
         self.encoded_pushes = [each for each in self.encoded_pushes if not each.done]
         shards = [shard for shard in self.route.shards if shard.part == part]
-        if wait is not None:
-            warnings.warn("push(wait=) is deprecated; wait before the call", DeprecationWarning, stacklevel=2)
-            for key in filter(self.owns, (shard.key for shard in reversed(shards))):
-                wait(key)
         for turn, shard in enumerate(shards):  # the next forward pass needs the first shards first
             if not self.owns(shard.key):
                 continue
@@ -287,11 +280,6 @@ class WorkerClient(WorkerCollectives):
             if payload.codec is not Codec.NONE:
                 self.encoded_pushes.append(handle)
         return handles
-
-    @property
-    def send(self) -> Callable[..., RequestHandle]:
-        """The released name of `FrameSender.send`."""
-        return self.frames.send
 
     def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
         """Copy the pull responses to the group's pushes into the model as they arrive.
@@ -353,13 +341,6 @@ class WorkerClient(WorkerCollectives):
     def owner(self, key: int) -> int:
         """Return the rank of the member that pushes the shard for the group."""
         return owner_of(self.route.shards[key], self.group)
-
-    def sum(
-        self, key: int, gradient: Array, *, all_members: bool, is_ready: Callable[[], bool] | None = None
-    ) -> RequestHandle:
-        """Deprecated: sum a shard's gradient over the group, into every member or only into the shard's owner."""
-        warnings.warn("WorkerClient.sum is deprecated; use Channel.sum", DeprecationWarning, stacklevel=2)
-        return self.channel.sum(gradient, self.owner(key), all_members=all_members, is_ready=is_ready)
 
     # --- groups and servers ---------------------------------------------------------------------------
 

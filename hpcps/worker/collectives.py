@@ -68,10 +68,6 @@ class WorkerCollectives:
             return "servers"
         return chosen
 
-    def sums_by_mpi(self, optimizer_on: str) -> bool:
-        """Whether this group sums by MPI collectives. With several groups, a single-host group does only if forced."""
-        return self.reduction(optimizer_on) == "mpi"
-
     def allocate(self, num_bytes: int) -> Bytes:
         """Allocate a zeroed send buffer."""
         return self.channel.allocate(num_bytes)

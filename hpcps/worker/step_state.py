@@ -15,7 +15,7 @@ With each gradient the members all-reduce a *summary*: a short vector that shows
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -112,7 +112,6 @@ class GroupSum:
         present: per parameter, whether any member had a gradient.
         computed: per member, whether it contributed.
         facts: the numbers that each member put into the summary, by name.
-        rows: the extra numbers among them, without names; the first counts the steps.
         divisor: turns the sum into the mean.
         bucket_divisors: (first bucket, divisor) pairs from bucket 0 on; a failed backward pass changes the divisor of
             the buckets that it did not send.
@@ -125,7 +124,6 @@ class GroupSum:
     present: Sequence[bool] = ()
     computed: Sequence[bool] = ()
     facts: Rows = field(default_factory=lambda: np.empty(0))
-    rows: Floats = field(default_factory=lambda: np.empty((0, 0)))
     divisor: float = 1.0
     bucket_divisors: Sequence[tuple[int, float]] = ((0, 1.0),)
     accumulates: bool = False
@@ -147,7 +145,7 @@ class GroupSum:
 
         A script that skips a batch neither steps its scheduler nor sets this step's learning rate.
         """
-        num_steps = self.facts["num_steps"] if self.facts.size else self.rows[:, 0]
+        num_steps = self.facts["num_steps"]
         return max(range(len(self.computed)), key=lambda member: (self.computed[member], num_steps[member]))
 
     def divisor_of(self, bucket: int) -> float:
@@ -411,13 +409,11 @@ class StepState:
             self.gradient.weight = 0.0
         return self.gradient.is_discarded
 
-    def summary(
-        self, row: Fields | Sequence[float], *, batch_id: float, member: int, num_members: int, num_shared: int
-    ) -> Floats:
+    def summary(self, row: Fields, *, batch_id: float, member: int, num_members: int, num_shared: int) -> Floats:
         """Return this member's contribution to the summary.
 
         Args:
-            row: extra numbers for the other members, by name or as in `GroupSum.rows`.
+            row: extra numbers for the other members, by name.
             batch_id: the id of the current batch.
             member: index of this worker in its group.
             num_members: the size of the group.
@@ -435,8 +431,7 @@ class StepState:
             num_sums=gradient.is_sum,
         )
         fields = {name: getattr(gradient, name) for name in _SHARED_FIELDS}
-        fields["batch_id"] = batch_id
-        fields |= row if isinstance(row, Mapping) else {"num_steps": list(row[:1]), "others": list(row[1:])}
+        fields |= {"batch_id": batch_id, **row}
         if not self._format.fits(fields):  # the facts change with the place of the optimizer and with the group
             self._format = RowFormat.of(fields)
         own = self._format.pack(fields)
@@ -481,7 +476,6 @@ class StepState:
             present=(summary[len(totals) :][:num_shared] > 0).tolist(),
             computed=[each > 0 for each in shared["computed"]],
             facts=rows,
-            rows=table[:, len(_SHARED_FIELDS) + 1 :],  # after batch_id
             divisor=divisor(0.0),
             bucket_divisors=[(at, divisor(sum(lost for first, lost in failures if first <= at))) for at in firsts],
             accumulates=totals.num_accumulating > 0,

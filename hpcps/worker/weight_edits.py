@@ -25,8 +25,8 @@ class WeightEdits:
         self._sums: dict[int, int] = {}
         """Checksums of the pulled values, by key."""
 
-    def note(self, keys: Iterable[int], *, whole: bool = True) -> None:
-        """Checksum these shards while the model matches the servers. ``whole`` is a released argument, and ignored."""
+    def note(self, keys: Iterable[int]) -> None:
+        """Checksum these shards while the model matches the servers."""
         self._sums.clear()
         for key in keys:
             self.add(key)

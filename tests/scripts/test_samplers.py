@@ -375,13 +375,17 @@ def test_the_loader_has_the_attributes_of_a_dataloader() -> None:
     ht.run(worker)
 
 
-def test_released_scripts_may_assign_copy_and_subclass() -> None:
+def test_the_loader_is_copied_subclassed_and_assigned_to_like_a_dataloader() -> None:
     class Own(ht.DistributedLoader):
         sampler = property(lambda self: "own")
 
     def worker(job: Job) -> None:
-        loader = Own(DATASET, NUM_SAMPLES, job, shuffle=False, multiprocessing_context="fork")
-        loader.dataset, loader.collate_fn, loader.drop_last = range(100, 100 + NUM_SAMPLES), sum, False
+        with pytest.raises(ValueError, match="multiprocessing_context can only be used with multi-process loading"):
+            Own(DATASET, NUM_SAMPLES, job, multiprocessing_context="fork")
+        loader = Own(range(100, 100 + NUM_SAMPLES), NUM_SAMPLES, job, shuffle=False)
+        loader.collate_fn = sum
+        with pytest.raises(ValueError, match="batch_size attribute should not be set"):
+            loader.batch_size = 2
         assert (list(copy.copy(loader)), loader.sampler) == ([sum(loader.dataset)], "own")
 
     ht.run(worker)

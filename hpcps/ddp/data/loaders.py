@@ -49,7 +49,6 @@ class Status(enum.Enum):
     UNDECIDED = enum.auto()
     BALANCED = enum.auto()
     UNBALANCED = enum.auto()
-    EVEN = UNBALANCED  # its name in earlier releases
 
 
 class Drawn(Protocol):

@@ -27,7 +27,7 @@ from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields, RowFormat, Rows
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import Staging, choose_exchange
-from hpcps.worker.step_state import Floats, GroupSum
+from hpcps.worker.step_state import GroupSum
 
 __all__ = ["Reduction", "choose_reduction", "describe_params", "make_reduction", "needs_torch"]
 
@@ -152,11 +152,6 @@ class Reduction:
         stop = self._readiness.note(index)
         if self._reducer.may_overlap:
             self._start(stop)
-
-    def finish(self, *, batch_frac: float = 0.0, facts: Sequence[float] = (), is_divided: bool = False) -> Floats:
-        """Like `average`, but the columns have no names: each row begins with ``batch_frac`` and ``facts``."""
-        rows = self.average(batch_frac=batch_frac, num_arrived=facts, is_divided=is_divided)
-        return rows.view(np.float64).reshape(len(rows), -1)
 
     def average(self, *, batch_frac: float = 0.0, num_arrived: Sequence[float] = (), is_divided: bool = False) -> Rows:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the group.

@@ -233,7 +233,7 @@ class LocalSteps:
         """Finish a model's reduction; ``batch_frac`` is this worker's part, unless `note_batch` shows it."""
         assert state.reduction is not None
         if state is not self._state or self._merger is None or self._carried is None:
-            state.reduction.finish()
+            state.reduction.average()
             return
         if batch_frac is None:
             batch_frac = statistics.fmean(self._size_ratios or [1.0]) / self._worker.num_workers

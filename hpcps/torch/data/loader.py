@@ -114,10 +114,6 @@ class DistributedLoader(DataLoader[Any]):
             correct = job.sum(sum(int((model(x).argmax(1) == y).sum()) for x, y in test))
     """
 
-    # DataLoader refuses to set attributes after construction, and a context without workers; released scripts do both.
-    __setattr__ = object.__setattr__  # type: ignore[assignment]
-    multiprocessing_context: Any = None
-
     def __init__(
         self,
         dataset: Dataset[Any],
@@ -240,7 +236,8 @@ class DistributedLoader(DataLoader[Any]):
             values["prefetch_factor"] = _PREFETCH_FACTOR
         for name, value in (vars(DataLoader(cast(Dataset[Any], ()))) | values).items():
             if not hasattr(self, name) or name in options:
-                vars(self)[name] = value
+                setattr(self, name, value)
+        self._DataLoader__initialized = True  # from now on, DataLoader refuses changes that would have no effect
 
     @property
     def batch_index(self) -> int:
