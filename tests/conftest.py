@@ -6,7 +6,6 @@ import gc
 import sys
 from collections import defaultdict
 from collections.abc import Generator, Iterator
-from dataclasses import replace
 
 import pytest
 from pairs import cover_pairs, option_values
@@ -36,7 +35,7 @@ def _force_servers(monkeypatch: pytest.MonkeyPatch) -> None:
 
     place = update_site.place_optimizer
     monkeypatch.setattr(
-        update_site, "place_optimizer", lambda config, facts: place(replace(config, optimizer_on="servers"), facts)
+        update_site, "place_optimizer", lambda config, facts: place(config.replace(optimizer_on="servers"), facts)
     )
 
 

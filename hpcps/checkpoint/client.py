@@ -6,7 +6,6 @@ It attaches to the loop through `LoopHooks` and message handlers. ``script_state
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import shlex
 import sys
@@ -125,8 +124,7 @@ class CheckpointClient(LoopHooks):
         given = self.config
         default = CheckpointConfig()
         directory = choose_directory(given, directory, is_open=self._started, warns=self._is_first)
-        self.config = dataclasses.replace(
-            given,
+        self.config = given.replace(
             dir="" if self._loop.config.capacity.purpose.stops_script else directory,
             every=given.every if given.every != default.every else every or default.every,
             keep=given.keep if given.keep != default.keep else keep or default.keep,

@@ -102,7 +102,7 @@ def with_requeue_defaults(request: Request, environ: Mapping[str, str]) -> Reque
         raise ConfigError("cannot requeue the job: this is not a Slurm job; leave out --requeue")
     sources = request.resolved.sources
     wanted = requeue_defaults(job)
-    if sources["checkpoint.dir"] != DEFAULT_SOURCE or saves_itself(request):
+    if request.resolved.config.checkpoint.dir or saves_itself(request):
         del wanted["checkpoint.default_dir"]
     values = {name: value for name, value in wanted.items() if sources[name] == DEFAULT_SOURCE}
     flags = (*(f"--default={name}={value}" for name, value in values.items()), *request.flags)

@@ -10,23 +10,14 @@ import argparse
 import difflib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+from hpcps.core import settings
 from hpcps.core.config import DEFAULT_DIR
 from hpcps.core.paths import user_path
-from hpcps.core.settings import (
-    COMMAND_LINE,
-    SLURM,
-    Layer,
-    Resolved,
-    document,
-    file_layers,
-    nested_layer,
-    parse_assignment,
-    resolve,
-)
+from hpcps.core.setting_values import SWITCHES
 from hpcps.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -35,7 +26,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "LAUNCHER_HELP",
-    "RENAMED_FLAGS",
     "Request",
     "add_flags",
     "add_launcher_flags",
@@ -82,10 +72,7 @@ _SETTING_FLAGS = (
     ("--replicas", "checkpoint.replicas", "N"),
     ("--time-limit", "checkpoint.time_limit", "2h"),
 )
-RENAMED_FLAGS: Mapping[str, str] = MappingProxyType({"--survive": "--fault-tolerant"})
-"""Old flag to documented flag. Old flags still work, but help and messages do not show them."""
 _BARE_IS_ON = ("--ddp", "--heterogeneous", "--fault-tolerant")
-_BOOL_WORDS = ("on", "off", "true", "false", "yes", "no", "1", "0")
 _LAUNCH_ONLY = ("--num-ranks", "--dry-run", "--restarts", "--launcher", "--requeue")
 _SHORT = {"-n": "--num-ranks", "-h": "--help", "-r": "--redirects", "-t": "--tee"}
 
@@ -117,8 +104,8 @@ class Request:
         follows_loss: the previous attempt has lost a host, and may still hold its resources in Slurm.
     """
 
-    layers: tuple[Layer, ...]
-    resolved: Resolved
+    layers: tuple[settings.Layer, ...]
+    resolved: settings.Resolved
     flags: tuple[str, ...]
     program: tuple[str, ...]
     show_config: bool
@@ -137,24 +124,6 @@ class Request:
     min_hosts: int = 0
     layout: Layout | None = None
     follows_loss: bool = False
-
-
-class _Assign(argparse.Action):
-    """Appends (name, text) to ``namespace.assignments``, so that the later of two flags wins."""
-
-    def __init__(self, option_strings: Sequence[str], dest: str, *, setting: str = "", **others: str) -> None:
-        super().__init__(option_strings, "assignments", help=others["help"], metavar=others["metavar"])
-        self.setting = setting
-
-    def __call__(
-        self,
-        parser: argparse.ArgumentParser,
-        namespace: argparse.Namespace,
-        values: object,
-        option_string: str | None = None,
-    ) -> None:
-        pair = (self.setting, str(values)) if self.setting else parse_assignment(str(values))
-        namespace.assignments = [*(namespace.assignments or []), pair]
 
 
 def requeue_defaults(job: str = "JOBID") -> dict[str, str]:
@@ -190,18 +159,25 @@ def add_run_directory(parser: argparse.ArgumentParser) -> None:
 def add_flags(parser: argparse.ArgumentParser) -> None:
     """Add the shared flags. Their help texts are the docs of the settings."""
     for flag, setting, metavar in _SETTING_FLAGS:
-        text = document(setting).replace("%", "%%")
+        text = settings.SETTINGS[setting].doc.replace("%", "%%")
         if flag in _BARE_IS_ON:
             text += "; without a value: on"
-        parser.add_argument(flag, action=_Assign, setting=setting, metavar=metavar, help=text)
-        for old in (old for old, new in RENAMED_FLAGS.items() if new == flag):
-            parser.add_argument(old, action=_Assign, setting=setting, metavar=metavar, help=argparse.SUPPRESS)
+        # One list holds all assignments, so that the later of two flags wins.
+        parser.add_argument(flag, action="append", dest="set", type=partial(_pair, setting), metavar=metavar, help=text)
     parser.add_argument("--no-heterogeneous", action="store_true", help="same as --heterogeneous=off")
     parser.add_argument("--config", metavar="FILE.toml", help="settings file of at most 1 MiB; default: $HPCPS_CONFIG")
     parser.add_argument(
-        "--set", action=_Assign, metavar="NAME=VALUE", help="set any setting, such as comm.mode=rma; may be repeated"
+        "--set",
+        action="append",
+        type=settings.parse_assignment,
+        metavar="NAME=VALUE",
+        help="set any setting, such as comm.mode=rma; may be repeated",
     )
     parser.add_argument("--show-config", action="store_true", help="print all settings with their sources and exit")
+
+
+def _pair(name: str, value: str) -> tuple[str, str]:
+    return name, value
 
 
 def split_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -225,7 +201,7 @@ def split_arguments(parser: argparse.ArgumentParser, arguments: Sequence[str]) -
         if flag not in takes_value:
             raise _unknown(word.partition("=")[0], list(takes_value), parser.prog)
         if flag in _BARE_IS_ON and not equals:
-            value = rest.pop(0) if rest and rest[0].lower() in _BOOL_WORDS else "on"
+            value = rest.pop(0) if rest and rest[0].lower() in SWITCHES else "on"
         elif takes_value[flag] and not equals:
             if not rest:
                 raise ConfigError(f"cannot accept flag {word!r}: no value, need one; write {word}=VALUE")
@@ -246,8 +222,7 @@ def _canonical(word: str) -> str:
         value = word[2:]
         return _SHORT.get(short, word[:1]) + (f"={value.removeprefix('=')}" if value else "")
     flag, equals, value = word.partition("=")
-    flag = flag.replace("_", "-")
-    return RENAMED_FLAGS.get(flag, flag) + equals + value
+    return flag.replace("_", "-") + equals + value
 
 
 def _unknown(flag: str, known: Sequence[str], prog: str) -> ConfigError:
@@ -256,7 +231,7 @@ def _unknown(flag: str, known: Sequence[str], prog: str) -> ConfigError:
     near = longer if len(longer) == 1 else difflib.get_close_matches(name, known, n=1, cutoff=0.6)
     if name == "--nproc-per-node" and "--worker-num" in known:
         near = ["--worker-num"]
-    hint = f"nearest is {_canonical(near[0])}; write that" if near else "no similar flag exists; remove it"
+    hint = f"nearest is {near[0]}; write that" if near else "no similar flag exists; remove it"
     return ConfigError(f"cannot accept flag {flag!r}: unknown, {hint}, or see {prog} --help-all")
 
 
@@ -271,16 +246,15 @@ def read_request(parser: argparse.ArgumentParser, arguments: Sequence[str], envi
     flags, program = split_arguments(parser, arguments)
     flags = list(map(_with_profile, flags))
     parsed = parser.parse_args(flags)
-    values = dict(parsed.assignments or [])
-    own = Layer(source=COMMAND_LINE, values=MappingProxyType(values))
-    from_file = file_layers(parsed.config, environ)
+    own = settings.Layer(source=settings.COMMAND_LINE, values=dict(parsed.set or []))
+    from_file = settings.file_layers(parsed.config, environ)
     layers = (*from_file, own)
     passed = [flag for flag in flags if flag.partition("=")[0] not in _LAUNCH_ONLY]
     if from_file and parsed.config is None:
         passed.insert(0, f"--config={from_file[0].source.removeprefix('file ')}")
     return Request(
         layers=layers,
-        resolved=resolve((nested_layer(SLURM, settings_of(environ)), *layers)),
+        resolved=settings.resolve((settings.nested_layer(settings.SLURM, settings_of(environ)), *layers)),
         flags=tuple(passed),
         program=tuple(program),
         show_config=parsed.show_config,

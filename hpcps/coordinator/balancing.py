@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Sequence
 
 from hpcps.coordinator.batch_sizes import BatchSizer, Progress, Urgency
@@ -39,7 +38,7 @@ class Balancing:
         self._workers = tuple(workers)
         self._regrouping = regrouping
         self.progress = Progress()
-        capacity = config.capacity if config.heterogeneous else dataclasses.replace(config.capacity, prior=())
+        capacity = config.capacity if config.heterogeneous else config.capacity.replace(prior=())
         self.speeds = Speeds(capacity, workers, fit=policies.fit, detect=policies.detect, report=report)
         self._links = Links(report=report)
         self.costs = Costs(config.capacity, workers, learn=policies.learn, report=report)

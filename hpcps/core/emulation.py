@@ -10,7 +10,7 @@ import bisect
 import math
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -59,7 +59,7 @@ class Emulation:
         )
         rates = emulate.server_bytes_per_s
         rates = tuple(rates[index] for index in servers) if len(rates) == len(servers) else rates
-        return replace(emulate, speeds=by_worker(emulate.speeds), script=script, server_bytes_per_s=rates)
+        return emulate.replace(speeds=by_worker(emulate.speeds), script=script, server_bytes_per_s=rates)
 
 
 class EmulatedDevice(Device):
@@ -258,4 +258,4 @@ def _without_trace(emulate: EmulateConfig) -> EmulateConfig:
         for step, row in zip(trace.steps[1:], rows[1:], strict=True)
         for worker, speed in enumerate(row)
     ]
-    return replace(emulate, trace="", speeds=rows[0], script=(*emulate.script, *changes))
+    return emulate.replace(trace="", speeds=rows[0], script=(*emulate.script, *changes))

@@ -17,6 +17,7 @@ __all__ = [
     "format_number",
     "format_seconds",
     "parse_bytes",
+    "parse_rate",
     "parse_seconds",
 ]
 
@@ -31,6 +32,12 @@ _FACTORS = {"": 1, "b": 1} | {
 }
 _NUMBER = r"(\d{1,20}(?:\.\d*)?(?:e[+-]?\d{1,2})?|\.\d+)"
 _SIZE = re.compile(rf"{_NUMBER}\s*([a-z]*)", re.ASCII)
+_BITS = re.compile(r"[MGTP]i?b")
+"""In a size or a rate, this ending means bits."""
+_RATE = re.compile(
+    rf"(?i:{_NUMBER}\s*([kmgtp]i?|))(?:(B|B/s|Bps)|(?i:bit|bit/s|be)|bps|(?<![mgtpi])b/s|(?<=[MGTP])b)", re.ASCII
+)
+"""Number, prefix, and the unit if it is bytes. ``mb/s`` is left out, because people write it for both."""
 
 _UNITS_S = {
     name: seconds
@@ -49,17 +56,31 @@ _SLURM_TIME = re.compile(r"(?:(\d{1,9})-)?(\d{1,9}(?::\d{1,9}){0,2})", re.ASCII)
 
 
 def parse_bytes(text: str) -> int:
-    """Parse a size such as ``4MiB``, ``1.5 GB`` or ``4096``, in any letter case. As in Slurm, ``64G`` is 64 GiB.
+    """Parse a size such as ``4MiB``, ``1.5 GB`` or ``4096``. As in Slurm, ``64G`` is 64 GiB.
+
+    Any letter case is accepted, except that ``Mb`` and ``Gb`` are bits, as in a rate.
 
     Raises:
         ConfigError: the text is not a size, or its unit is unknown.
     """
     match = _SIZE.fullmatch(text.strip().lower())
-    if match is None or match[2] not in _FACTORS:
+    if match is None or match[2] not in _FACTORS or _BITS.search(text):
         raise ConfigError(
             f"cannot read size {text!r}: need a number and a unit such as M, MB or MiB; write for example 4MiB"
         )
     return int(Decimal(match[1]) * _FACTORS[match[2]])
+
+
+def parse_rate(text: str) -> float:
+    """Parse a bandwidth into bytes per second: ``25Gb/s``, ``25Gbit`` and ``25GbE`` are bits, ``125MB/s`` is bytes.
+
+    Raises:
+        ConfigError: the text is not a rate, or leaves open whether it means bits, as ``1G`` and ``250mb/s`` do.
+    """
+    match = _RATE.fullmatch(text.strip())
+    if match is None:
+        raise ConfigError(f"cannot read rate {text!r}: need a number and Mb/s, MB/s or so; write for example 25Gb/s")
+    return float(match[1]) * _FACTORS[f"{match[2].lower()}b"] / (1 if match[3] else 8)
 
 
 def parse_seconds(text: str) -> float:

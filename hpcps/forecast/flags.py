@@ -8,15 +8,14 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from hpcps.core.codecs import CodecSpec
-from hpcps.core.config.values import abbreviate, split_numbers
-from hpcps.core.units import parse_bytes, parse_seconds
+from hpcps.core.setting_values import abbreviate, split_numbers
+from hpcps.core.units import parse_bytes, parse_rate, parse_seconds
 from hpcps.errors import ConfigError
 
 __all__ = ["FLAGS", "Typed", "refusal"]
 
 _T = TypeVar("_T")
 _MAX_RANKS = 100_000
-_BIT_RATE = re.compile(r"(.*?)\s*([kmgt]?)(?:b/s|bit/s|bit|bps|be|b)", re.IGNORECASE)
 
 
 class _Ambiguous(ValueError):
@@ -69,12 +68,7 @@ def _duration_s(text: str) -> float:
 
 
 def _link(text: str) -> float:
-    """Bytes per second of a rate in bits, such as ``25Gb/s``; with a capital B, in bytes."""
-    found = _BIT_RATE.fullmatch(text.strip())
-    if found is None:
-        raise ValueError
-    in_bytes = text.strip().endswith(("B/s", "Bps", "B"))
-    return _positive(float(found[1]) * 1000 ** " kmgt".index(found[2].lower() or " ") / (1 if in_bytes else 8))
+    return _positive(parse_rate(text))
 
 
 def _listed(read: Callable[[str], _T]) -> Callable[[str], list[_T]]:
@@ -102,7 +96,7 @@ class Flag:
     help: str
 
 
-_RATES = "rates with a unit, one for all hosts or one for each"
+_RATES = "rates in bits (Mb/s) or bytes (MB/s), one for all hosts or one for each"
 FLAGS: Mapping[str, Flag] = {
     "--speeds": Flag(
         _listed(lambda text: _positive(float(text))),

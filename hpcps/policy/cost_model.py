@@ -265,7 +265,7 @@ class CostModel:
         push_s = cluster.push_bytes / min(path, len(hosts) * link)
         response_s = cluster.response_bytes / min(path, link)
         trip_s = max(push_s, response_s, cluster.raw_bytes / cluster.server_bytes_per_s)
-        limit_s = wait_limit_s(self._staleness.pull_wait_frac, self._staleness.wait_bound_s, compute_s)
+        limit_s = wait_limit_s(self._staleness.pull_wait_frac, self._staleness.pull_wait_s, compute_s)
         is_hidden = not is_alone and trip_s > limit_s
         if is_hidden:  # an uncompressed push reads the gradient buffer, which the next backward needs
             forward_s = (1 - BACKWARD_FRAC) * max(map(self._pass_s, group))

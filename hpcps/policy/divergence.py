@@ -23,7 +23,7 @@ import math
 import statistics
 from dataclasses import dataclass
 
-from hpcps.core.config import GuardConfig
+from hpcps.core.config import DivergenceConfig
 from hpcps.errors import PlanError
 
 __all__ = ["TOP_LEVEL", "DivergenceDecision", "DivergenceFacts", "DivergenceState", "DivergencePolicy"]
@@ -150,7 +150,7 @@ class DivergenceState:
         """The median of the recent losses."""
         return statistics.median(self.losses)
 
-    def bounds(self, config: GuardConfig) -> tuple[float, float]:
+    def bounds(self, config: DivergenceConfig) -> tuple[float, float]:
         """Return how far the smoothed loss and a single poll's loss may exceed the lowest loss."""
         rise = config.loss_rise_frac * max(abs(self.best), FALL_FRAC * (self.first - self.best))
         sigma = SIGMA * self.change * (1 + NOISE_INFLATION / max(1, self.num_polls - 2))
@@ -172,7 +172,7 @@ class DivergenceDecision:
 class DivergencePolicy:
     """Raise the sync level while the loss or the gradients diverge, and lower it once they are stable."""
 
-    def __init__(self, config: GuardConfig) -> None:
+    def __init__(self, config: DivergenceConfig) -> None:
         self._config = config
 
     def decide(self, facts: DivergenceFacts, state: DivergenceState) -> DivergenceDecision:

@@ -62,7 +62,7 @@ class Policies:
             partition=Partition(config.partition),
             group=GroupWorkers(config.sync_mode, config.sync_group_size),
             regroup=Regroup(config.grouping, config.sync_group_size),
-            group_count=ChooseGroups(config.staleness.for_window(config.window), config.sync_group_size),
+            group_count=ChooseGroups(config.staleness, config.sync_group_size),
             local_groups=ChooseLocalGroups(
                 1 if config.sync_mode == "async" else config.sync_group_size, config.fixed_period
             ),

@@ -217,7 +217,7 @@ def _with_time_limit(config: RunConfig) -> RunConfig:
     left_s = 0.0 if config.checkpoint.time_limit_s else seconds_left(os.environ)
     if not left_s:
         return config
-    return dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, time_limit=f"{left_s:.0f}s"))
+    return config.replace(checkpoint=config.checkpoint.replace(time_limit=f"{left_s:.0f}s"))
 
 
 def _join_detector(

@@ -25,7 +25,7 @@ from hpcps.core.config import DEFAULT_DIR, LAUNCH_VARIABLE, RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.events import NetworkEvent, RunEvent
 from hpcps.core.layout import Roles
-from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, given, nested_layer, resolve
+from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, changed, nested_layer, resolve
 from hpcps.core.units import counted
 from hpcps.errors import LaunchError
 from hpcps.launch.descriptors import descriptors_needed, limit_problem, raise_limit
@@ -112,7 +112,7 @@ def start(process: ProcessState, settings: Mapping[str, object], *, version: str
             " or turn fault_tolerant off"
         )
     world = _start_mpi(process, hint, resolved, version=version)
-    config = dataclasses.replace(config, server_num=_num_servers(config, world, resolved.sources["server_num"]))
+    config = config.replace(server_num=_num_servers(config, world, resolved.sources["server_num"]))
     if world.size == 1:
         process.aborter = None
         return _start_single_process(process, config)
@@ -189,7 +189,7 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
     torch = importlib.metadata.version("torch").partition("+")[0]  # CPU and GPU hosts may have different builds
     versions = f"hpcps {version}, Python {python}, torch {torch}"
     gpus = gpu_identities()
-    settings = {name: value for name, value in given(resolved).items() if not name.startswith("log.")}  # may differ
+    settings = {name: value for name, value in changed(resolved).items() if not name.startswith("log.")}  # may differ
     conflict = installed_wheels_conflict()
     if conflict is not None:
         raise conflict

@@ -117,7 +117,7 @@ class Job:
 
     @property
     def config(self) -> RunConfig:
-        """The run's settings, read-only, such as ``job.config.sync_mode``. Renamed settings have both names."""
+        """The run's settings, read-only, such as ``job.config.sync_mode``."""
         return self.loop.worker.config
 
     @property

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import TypeVar
 
 from hpcps.core.config import RunConfig
@@ -37,16 +36,14 @@ def with_absolute_paths(resolved: Resolved, start_dir: str) -> RunConfig:
     default_dir = "" if config.ddp else path("checkpoint.default_dir", config.checkpoint.default_dir)
     checkpoint_dir = path("checkpoint.dir", config.checkpoint.dir) or default_dir
     start_from = path("checkpoint.start_from", config.checkpoint.start_from)
-    return replace(
-        config,
-        checkpoint=replace(config.checkpoint, dir=checkpoint_dir, default_dir=default_dir, start_from=start_from),
-        log=replace(
-            config.log,
+    return config.replace(
+        checkpoint=config.checkpoint.replace(dir=checkpoint_dir, default_dir=default_dir, start_from=start_from),
+        log=config.log.replace(
             dir=path("log.dir", config.log.dir),
             tensorboard=board if "://" in board else path("log.tensorboard", board),
         ),
-        tables=replace(config.tables, dir=path("tables.dir", config.tables.dir)),
-        emulate=replace(config.emulate, trace=path("emulate.trace", config.emulate.trace)),
+        tables=config.tables.replace(dir=path("tables.dir", config.tables.dir)),
+        emulate=config.emulate.replace(trace=path("emulate.trace", config.emulate.trace)),
     )
 
 
@@ -61,12 +58,11 @@ def follow_hosts(config: RunConfig, *, first: Layout, now: Layout) -> RunConfig:
         return tuple(values[index] for index in workers) if len(values) == len(first.workers) else values
 
     holders = tuple(servers.index(index) if index in servers else index for index in config.routing.servers)
-    return replace(
-        config,
+    return config.replace(
         precision=by_worker(config.precision),
-        capacity=replace(config.capacity, prior=by_worker(config.capacity.prior)),
-        partition=replace(config.partition, caps=by_worker(config.partition.caps)),
-        routing=replace(config.routing, servers=holders),
+        capacity=config.capacity.replace(prior=by_worker(config.capacity.prior)),
+        partition=config.partition.replace(caps=by_worker(config.partition.caps)),
+        routing=config.routing.replace(servers=holders),
         emulate=Emulation(config).renumbered(workers, servers, by_worker=by_worker),
     )
 

@@ -9,8 +9,6 @@ import json
 import math
 from typing import Any
 
-from hpcps.core.config.deprecated import upgrade
-
 __all__ = ["VERSION", "upgrade_line"]
 
 VERSION = 2
@@ -36,7 +34,7 @@ def upgrade_line(line: bytes) -> dict[str, Any]:
 def _new_fields(old: dict[str, Any]) -> dict[str, Any]:
     match old["event"]:
         case "run":
-            return {"version": VERSION, "began_s": old["t_s"], "config": _config(old["config"])}
+            return {"version": VERSION, "began_s": old["t_s"]}
         case "summary":
             values = {name: value for name, value in old.items() if name not in _HEAD}
             return {"values": {name: value if math.isfinite(value) else None for name, value in values.items()}}
@@ -48,12 +46,3 @@ def _new_fields(old: dict[str, Any]) -> dict[str, Any]:
         case "stale":
             return {"num_groups": old["groups"]}
     return {}
-
-
-def _config(old: dict[str, Any]) -> dict[str, Any]:
-    config = dict(old)
-    for section, values in old.items():
-        if isinstance(values, dict):
-            current = upgrade({f"{section}.{name}": value for name, value in values.items()})
-            config[section] = {path.partition(".")[2]: value for path, value in current.items()}
-    return config

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -23,6 +24,7 @@ _RENAMED = {
     "compression.replies": "responses",
     "data.plan_steps": "lease_steps",
 }
+_PACKED = re.compile(r"(^|=)\s*packed\s*$", re.IGNORECASE)
 
 
 def current_settings(stored: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -31,4 +33,9 @@ def current_settings(stored: Mapping[str, Any], prefix: str = "") -> dict[str, A
     for name, value in stored.items():
         name = _RENAMED.get(prefix + name, name)
         current[name] = current_settings(value, f"{name}.") if isinstance(value, dict) else value
+    if prefix == "compression.":  # the codec packed was lossless, as none is
+        for name in current.keys() & {"rules", "auto_codecs"}:
+            current[name] = list(dict.fromkeys(_PACKED.sub(r"\1none", text) for text in current[name]))
+    if prefix == "routing." and current.get("spare_frac") == 0:
+        current["migrate"] = False
     return current

@@ -87,8 +87,7 @@ class WorkerClient(WorkerCollectives):
         self.protocol = WorkerProtocol(self.rank, num_keys=0)
         self.responses = PullResponses(self.protocol, num_keys=0)
         self._agreement = StepAgreement(self.rank)
-        staleness = config.staleness.for_window(config.window)
-        self._pull_wait = PullWait(staleness.pull_wait_frac, staleness.wait_bound_s)
+        self._pull_wait = PullWait(config.staleness.pull_wait_frac, config.staleness.pull_wait_s)
         self._num_barriers = 0
         self._sent_end: dict[int, tuple[int, int]] = {}
         """The generation and clock of the last `EndOfData`, by optimizer index."""

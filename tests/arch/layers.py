@@ -90,7 +90,7 @@ LIBRARIES = {
     "accelerate": "integrations.accelerate",
     "transformers": "integrations.transformers",
     "lightning": "integrations.lightning",
-    "tomli": "core.settings_file",
+    "tomli": "core.settings",
     "matplotlib": "telemetry.figures",
     "textual": "telemetry.top",
     "rich": "telemetry.top",
@@ -104,8 +104,7 @@ FEATURES = ("checkpoint.feature", "checkpoint.script_state", "embedding")
 WIRING = "runtime.features"
 
 GATED = """
-    errors core.units core.config.run core.config.fields core.config.policies core.config.compression
-    core.config.checkpoint core.config.log core.config.tables core.cluster core.layout core.codecs core.decay policy
+    errors core.units core.config core.setting_values core.cluster core.layout core.codecs core.decay policy
     protocol.control protocol.control_base protocol.control_wire protocol.batch_messages protocol.messages
     protocol.order_messages
     compression.tuner compression.rules

@@ -171,7 +171,7 @@ EXAMPLES = [
     ("policy.window", "from hpcps import __version__", "import __init__"),
     ("policy.__init__", "from .window import WindowPolicy", ""),
     ("policy.__init__", "from ..torch.data import loader", "import torch.data.loader"),
-    ("core.config.run", "from hpcps.policy.partition import Partition", "import policy.partition"),
+    ("core.config", "from hpcps.policy.partition import Partition", "import policy.partition"),
     ("transport.world", "from mpi4py import MPI", ""),
     ("comm.start", "from mpi4py import MPI", "import mpi4py"),
     ("comm.start", "if TYPE_CHECKING:\n    import torch", "import torch"),

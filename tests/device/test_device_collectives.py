@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Any
 
 import pytest
@@ -35,7 +34,7 @@ def gpu_aware(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("place", ["workers", "servers"])
 @pytest.mark.parametrize("is_aware", [False, True])
 def test_the_result_is_that_of_the_host(place: str, is_aware: bool) -> None:
-    config = RunConfig(comm=dataclasses.replace(SMALL.comm, reduce="mpi", gpu_aware=is_aware), optimizer_on=place)
+    config = RunConfig(comm=SMALL.comm.replace(reduce="mpi", gpu_aware=is_aware), optimizer_on=place)
     expected, got = both(config, CHANGES["clips"], num_workers=3)
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import sys
 import threading
@@ -51,8 +50,8 @@ def on_host(config: RunConfig, **options: Any) -> list[Any]:
     """The result if the host encodes. A GPU still computes the gradients, because it rounds them differently."""
     if KIND != "cuda":
         return run("cpu", config, **options)
-    compression = dataclasses.replace(config.compression, where="host")
-    return run(KIND, dataclasses.replace(config, compression=compression), **options)
+    compression = config.compression.replace(where="host")
+    return run(KIND, config.replace(compression=compression), **options)
 
 
 @pytest.mark.slow
@@ -166,7 +165,7 @@ def activity() -> int:
 @pytest.mark.parametrize("codec", ["fp16", "int8", "onebit", "topk:0.1"])
 @pytest.mark.parametrize("checksum", [False, True])
 def test_a_server_responds_from_its_device(codec: str, checksum: bool) -> None:
-    config = config_of(codec, comm=dataclasses.replace(SMALL.comm, checksum=checksum))
+    config = config_of(codec, comm=SMALL.comm.replace(checksum=checksum))
     before = activity()
     got = run("cpu", config, responses=lambda: responses_on(SPARE, config))
     assert activity() > before

@@ -17,8 +17,7 @@ from pages import DOCUMENTS, ROOT, blocks, text_of
 from hpcps.cli import sbatch
 from hpcps.cli.main import COMMANDS
 from hpcps.cli.options import read_request
-from hpcps.core.config.deprecated import DEPRECATED
-from hpcps.core.settings import names
+from hpcps.core.settings import SETTINGS
 
 CHECK = """
 with torch.no_grad():
@@ -127,11 +126,10 @@ def test_generated_files_are_current() -> None:
 
 @pytest.mark.parametrize("document", [each for each in DOCUMENTS if not each.endswith("settings.md")])
 def test_settings_exist(document: str) -> None:
-    sections = {name.partition(".")[0] for name in names() if "." in name}
+    sections = {name.partition(".")[0] for name in SETTINGS if "." in name}
     words = re.findall(r"(?:`|--set )([a-z]+)\.([a-z_]+)\b(?!\.|\()", text_of(document))
     files = {path.parent.name + "." + path.stem for path in ROOT.glob("hpcps/*/*.py")}
-    unknown = {f"{section}.{leaf}" for section, leaf in words if section in sections} - set(names()) - files
-    unknown -= set(DEPRECATED) if document.endswith("old-names.md") else set()
+    unknown = {f"{section}.{leaf}" for section, leaf in words if section in sections} - set(SETTINGS) - files
     assert unknown == set()
 
 

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.coordinator.divergence_monitor import ssp_bound
-from hpcps.core.config import GuardConfig, StalenessConfig, WindowConfig
+from hpcps.core.config import DivergenceConfig, StalenessConfig, WindowConfig
 from hpcps.core.layout import Shard
 from hpcps.policy.divergence import DivergenceFacts, DivergencePolicy, DivergenceState
 from hpcps.policy.staleness import StalenessPolicy
@@ -28,7 +28,7 @@ from hpcps.server.state_machine import ServerProtocol
 
 def levels_of(losses: list[float], *, agreements: list[float] | None = None, hold_steps: int = 50) -> list[int]:
     """The level after each poll, ten steps apart."""
-    policy, memory, levels = DivergencePolicy(GuardConfig(hold_steps=hold_steps)), DivergenceState(), []
+    policy, memory, levels = DivergencePolicy(DivergenceConfig(hold_steps=hold_steps)), DivergenceState(), []
     for poll, loss in enumerate(losses):
         agreement = agreements[poll] if agreements else None
         facts = DivergenceFacts(mode="async", num_groups=4, step=10 * (poll + 1), loss=loss, agreement=agreement)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import os
 import shutil
@@ -81,7 +80,7 @@ def test_an_in_memory_checkpoint_is_newer_than_the_newest_on_disk(
     run = partial(run_ranks, num_workers=num_workers, num_servers=num_servers)
     whole = run(train, config=config_of(tmp_path / "whole")).results
     config = config_of(folder, every="1000")
-    config = dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, replicas=1))
+    config = config.replace(checkpoint=config.checkpoint.replace(replicas=1))
     with pytest.raises(Died):
         run(partial(train, habit="dies"), config=config)
     assert not list(folder.glob("step-*[0-9]"))
@@ -107,7 +106,7 @@ def test_with_full_memory_only_disk_checkpoints_are_written(
     for name in ("_REPLICA_INTERVAL_S", "_REPLICA_BACKOFF"):
         monkeypatch.setattr(f"hpcps.checkpoint.schedule.{name}", 0.0)
     config = config_of(tmp_path / "saved", every="10")
-    config = dataclasses.replace(config, checkpoint=dataclasses.replace(config.checkpoint, replicas=1))
+    config = config.replace(checkpoint=config.checkpoint.replace(replicas=1))
     run_ranks(train, num_workers=2, num_servers=2, config=config)
     assert caplog.text.count("cannot keep in-memory checkpoints: No such file or directory; they are disabled") == 1
     assert (tmp_path / "saved" / "step-00000033").exists()

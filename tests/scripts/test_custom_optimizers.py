@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -217,7 +216,7 @@ def test_a_custom_optimizer_may_precede_one_that_needs_the_servers(monkeypatch: 
         return list(model.state_dict().values())
 
     def place(config: RunConfig, facts: Any) -> Any:
-        return place_optimizer(replace(config, optimizer_on="servers") if facts.num_optimizers > 1 else config, facts)
+        return place_optimizer(config.replace(optimizer_on="servers") if facts.num_optimizers > 1 else config, facts)
 
     monkeypatch.setattr("hpcps.runtime.models.place_optimizer", place)
     monkeypatch.setattr(update_site, "place_optimizer", place)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import threading
 import time
 
@@ -38,7 +37,7 @@ def test_the_weight_moves_as_far_in_every_mode(
                 optimizer.step()
         return -weight[0].item()
 
-    config = dataclasses.replace(RunConfig(), sync_mode=mode, sync_group_size=1 if mode == "hybrid" else 0)
+    config = RunConfig().replace(sync_mode=mode, sync_group_size=1 if mode == "hybrid" else 0)
     for moved in run_ranks(worker, num_workers=2, config=config).results:
         assert moved == pytest.approx(NUM_BATCHES, rel=1e-5 if mode == "sync" else 0.02)
 

@@ -6,7 +6,6 @@ and raises the first error of any of them. Servers have the first ranks, workers
 
 from __future__ import annotations
 
-import dataclasses
 import faulthandler
 import gc
 import json
@@ -174,8 +173,8 @@ def run_ranks(
         hosts: by world rank, a number that the ranks of one host have in common; others have a host each.
         responses: makes what sums and encodes a server's chunks on a device.
     """
-    config = dataclasses.replace(config or RunConfig(), server_num=num_servers)
-    config = dataclasses.replace(config, log=dataclasses.replace(config.log, progress_s=_QUIET_S))
+    config = (config or RunConfig()).replace(server_num=num_servers)
+    config = config.replace(log=config.log.replace(progress_s=_QUIET_S))
     roles = Roles(servers=tuple(range(num_servers)), workers=tuple(range(num_servers, num_servers + num_workers)))
     network = Network(num_servers, num_workers, deadline_s=_CHANNEL_DEADLINE_S, faults=faults, hosts=hosts)
     for channel in network.channels:  # the job treats its links as emulated ones, but nothing slows them

@@ -13,7 +13,6 @@ import contextlib
 import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
 from unittest import mock
@@ -24,7 +23,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.core.config import CommConfig, GuardConfig, MergeConfig, RunConfig, StalenessConfig, WindowConfig
+from hpcps.core.config import CommConfig, DivergenceConfig, MergeConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import HpcpsError
 from hpcps.runtime.job import Job
 
@@ -272,13 +271,13 @@ def train(case: Mapping[str, Any], *, device: str = "cpu", in_lockstep: bool = F
         return as_vector(model)
 
     config = MODES[case["mode"]]
-    config = replace(config, comm=CommConfig(shard_bytes=1024), staleness=StalenessConfig(decay="none"))
+    config = config.replace(comm=CommConfig(shard_bytes=1024), staleness=StalenessConfig(decay="none"))
     if in_lockstep:
-        config = replace(
-            config, window=WindowConfig(deadline="fixed", quorum_frac=1), divergence=GuardConfig(enabled=False)
+        config = config.replace(
+            window=WindowConfig(deadline="fixed", quorum_frac=1), divergence=DivergenceConfig(enabled=False)
         )
         if case["mode"] == "local":
-            config = replace(config, local_steps="1", merge=MergeConfig(max_delay_frac=0))
+            config = config.replace(local_steps="1", merge=MergeConfig(max_delay_frac=0))
     return run_ranks(worker, num_workers=case["num_workers"], config=config)
 
 

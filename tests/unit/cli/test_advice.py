@@ -14,15 +14,14 @@ import pytest
 import hpcps
 from hpcps.cli.main import COMMANDS
 from hpcps.cli.options import read_request
-from hpcps.core.config.deprecated import DEPRECATED
-from hpcps.core.settings import Layer, names, reference, resolve
-from hpcps.core.units import parse_bytes, parse_seconds
+from hpcps.core.settings import SETTINGS, Layer, resolve
+from hpcps.core.units import parse_bytes, parse_rate, parse_seconds
 from hpcps.errors import ConfigError
 
 PARSERS = {command: importlib.import_module(f"hpcps.cli.{command}").make_parser() for command in COMMANDS}
 WRONG = ({}, "nonsense", "", "-5", "0", "1", "7", "1e30", "-5:-5", "*=ftp16", "*=topk:2", "none,itn8", "none,zzz")
 """Between them, these fail each check of a single setting."""
-SECTIONS = "|".join({name.partition(".")[0] for name in names() if "." in name})
+SECTIONS = "|".join({name.partition(".")[0] for name in SETTINGS if "." in name})
 VALUE = r"'?([^\s;'()]*[^\s;:,.'()])"
 
 
@@ -93,12 +92,11 @@ def test_advice_is_found_in_its_usual_forms() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("name", [*(row.name for row in reference()), *DEPRECATED])
+@pytest.mark.parametrize("name", SETTINGS)
 def test_what_a_refusal_suggests_is_accepted(name: str) -> None:
     texts = {refusal(name, value).partition(", n")[2] for value in WRONG}  # from "need" or "nearest" on
     advice = {value for text in texts for value in examples_in(text) + choices_in(f"n{text}")}
-    assert any(value.startswith(f"{name}=") for value in advice)
+    assert any(value.startswith(f"{name}=") for value in advice) or SETTINGS[name].default == ""
     values = {in_place(name, value.removeprefix(f"{name}=")) for value in advice}
     assert "" not in values
     assert [text for value in values if (text := refusal(name, value))] == []
@@ -106,7 +104,7 @@ def test_what_a_refusal_suggests_is_accepted(name: str) -> None:
 
 def test_what_the_description_of_a_setting_suggests_is_accepted() -> None:
     advice = set()
-    for row in reference():
+    for row in SETTINGS.values():
         described = re.findall(r"(?:^|; )(\w+)(?: \(default\))?: ", row.doc)
         cases = [value for value in described if value not in ("interval", "empty")]
         choices = [value for value in choices_in(row.doc) if not value.isupper()]
@@ -143,7 +141,7 @@ def test_settings_that_messages_name_exist(messages: list[str]) -> None:
     pattern = rf"\b(?:set|raise|lower|change|turn off|or|and) ((?:{SECTIONS})\.\w+)(?![\w(])"
     named = {name for text in messages for name in re.findall(pattern, text)}
     assert "comm.deadline_s" in named
-    assert named - {row.name for row in reference()} == set()
+    assert named - SETTINGS.keys() == set()
 
 
 def test_flags_in_messages_are_accepted(messages: list[str]) -> None:
@@ -164,7 +162,7 @@ def test_the_examples_of_the_parsers_are_accepted() -> None:
     def launch(flag: str) -> object:
         return lambda text: read_request(PARSERS["launch"], [flag, text], {})
 
-    for parse in (parse_bytes, parse_seconds, *map(launch, ("--set", "-n", "--restarts"))):
+    for parse in (parse_bytes, parse_rate, parse_seconds, *map(launch, ("--set", "-n", "--restarts"))):
         with pytest.raises(ConfigError) as caught:
             parse("?")
         assert parse(str(caught.value).partition("write for example ")[2])

@@ -35,8 +35,8 @@ SPLITS = [
     ("--heterogeneous --seed 1", ["--heterogeneous=on", "--seed=1"], []),
     ("--no_heterogeneous train.py", ["--heterogeneous=off"], ["train.py"]),
     ("--fault_tolerant t.py", ["--fault-tolerant=on"], ["t.py"]),
-    ("--survive t.py", ["--fault-tolerant=on"], ["t.py"]),
-    ("--survive off t.py", ["--fault-tolerant=off"], ["t.py"]),
+    ("--fault_tolerant t.py", ["--fault-tolerant=on"], ["t.py"]),
+    ("--fault_tolerant off t.py", ["--fault-tolerant=off"], ["t.py"]),
     ("--set a.b=c --set d=-e t.py", ["--set=a.b=c", "--set=d=-e"], ["t.py"]),
     ("--seed -1 t.py", ["--seed=-1"], ["t.py"]),
     ("--seed 1 -m pkg.mod -n 3", ["--seed=1"], ["-m", "pkg.mod", "-n", "3"]),
@@ -86,6 +86,7 @@ def test_every_flag_sets_its_setting() -> None:
         "--server-num 2 --worker-num 6 --heterogeneous --sync-mode hybrid --sync-group-size 3 --overlap 1 --seed 5"
         " --worker-endpoints ip1:1,ip2:2 --server-endpoints sip1:1 --emulate-speeds 3:2:1:1 --emulate-sample-s 0.5"
         " --capacity-prior 2,1 --comm-mode messages --log-dir runs --set window.mad_k=2"
+        " --set window.deadline=mad"
     ).resolved.config
     assert (config.server_num, config.worker_num, config.heterogeneous) == (2, 6, True)
     assert (config.sync_mode, config.sync_group_size, config.overlap, config.seed) == ("hybrid", 3, 1, 5)
@@ -118,10 +119,10 @@ def test_the_later_of_two_values_wins(line: str, seed: int, heterogeneous: bool)
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("--survive --fault-tolerant=off", False),
+        ("--fault_tolerant --fault-tolerant=off", False),
         ("--fault-tolerant --set fault_tolerant=off", False),
         ("--set fault_tolerant=off --set fault-tolerant=off --set fault_tolerant=on", True),
-        ("--fault-tolerant=off --set fault_tolerant=off --survive", True),
+        ("--fault-tolerant=off --set fault_tolerant=off --fault_tolerant", True),
     ],
 )
 def test_the_later_of_two_spellings_wins(line: str, expected: bool) -> None:

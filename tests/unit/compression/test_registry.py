@@ -54,7 +54,7 @@ def test_the_settings_know_a_registered_codec(codec: Codec) -> None:
     assert CompressionConfig(rules=("*=Nibbles",)).parsed_rules() == (("*", "nibbles"),)
     assert CodecSpec.parse("nibbles").codec == pickle.loads(pickle.dumps(codec)) == ENTRY.number
     assert codec_of_responses(codec) is codec_of_rows("nibbles", CompressionConfig(), link_bytes_per_s=0) is Codec.INT8
-    with pytest.raises(ConfigError, match="nearest is 'nibbles'"):
+    with pytest.raises(ConfigError, match="need one of .*nibbles"):
         CompressionConfig(rules=("*=nibles",))
 
 

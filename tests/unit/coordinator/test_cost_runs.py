@@ -180,7 +180,7 @@ def test_a_member_without_samples_takes_part_in_the_step() -> None:
     """One worker is so fast that, without a minimum batch size, the others get no samples except in a tail."""
     costs = [1.0 + number % 2 for number in range(NUM_SAMPLES)]
     config = config_of(4, partition=PartitionConfig(min_batch_size=0))
-    config = dataclasses.replace(config, capacity=dataclasses.replace(config.capacity, prior=(50.0, 1.0, 1.0, 1.0)))
+    config = config.replace(capacity=config.capacity.replace(prior=(50.0, 1.0, 1.0, 1.0)))
     outcome = run_ranks(trains(costs), num_workers=4, config=config)
     check_used(outcome.results)
     sizes = [[len(step) for step in epochs[0]] for _, epochs in outcome.results]
@@ -305,7 +305,7 @@ def test_every_sample_is_used_once_in_every_mode(mode: str, cost: Any, seed: int
 def test_no_decay_falls_on_costly_samples_in_a_balanced_hybrid_job() -> None:
     """Groups of 3 : 3 and 1 : 1; every batch is balanced by cost, so that lateness has nothing to do with it."""
     config = config_of(4, "hybrid")
-    config = dataclasses.replace(config, capacity=dataclasses.replace(config.capacity, prior=(3.0, 3.0, 1.0, 1.0)))
+    config = config.replace(capacity=config.capacity.replace(prior=(3.0, 3.0, 1.0, 1.0)))
     outcome = run_ranks(trains(1, epochs=8), num_workers=4, config=config)
     assert len(outcome.jobs[0].loop.client.grouping.groups) == 2
     [stats] = outcome.stats

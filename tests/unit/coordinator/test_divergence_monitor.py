@@ -8,7 +8,7 @@ import pytest
 from ranks import as_read
 
 from hpcps.coordinator.divergence_monitor import CHECK_STEPS, DivergenceMonitor, is_single_group, ssp_bound
-from hpcps.core.config import GuardConfig, RunConfig, StalenessConfig, WindowConfig
+from hpcps.core.config import DivergenceConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.core.events import Event, GuardEvent, StaleEvent
 from hpcps.core.layout import Shard
 from hpcps.policy.divergence import DivergencePolicy
@@ -327,7 +327,7 @@ def test_an_exploding_loss_is_reported_with_its_values() -> None:
 
 def test_losses_are_weighted_by_samples_and_found_by_name() -> None:
     """Workers with few samples and a wild loss change little; other names do not count."""
-    job = Job(divergence=GuardConfig(loss_name="loss"))
+    job = Job(divergence=DivergenceConfig(loss_name="loss"))
     for _ in range(12):
         for _ in range(CHECK_STEPS):
             for rank in WORKERS:
@@ -335,7 +335,7 @@ def test_losses_are_weighted_by_samples_and_found_by_name() -> None:
                 made = request(rank, loss=50.0 if wild else 1.0, weight=0.001 if wild else 4.0)
                 assert job.monitor.on_request(made, trains=True, num_groups=4) is None
     assert job.poll(1.1) == []
-    other = Job(divergence=GuardConfig(loss_name="nll"))
+    other = Job(divergence=DivergenceConfig(loss_name="nll"))
     assert [level for loss in (1.0, 1.0, 1e3, 1e6, 1e9) for level in other.poll(loss)] == []
 
 
@@ -416,7 +416,7 @@ def test_very_stale_gradients_are_reported_once() -> None:
     ("mode", "enabled", "num_groups"), [("sync", True, 1), ("async", False, 4), ("hybrid", True, 1)]
 )
 def test_one_group_needs_no_divergence_monitor(mode: str, enabled: bool, num_groups: int) -> None:
-    config = GuardConfig(enabled=enabled)
+    config = DivergenceConfig(enabled=enabled)
     job = Job(divergence=config)
     run = RunConfig(sync_mode=mode, divergence=config)
     job.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(config), report=job._report)

@@ -20,8 +20,8 @@ from hpcps.core.config import (
     CapacityConfig,
     CommConfig,
     DataConfig,
+    DivergenceConfig,
     EmulateConfig,
-    GuardConfig,
     LogConfig,
     RoutingConfig,
     RunConfig,
@@ -73,7 +73,7 @@ def descend(mode: str, *, guard: bool, num_epochs: int = 12, lookahead: bool = F
 
     config = RunConfig(
         sync_mode=mode,
-        divergence=GuardConfig(enabled=guard, hold_steps=20),
+        divergence=DivergenceConfig(enabled=guard, hold_steps=20),
         staleness=StalenessConfig(decay="none", bound=8, lookahead=lookahead),
         routing=RoutingConfig(interval_steps=10),
     )
@@ -267,7 +267,7 @@ def capped(cap: int, over_cap: str) -> list[dict[str, Any]]:
     """A slow worker beside three fast ones; returns the closing event of the server."""
     config = RunConfig(
         sync_mode="async",
-        divergence=GuardConfig(enabled=False),
+        divergence=DivergenceConfig(enabled=False),
         window=WindowConfig(quorum_frac=0.25, deadline="fixed", fixed_s=0.0005),
         staleness=StalenessConfig(cap=cap, over_cap=over_cap, bound=1),
     )

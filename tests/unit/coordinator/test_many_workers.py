@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 import pytest
 from ranks import EventList
 from simulated_job import MEAN_BATCH, SimulatedJob
@@ -30,7 +28,7 @@ def test_many_workers_are_balanced_with_few_requests(mode: str) -> None:
 
 
 def test_many_workers_that_wait_for_the_slowest_are_released() -> None:
-    config = dataclasses.replace(RunConfig(sync_mode="async"), staleness=StalenessConfig(ssp=1))
+    config = RunConfig(sync_mode="async").replace(staleness=StalenessConfig(ssp=1))
     job = SimulatedJob(config, [1.0] * 100, events=EventList(rank=0))
     *fast, slow = job.workers.values()
     for _ in range(5):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -44,7 +43,7 @@ class Cluster:
         self.events: list[tuple[str, dict[str, Any]]] = []
         num_servers, routing = route.num_servers, routing or RoutingConfig()
         self.router = Router(
-            replace(RunConfig(), server_num=num_servers, routing=routing),
+            RunConfig().replace(server_num=num_servers, routing=routing),
             route,
             rebalance=Rebalance(routing),
             facts=[

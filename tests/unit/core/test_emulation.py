@@ -59,7 +59,9 @@ def test_a_change_that_does_not_fit_is_refused(text: str) -> None:
         ),
         (
             {"server_bytes_per_s": (1.0, -1.0)},
-            "cannot accept emulate.server_bytes_per_s: got (1.0, -1.0), need 0 or more each; try 1e8:25e6",
+            "cannot accept emulate.server_bytes_per_s: got (1.0, -1.0), need bytes per second, or a rate such as"
+            " 125MB/s or 1Gb/s (0 or more) for each entry, with colons or commas between them; write for example"
+            " emulate.server_bytes_per_s=1e8:25e6",
         ),
         (
             {"trace": "t.txt", "speeds": (1.0,)},

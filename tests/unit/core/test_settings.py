@@ -1,10 +1,9 @@
-"""Settings: precedence, parsing, errors, old and new names, and the printed form."""
+"""Settings: precedence, parsing, errors, and the printed form."""
 
 from __future__ import annotations
 
 import math
 import pickle
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -14,14 +13,14 @@ from hypothesis import strategies as st
 
 from hpcps.core.config import CompressionConfig, GroupingConfig, PartitionConfig, RunConfig, WindowConfig
 from hpcps.core.settings import (
+    DERIVED_DEFAULTS,
+    SETTINGS,
     Layer,
-    document,
+    changed,
     file_layers,
     load_toml,
-    names,
     nested_layer,
     parse_assignment,
-    reference,
     resolve,
     show,
 )
@@ -44,7 +43,7 @@ def test_no_layers_give_the_defaults() -> None:
     resolved = resolve([])
     assert resolved.config == RunConfig()
     assert set(resolved.sources.values()) == {"default"}
-    assert list(resolved.sources) == [row.name for row in reference()]
+    assert list(resolved.sources) == list(SETTINGS)
 
 
 def test_later_layers_win_setting_by_setting() -> None:
@@ -76,8 +75,8 @@ GOOD = [
     ("heterogeneous", True, True),
     ("seed", "7", 7),
     ("seed", 7, 7),
-    ("window.mad_k", "2.5", 2.5),
-    ("window.mad_k", 2, 2.0),
+    ("staleness.rate", "2.5", 2.5),
+    ("staleness.rate", 2, 2.0),
     ("comm.shard_bytes", "4MiB", 4194304),
     ("comm.shard_bytes", "2 KiB", 2048),
     ("comm.shard_bytes", "4096", 4096),
@@ -103,7 +102,7 @@ GOOD = [
     ("tables.memory_bytes", "64G", 64 << 30),
     ("tables.memory_bytes", 64e9, 64 * 10**9),
     ("emulate.link_bytes_per_s", "125MB/s", 125e6),
-    ("emulate.server_bytes_per_s", "1G:25e6", (2.0**30, 25e6)),
+    ("emulate.server_bytes_per_s", "1GiB/s:25e6", (2.0**30, 25e6)),
     ("comm.deadline_s", "90", 90.0),
     ("comm.deadline_s", "1h30m", 5400.0),
     ("comm.deadline_s", "1:00:00", 3600.0),
@@ -125,29 +124,35 @@ def test_values_are_read_by_the_type_of_their_setting(name: str, value: object, 
     assert type(got) is type(expected)
 
 
+HOSTS = "need host names without spaces, separated by commas, with ascending ranges"
+NUMBERS = "need a number, with a decimal point as in 1.5"
 BAD = [
     ("heterogeneous", "maybe", "need on or off"),
-    ("heterogeneous", 1, "need on or off"),
+    ("heterogeneous", 2, "need on or off"),
     ("seed", "two", "need an integer"),
     ("seed", 2.0, "need an integer"),
     ("seed", True, "need an integer"),
-    ("window.mad_k", "fast", "need a finite number"),
-    ("window.mad_k", "nan", "need a finite number"),
-    ("window.mad_k", True, "need a finite number"),
-    ("comm.shard_bytes", "4 parsecs", "need a size in bytes"),
-    ("comm.shard_bytes", 4.5, "need a size in bytes"),
-    ("log.dir", True, "need a path"),
+    ("seed", None, "need an integer"),
+    ("seed", -1, "need an integer (0 or more)"),
+    ("seed", 2**128, "need an integer"),
+    ("merge.outer_momentum", "1", f"{NUMBERS} (0 to below 1)"),
+    ("window.mad_k", "fast", NUMBERS),
+    ("window.mad_k", "nan", NUMBERS),
+    ("window.mad_k", True, NUMBERS),
+    ("comm.shard_bytes", "4 parsecs", "need a size"),
+    ("checkpoint.every", True, "need a string"),
     ("comm.deadline_s", "1 fortnight", "need seconds, or a time with a unit"),
-    ("comm.mode", 3, "need a string"),
-    ("capacity.prior", "3::1", "need finite numbers"),
-    ("capacity.prior", True, "need finite numbers"),
-    ("capacity.prior", ["inf"], "need finite numbers"),
-    ("capacity.prior", "3:1:", "need finite numbers, with a decimal point as in 1.5; entry 3 is empty"),
-    ("worker_endpoints", "a,,b", "need names separated by commas, with ascending ranges; entry 2 is empty"),
-    ("worker_endpoints", "a:1;b:1", "need names separated by commas, with ascending ranges; entry 1 contains ';'"),
-    ("server_endpoints", "a, b c", "need names separated by commas, with ascending ranges; entry 2 contains ' '"),
-    ("worker_endpoints", "gpu[4-1]", "need names separated by commas, with ascending ranges"),
-    ("worker_endpoints", [1], "need names separated by commas"),
+    ("comm.mode", 3, "need auto, messages, p2p or rma"),
+    ("capacity.prior", "3::1", NUMBERS),
+    ("capacity.prior", True, NUMBERS),
+    ("capacity.prior", ["inf"], NUMBERS),
+    ("capacity.prior", "3:1:", NUMBERS),
+    ("capacity.prior", "3:0", f"{NUMBERS} (above 0) for each entry"),
+    ("worker_endpoints", "a,,b", HOSTS),
+    ("worker_endpoints", "a:1;b:1", HOSTS),
+    ("server_endpoints", "a, b c", HOSTS),
+    ("worker_endpoints", "gpu[4-1]", HOSTS),
+    ("worker_endpoints", [1], HOSTS),
 ]
 
 
@@ -161,13 +166,14 @@ def test_a_wrong_type_is_refused(name: str, value: object, need: str) -> None:
 
 
 UNKNOWN = [
-    ("sync_mod", "unknown, nearest is 'sync_mode' in the top level; write sync_mode"),
-    ("routing.migrat", "unknown, nearest is 'routing.migrate' in section 'routing'; write routing.migrate"),
-    ("com.shard_bytes", "unknown, nearest is 'comm.shard_bytes' in section 'comm'; write comm.shard_bytes"),
-    ("quorum_frac", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
-    ("quorum_fraction", "unknown, nearest is 'window.quorum_frac' in section 'window'; write window.quorum_frac"),
-    ("comm.seed", "unknown, nearest is 'seed' in the top level; write seed"),
+    ("sync_mod", "unknown, nearest is 'sync_mode'; write sync_mode"),
+    ("routing.migrat", "unknown, nearest is 'routing.migrate'; write routing.migrate"),
+    ("com.shard_bytes", "unknown, nearest is 'comm.shard_bytes'; write comm.shard_bytes"),
+    ("quorum_frac", "unknown, nearest is 'window.quorum_frac'; write window.quorum_frac"),
+    ("quorum_fraction", "unknown, nearest is 'window.quorum_frac'; write window.quorum_frac"),
+    ("comm.seed", "unknown, nearest is 'seed'; write seed"),
     ("data", "it is a section, need one setting; set one of data.prefetch_steps, data.lease_steps, data.buffers"),
+    ("comm.num_slots", "unknown, and no similar name exists; list all with hpcps run --show-config"),
     ("xyzzy", "unknown, and no similar name exists; list all with hpcps run --show-config"),
 ]
 
@@ -193,15 +199,11 @@ def test_a_value_out_of_range_names_its_source() -> None:
     ("values", "text"),
     [
         ({"comm.heartbeat_timeout_s": "x"}, "^cannot accept comm.heartbeat_timeout_s from the script: got 'x'"),
-        (
-            {"comm.heartbeat_timeout_s": 0},
-            r"^cannot accept comm.heartbeat_timeout_s: .*\(comm.heartbeat_timeout_s is set by",
-        ),
+        ({"comm.heartbeat_timeout_s": 0}, r"from the script: got 0, need .*\(above 0\); write for example .*=6.0$"),
+        ({"log.dir": True}, "from the script: got True, need a string; put it in quotes"),
+        ({"window.mad_k": 2}, r"set window.deadline=mad \(window.mad_k is set by the script\)"),
         ({"divergence": 1}, "it is a section, need one setting; set one of divergence.enabled, "),
-        (
-            {"fault_tolerant": True, "ddp": True},
-            r"for a DDP script.*\(fault_tolerant is set by the script",
-        ),
+        ({"ddp": True, "overlap": 1}, r"^cannot accept overlap: .*\(overlap is set by the script\)"),
     ],
 )
 def test_errors_name_the_setting_and_its_source(values: dict[str, object], text: str) -> None:
@@ -210,21 +212,25 @@ def test_errors_name_the_setting_and_its_source(values: dict[str, object], text:
 
 
 COMPRESSION = [
-    ({"rules": ("ftp16",)}, "cannot accept compression.rules: got codec 'ftp16', nearest is 'fp16'; write fp16"),
     ({"rules": ("=fp16",)}, "cannot accept compression.rules: got '=fp16', need PATTERN=CODEC"),
-    ({"rules": ("*=ftp16",)}, "cannot accept compression.rules: got codec 'ftp16', nearest is 'fp16'; write fp16"),
-    ({"rules": ("*=topc:0.1",)}, "got codec 'topc:0.1', nearest is 'topk'; write topk:0.1"),
-    ({"rules": ("*=atuo",)}, "got codec 'atuo', nearest is 'auto'; write auto"),
+    ({"rules": ("*=ftp16",)}, "cannot accept compression.rules: cannot read codec 'ftp16': need one of none"),
+    ({"rules": ("*=atuo",)}, "write for example topk:0.01 or auto"),
     ({"rules": ("*=zzz",)}, "cannot accept compression.rules: cannot read codec 'zzz': need one of none, fp32"),
     ({"rules": ("*=fp16:2",)}, "cannot accept compression.rules: cannot use codec fp16 with fraction 2"),
     ({"rules": ("*=topk:2",)}, "cannot accept compression.rules: cannot use codec topk with fraction 2"),
     ({"auto_codecs": ("fp16",)}, "cannot accept compression.auto_codecs: got ('fp16',), need none among them"),
     ({"auto_codecs": ("none", "auto")}, "cannot accept compression.auto_codecs: cannot read codec 'auto'"),
     ({"auto_codecs": ("none", "topk", "topk:0.01")}, "need each codec once; leave one out"),
-    ({"min_gain_frac": 1.0}, "cannot accept compression.min_gain_frac: got 1.0, need 0 to below 1"),
-    ({"switch_gain_frac": -0.1}, "cannot accept compression.switch_gain_frac: got -0.1, need 0 to below 1"),
-    ({"max_error": -1.0}, "cannot accept compression.max_error: got -1.0, need 0 or more"),
-    ({"hold_steps": 0}, "cannot accept compression.hold_steps: got 0, need at least 1"),
+    (
+        {"min_gain_frac": 1.0},
+        "compression.min_gain_frac: got 1.0, need a number, with a decimal point as in 1.5 (0 to below 1)",
+    ),
+    (
+        {"switch_gain_frac": -0.1},
+        "compression.switch_gain_frac: got -0.1, need a number, with a decimal point as in 1.5 (0 to below 1)",
+    ),
+    ({"max_error": -1.0}, "compression.max_error: got -1.0, need a number, with a decimal point as in 1.5 (0 or more)"),
+    ({"hold_steps": 0}, "compression.hold_steps: got 0, need an integer (at least 1)"),
 ]
 
 
@@ -241,9 +247,9 @@ def test_rules_of_compression_are_read_into_one_spelling() -> None:
 
 
 def test_sections_may_be_mappings_or_config_values() -> None:
-    made = nested_layer("script", {"seed": 4, "comm": {"mode": "messages"}, "window": WindowConfig(mad_k=2.0)})
+    made = nested_layer("script", {"seed": 4, "comm": {"mode": "messages"}, "window": WindowConfig(fixed_s=2.0)})
     config = resolve([made]).config
-    assert (config.seed, config.comm.mode, config.window) == (4, "messages", WindowConfig(mad_k=2.0))
+    assert (config.seed, config.comm.mode, config.window) == (4, "messages", WindowConfig(fixed_s=2.0))
 
 
 def test_toml_tables_are_sections(tmp_path: Path) -> None:
@@ -298,14 +304,16 @@ def test_an_assignment_needs_a_name_and_an_equals_sign(text: str) -> None:
 
 
 def test_every_setting_has_a_line_of_documentation() -> None:
-    assert [name for name in names() if not document(name)] == []
-    assert document("comm.max_inflight_pushes") == "pushes per worker that a server receives concurrently (at least 2)"
+    assert [name for name, each in SETTINGS.items() if not each.doc] == []
+    assert (
+        SETTINGS["comm.max_inflight_pushes"].doc == "pushes per worker that a server receives concurrently (at least 2)"
+    )
 
 
 def test_show_prints_value_and_source_of_each_setting() -> None:
     resolved = resolve([layer(comm__shard_bytes="1MiB", emulate__speeds="2:1", heterogeneous="on", log__dir='a"b')])
     lines = dict(line.split(" = ", 1) for line in show(resolved).splitlines())
-    assert list(lines) == [row.name for row in reference()]
+    assert list(lines) == list(SETTINGS)
     parts = {name: tuple(part.strip() for part in text.split("  # ")) for name, text in lines.items()}
     assert parts["comm.shard_bytes"] == ("1048576", "command line")
     assert parts["emulate.speeds"] == ("[2.0, 1.0]", "command line")
@@ -336,7 +344,7 @@ def test_the_output_of_show_is_valid_toml(
     path = tmp_path_factory.getbasetemp() / "shown.toml"
     path.write_text(show(resolved), encoding="utf-8")
     assert resolve([load_toml(path)]).config == resolved.config
-    assert replace(resolved.config, seed=0) != resolved.config or seed == 0
+    assert resolved.config.replace(seed=0) != resolved.config or seed == 0
 
 
 def test_a_given_file_overrides_that_of_the_environment(tmp_path: Path) -> None:
@@ -347,11 +355,38 @@ def test_a_given_file_overrides_that_of_the_environment(tmp_path: Path) -> None:
     assert [[dict(found.values) for found in layers] for layers in chosen] == [[{"seed": 1}], [{"seed": 2}], []]
 
 
-@pytest.mark.parametrize("fraction", [0.5, 0.25])
-def test_setting_the_pull_wait_fraction_alone_lifts_the_time_limit(fraction: float) -> None:
-    layer = Layer(source="script", values={"staleness.pull_wait_frac": fraction})
-    assert resolve([layer]).config.staleness.wait_bound_s == 0
-    assert resolve([]).config.staleness.wait_bound_s == 0.01
+CONTEXTS = [
+    {},
+    {"sync_mode": "hybrid"},
+    {"sync_mode": "async", "window.deadline": "mad"},
+    {"sync_mode": "hybrid", "ddp": True},
+    {"sync_mode": "hybrid", "local_steps": "off", "staleness.pull_wait_frac": 2},
+    {"compression.rules": "auto", "checkpoint.dir": "saved", "fault_tolerant": True},
+]
+
+
+@pytest.mark.parametrize("context", CONTEXTS, ids=str)
+def test_naming_a_default_changes_nothing(context: dict[str, object]) -> None:
+    base = Layer(source="script", values=context)
+    expected = resolve([base])
+    for name in SETTINGS.keys() - context.keys():
+        default = value_of(expected.config, name)
+        assert default == SETTINGS[name].default or name in DERIVED_DEFAULTS
+        named = resolve([base, Layer(source="command line", values={name: default})])
+        assert named.config == expected.config, name
+        assert changed(named).keys() == changed(expected).keys(), name  # what the ranks compare at the start
+
+
+@settings(deadline=None, derandomize=True, max_examples=30)
+@given(context=st.sampled_from(CONTEXTS), names=st.sets(st.sampled_from(sorted(SETTINGS)), min_size=2))
+def test_naming_several_defaults_changes_nothing(context: dict[str, object], names: set[str]) -> None:
+    expected = resolve([Layer(source="script", values=context)]).config
+    values = context | {name: value_of(expected, name) for name in names}
+    assert resolve([Layer(source="script", values=values)]).config == expected
+
+
+def test_the_derived_defaults_of_no_settings_are_those_of_the_fields() -> None:
+    assert changed(resolve([])) == {}
 
 
 @pytest.mark.parametrize(
@@ -360,14 +395,14 @@ def test_setting_the_pull_wait_fraction_alone_lifts_the_time_limit(fraction: flo
         ({}, "off"),
         ({"sync_mode": "async"}, "off"),
         ({"sync_mode": "hybrid"}, "auto"),
-        ({"sync_mode": "hybrid", "staleness.bound": 1}, "off"),
+        ({"sync_mode": "hybrid", "staleness.bound": 1}, "auto"),
         ({"sync_mode": "hybrid", "staleness.pull_wait_s": 0, "local_steps": 16}, "16"),
         ({"sync_mode": "hybrid", "local_steps": " AUTO"}, "auto"),
         ({"sync_mode": "hybrid", "local_steps": 0}, "off"),
         ({"sync_mode": "hybrid", "local_steps": False}, "off"),
     ],
 )
-def test_hybrid_mode_defaults_to_local_steps_unless_it_tunes_pushed_gradients(values, expected):
+def test_hybrid_mode_defaults_to_local_steps(values, expected):
     assert resolve([Layer(source="script", values=values)]).config.local_steps == expected
 
 
@@ -394,12 +429,15 @@ def test_a_constructor_takes_a_number_of_local_steps(given, expected):
         RunConfig(sync_mode="hybrid", local_steps=2.5)
 
 
-def test_a_constructor_takes_any_real_number_in_range_but_no_text() -> None:
-    assert GroupingConfig(hold_steps=math.inf, margin_frac=np.float32(0.5)).hold_steps == math.inf
+def test_a_constructor_and_replace_read_and_check_values() -> None:
+    assert GroupingConfig(hold_steps=np.int64(3), margin_frac=np.float32(0.5)) == GroupingConfig().replace(
+        hold_steps="3", margin_frac=0.5
+    )
     assert RunConfig(overlap=True, seed=2**100).overlap == 1
-    for wrong in ({"overlap": "0"}, {"seed": "1"}, {"seed": math.nan}, {"server_num": 0.5}, {"precision": 3}):
-        with pytest.raises(ConfigError, match=f"cannot accept {next(iter(wrong))}: got"):
-            RunConfig(**wrong)
+    for wrong in ({"overlap": 2}, {"seed": math.nan}, {"server_num": 0.5}, {"precision": 3}):
+        for make in (RunConfig, RunConfig().replace):
+            with pytest.raises(ConfigError, match=f"cannot accept {next(iter(wrong))}: got"):
+                make(**wrong)
 
 
 def test_a_section_survives_pickling() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -80,7 +79,7 @@ def test_it_resumes_on_other_servers_with_bounded_memory(tmp_path: Path) -> None
     expected = run_ranks(train, num_workers=2, num_servers=2, config=config).results[0]
     for path in sorted(tmp_path.iterdir())[1:]:
         shutil.rmtree(path)
-    config = dataclasses.replace(config, tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
+    config = config.replace(tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
     resumed = run_ranks(train, num_workers=2, num_servers=3, config=config)
     assert 0 < sum(name == "step" for name, _ in resumed.worker_events[0]) < 8
     assert torch.equal(resumed.results[0], expected)

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.core.layout import Group, Grouping
-from hpcps.core.settings import Layer, resolve
+from hpcps.core.settings import nested_layer, resolve
 from hpcps.policy.grouping import GroupingDecision
 
 NUM_ROWS, DIM, BATCH = 40, 5, 6
@@ -281,8 +281,13 @@ def test_a_kept_gradient_counts_once_if_the_groups_change_before_its_step(monkey
         job.finish()
         return first, [model[0].rows(torch.arange(NUM_ROWS)), *model[1:].parameters()]
 
-    values = {"sync_mode": "hybrid", "heterogeneous": False, "staleness.decay": "none", "staleness.lookahead": False}
-    outcome = run_ranks(worker, num_workers=3, config=resolve([Layer(source="test", values=values)]).config)
+    values = {
+        "sync_mode": "hybrid",
+        "heterogeneous": False,
+        "local_steps": "off",
+        "staleness": {"decay": "none", "lookahead": False},
+    }
+    outcome = run_ranks(worker, num_workers=3, config=resolve([nested_layer("test", values)]).config)
     assert len(outcome.of_event("grouping")) > 2
     first, found = outcome.results[0]
     model = make_model(nn.Embedding.from_pretrained(first, freeze=False, sparse=True), is_dense=is_dense)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import shutil
 from collections.abc import Callable
 from functools import partial
@@ -44,7 +43,7 @@ def test_a_job_resumes_with_its_tables(tmp_path: Path, monkeypatch: pytest.Monke
     whole = run_ranks(resume_from, num_workers=2, num_servers=2, config=config).results[0]
     for path in sorted(tmp_path.iterdir())[1:]:
         shutil.rmtree(path)
-    config = dataclasses.replace(config, tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
+    config = config.replace(tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
     for num_servers in (3, 1):
         later = run_ranks(resume_from, num_workers=2, num_servers=num_servers, config=config).results[0]
         torch.testing.assert_close(later, whole, rtol=0, atol=0)

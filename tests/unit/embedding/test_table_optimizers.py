@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import shutil
 from functools import partial
 from pathlib import Path
@@ -101,7 +100,7 @@ def test_it_resumes_on_other_servers_with_bounded_memory(name, place, tmp_path: 
     expected = run(name, config).results[0]
     for path in sorted(tmp_path.glob("step-*"))[1:]:
         shutil.rmtree(path)
-    config = dataclasses.replace(config, tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
+    config = config.replace(tables=TablesConfig(memory_bytes=16 << 20, dir=str(tmp_path.parent)))
     resumed = run(name, config, num_servers=3)
     assert 0 < sum(event == "step" for event, _ in resumed.worker_events[0]) < 8
     torch.testing.assert_close(resumed.results[0], expected, rtol=0, atol=0)

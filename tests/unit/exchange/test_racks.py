@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -87,7 +86,7 @@ def test_a_resumed_run_has_the_bits_of_the_run_that_saved_it(tmp_path: Path, mon
                 optimizer.step()
         return model[0].detach()
 
-    config = dataclasses.replace(config_of("int8"), checkpoint=CheckpointConfig(dir=str(tmp_path), every="6", keep=9))
+    config = config_of("int8").replace(checkpoint=CheckpointConfig(dir=str(tmp_path), every="6", keep=9))
     whole = in_racks(worker, "a host each", config).results
     first, *later = sorted(tmp_path.glob("step-*"))
     assert int(first.name.partition("-")[2]) < 10

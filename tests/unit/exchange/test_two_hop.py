@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -95,7 +94,7 @@ def test_all_members_get_the_mean(hosts: str) -> None:
 @pytest.mark.parametrize("hosts", HOSTS)
 @pytest.mark.parametrize("codec", ["none", "int8"])
 def test_a_collective_gives_the_mean_uncompressed(hosts: str, codec: str, caplog: pytest.LogCaptureFixture) -> None:
-    config = config_of(codec, comm=dataclasses.replace(SMALL, reduce="mpi"))
+    config = config_of(codec, comm=SMALL.replace(reduce="mpi"))
     outcome = run_ranks(exchange, num_workers=4, config=config, hosts=HOSTS[hosts])
     for seen, _ in outcome.results:
         torch.testing.assert_close(seen.double(), true_means(), rtol=0, atol=1e-6)
@@ -289,8 +288,8 @@ def test_residuals_survive_a_resume_in_another_setting(
     tmp_path: Path, before: str, after: str, num_workers: int
 ) -> None:
     config = config_of("topk:0.05", checkpoint=CheckpointConfig(dir=str(tmp_path)))
-    run_ranks(lambda job: linear(job, 1), num_workers=4, config=dataclasses.replace(config, optimizer_on=before))
-    config = dataclasses.replace(config, optimizer_on=after)
+    run_ranks(lambda job: linear(job, 1), num_workers=4, config=config.replace(optimizer_on=before))
+    config = config.replace(optimizer_on=after)
     check_conserved(run_ranks(linear, num_workers=num_workers, num_servers=2, config=config).results)
 
 

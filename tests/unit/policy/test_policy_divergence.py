@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Sequence
 
 import pytest
 
-from hpcps.core.config import GuardConfig
+from hpcps.core.config import DivergenceConfig
 from hpcps.errors import PlanError
 from hpcps.policy.divergence import DivergenceDecision, DivergenceFacts, DivergencePolicy, DivergenceState
 
-CONFIG = GuardConfig(loss_rise_frac=0.1, min_agreement=-0.2, hold_steps=50)
+CONFIG = DivergenceConfig(loss_rise_frac=0.1, min_agreement=-0.2, hold_steps=50)
 STEP = 10
 """Steps per poll."""
 FLAT = [1.0, 1.01] * 10
@@ -23,7 +22,7 @@ def run_polls(
     losses: Sequence[float | None],
     *,
     agreements: Sequence[float | None] = (),
-    config: GuardConfig = CONFIG,
+    config: DivergenceConfig = CONFIG,
     mode: str = "async",
     num_groups: int = 4,
 ) -> tuple[list[tuple[int, int]], DivergenceDecision]:
@@ -106,9 +105,7 @@ def test_agreement_alone_is_enough() -> None:
     assert decision.reason == "agreement -0.90, bound -0.2"
     back = [*agreements[:12], *[0.5] * 20]
     assert run_polls([None] * len(back), agreements=back)[0] == [(9, 1), (16, 0)]
-    assert (
-        run_polls([None] * 28, agreements=agreements, config=dataclasses.replace(CONFIG, min_agreement=-1.0))[0] == []
-    )
+    assert run_polls([None] * 28, agreements=agreements, config=CONFIG.replace(min_agreement=-1.0))[0] == []
 
 
 def test_polls_without_a_comparison_say_nothing_of_agreement() -> None:
@@ -118,9 +115,9 @@ def test_polls_without_a_comparison_say_nothing_of_agreement() -> None:
 
 @pytest.mark.parametrize(
     ("config", "mode", "num_groups"),
-    [(dataclasses.replace(CONFIG, enabled=False), "async", 4), (CONFIG, "sync", 4), (CONFIG, "hybrid", 1)],
+    [(CONFIG.replace(enabled=False), "async", 4), (CONFIG, "sync", 4), (CONFIG, "hybrid", 1)],
 )
-def test_cases_without_a_level_change(config: GuardConfig, mode: str, num_groups: int) -> None:
+def test_cases_without_a_level_change(config: DivergenceConfig, mode: str, num_groups: int) -> None:
     losses = [*FLAT, 100.0, 1e9, math.inf]
     assert run_polls(losses, config=config, mode=mode, num_groups=num_groups)[0] == []
 

@@ -252,16 +252,6 @@ def test_a_response_is_waited_for_only_while_that_is_cheap(most_s: float, step_s
     assert math.isclose(wait_limit_s(0.5, most_s, step_s), limit_s)
 
 
-def test_an_explicit_pull_wait_fraction_is_bounded_only_on_request() -> None:
-    settings = [
-        {},
-        {"pull_wait_frac": 5.0},
-        {"pull_wait_frac": 5.0, "pull_wait_s": 0.2},
-        {"pull_wait_frac": 0.5, "pull_wait_s": 0.0},
-    ]
-    assert [StalenessConfig(**each).wait_bound_s for each in settings] == [0.01, 0.0, 0.2, 0.0]
-
-
 @pytest.mark.parametrize("size", [0, 3])
 def test_the_reason_says_when_the_group_size_was_given(size: int) -> None:
     by_speed = GroupWorkers("hybrid", size).decide(dict(enumerate(SIX, 1)), generation=1)

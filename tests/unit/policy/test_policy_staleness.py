@@ -7,8 +7,8 @@ import math
 import pytest
 
 from hpcps.core.config import StalenessConfig
-from hpcps.core.config.fields import describe
 from hpcps.core.decay import DECAY_RULES
+from hpcps.core.settings import SETTINGS
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.policy.staleness import StalenessPolicy
 
@@ -53,7 +53,7 @@ def test_staleness_is_relative_to_the_other_pushes(staleness: int, factor: float
 def test_every_decay_rule_is_accepted_documented_and_applied(name: str) -> None:
     policy, rule = StalenessPolicy(StalenessConfig(decay=name, rate=0.3)), DECAY_RULES[name]
     assert [policy.decide(staleness).factor for staleness in (0, 3)] == [1.0, rule.factor(3, 0.3)]
-    assert f"{name}: {rule.formula}" in describe(StalenessConfig, "decay")
+    assert f"{name}: {rule.formula}" in SETTINGS["staleness.decay"].doc
     with pytest.raises(ConfigError, match=f"cannot accept staleness.decay: got 'unknown', need .*{name}"):
         StalenessConfig(decay="unknown")
 

@@ -5,7 +5,6 @@ The real router executes random moves; the in-process channel injects delayed, d
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from collections.abc import Callable
 
@@ -111,7 +110,7 @@ OPTIMIZERS: dict[str, MakeOptimizer] = {
 
 @functools.cache
 def without_moves(kind: str, overlap: int) -> torch.Tensor:
-    config = dataclasses.replace(CONFIG, overlap=overlap, routing=RoutingConfig(migrate=False))
+    config = CONFIG.replace(overlap=overlap, routing=RoutingConfig(migrate=False))
     outcome = run_ranks(mlp_job(OPTIMIZERS[kind]), num_workers=2, num_servers=3, config=config)
     assert count_of(outcome, "num_moves") == 0
     result: torch.Tensor = outcome.results[0]
@@ -126,7 +125,7 @@ def test_one_group_computes_the_same_bits_as_without_moves(
     kind: str, faults: Faults | None, overlap: int, random_moves: None
 ) -> None:
     expected = without_moves(kind, overlap)
-    config = dataclasses.replace(CONFIG, overlap=overlap)
+    config = CONFIG.replace(overlap=overlap)
     outcome = run_ranks(mlp_job(OPTIMIZERS[kind]), num_workers=2, num_servers=3, config=config, faults=faults)
     check_counts(outcome)
     assert torch.equal(outcome.results[0], expected)
@@ -146,8 +145,7 @@ def test_the_sum_of_all_gradients_arrives_in_every_mode(
     """Without decay a window of weight w moves the parameters by the rate times its samples' sum, in any order."""
     monkeypatch.setattr(RandomRebalance, "seed", seed)
     x, batch, epochs, rate = constant_gradients(seed, 96), 8, 4, 0.5
-    config = dataclasses.replace(
-        CONFIG,
+    config = CONFIG.replace(
         sync_mode=mode,
         sync_group_size=2,
         window=WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=0.001),
@@ -182,8 +180,7 @@ def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytes
 
     monkeypatch.setattr(ServerProtocol, "take_over", note)
     batch, epochs, rate = 8, 3, 0.5
-    config = dataclasses.replace(
-        CONFIG,
+    config = CONFIG.replace(
         sync_mode="hybrid",
         sync_group_size=2,
         heterogeneous=True,
@@ -209,8 +206,7 @@ def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytes
 @pytest.mark.parametrize("mode", ["sync", "async"])
 def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, random_moves: None) -> None:
     x, batch, epochs, rate = constant_gradients(7, 96), 8, 4, 0.5
-    config = dataclasses.replace(
-        CONFIG,
+    config = CONFIG.replace(
         sync_mode=mode,
         window=WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=0.001),
         staleness=StalenessConfig(decay="none"),
@@ -235,7 +231,7 @@ def test_what_a_codec_left_out_is_owed_wherever_the_shard_goes(mode: str, random
 
 @pytest.mark.slow
 def test_codecs_are_chosen_while_shards_wander(random_moves: None) -> None:
-    config = dataclasses.replace(CONFIG, compression=CompressionConfig(rules=("*=auto",)))
+    config = CONFIG.replace(compression=CompressionConfig(rules=("*=auto",)))
     job = mlp_job(OPTIMIZERS["adam"], epochs=4)
     outcome = run_ranks(job, num_workers=2, num_servers=3, config=config, faults=FAULTS)
     check_counts(outcome)
@@ -274,7 +270,7 @@ def test_a_script_takes_a_server_in_and_lets_another_go() -> None:
                 optimizer.step()
         return torch.cat([param.detach().reshape(-1) for param in model.parameters()])
 
-    config = dataclasses.replace(CONFIG, routing=RoutingConfig(servers=(0, 1), interval_steps=1000))
+    config = CONFIG.replace(routing=RoutingConfig(servers=(0, 1), interval_steps=1000))
     outcome = run_ranks(lambda job: worker(job, moves=True), num_workers=2, num_servers=3, config=config, faults=FAULTS)
     check_counts(outcome)
     assert seen == [{1, 2}, {2}]
@@ -299,7 +295,7 @@ def test_a_job_ends_well_with_moves_under_way() -> None:
         job.use_servers([2])
         return torch.cat([param.detach().reshape(-1) for param in model.parameters()])
 
-    config = dataclasses.replace(CONFIG, routing=RoutingConfig(servers=(0, 1)))
+    config = CONFIG.replace(routing=RoutingConfig(servers=(0, 1)))
     for seed in range(5):
         faults = Faults(seed=seed, delay_s=0.003, drop_frac=0.2, repeat_frac=0.3)
         outcome = run_ranks(worker, num_workers=2, num_servers=3, config=config, faults=faults)
@@ -328,7 +324,7 @@ def test_servers_that_cannot_hold_the_model_are_refused(
             job.use_servers(list(servers))
         return str(caught.value)
 
-    outcome = run_ranks(worker, num_workers=1, num_servers=3, config=dataclasses.replace(CONFIG, routing=routing))
+    outcome = run_ranks(worker, num_workers=1, num_servers=3, config=CONFIG.replace(routing=routing))
     assert message in outcome.results[0]
 
 

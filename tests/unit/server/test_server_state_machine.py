@@ -450,7 +450,7 @@ def test_pushes_of_different_steps_count_by_their_fractions_of_the_batch(order, 
         "late": make(1, 1, groups=3, weight=12, batch_frac=0.3),
         "later": make(2, 1, groups=3, weight=8, batch_frac=0.2),
     }
-    window = dataclasses.replace(WINDOW, quorum_frac=0.3)
+    window = WINDOW.replace(quorum_frac=0.3)
     protocol = server(window)
     protocol.on_push(make(0, 1, groups=3, weight=20), "first", now_s=0.0)
     assert closes(protocol.on_timer(now_s=9.0)) == [(0.5, 1, make is change)]

@@ -143,7 +143,7 @@ def test_a_delay_that_a_worker_caught_up_does_not_count() -> None:
 @pytest.mark.parametrize(("mode", "kind"), [("sync", "shares"), ("hybrid", "shares"), ("async", "model")])
 def test_workers_that_were_never_grouped_step_together_but_in_async_mode(mode: str, kind: str) -> None:
     run = made_run(SPEEDS, balanced=False)
-    config = dataclasses.replace(run.runs[0].config, sync_mode=mode)
+    config = run.runs[0].config.replace(sync_mode=mode)
     first = msgspec.structs.replace(run.runs[0], config=config)
     assert diagnose(dataclasses.replace(run, runs=(first,), groupings=())).findings[0].kind == kind
 
@@ -237,7 +237,7 @@ def test_local_steps_are_named_where_a_link_is_the_limit_and_they_are_not_in_use
     local_steps: str, is_named: bool
 ) -> None:
     run = made_run(SPEEDS, exchange_s=1.4, links={**LINKS, 2: 12e6})
-    config = dataclasses.replace(run.runs[0].config, sync_mode="hybrid", local_steps=local_steps)
+    config = run.runs[0].config.replace(sync_mode="hybrid", local_steps=local_steps)
     runs = tuple(msgspec.structs.replace(each, config=config) for each in run.runs)
     finding = diagnose(dataclasses.replace(run, runs=runs)).findings[0]
     assert finding.kind == "link" and ("local steps (--sync-mode hybrid" in finding.remedy) == is_named

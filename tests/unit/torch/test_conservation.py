@@ -5,7 +5,6 @@ The loopback channel injects delays, lost frames and duplicates. A failure print
 
 from __future__ import annotations
 
-import dataclasses
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -91,7 +90,7 @@ def draw(seed: int) -> Draw:
     )
     migrates = random.Random(f"moves of {seed}").random() < 0.4
     if migrates:
-        config = dataclasses.replace(config, routing=RoutingConfig(interval_steps=2))
+        config = config.replace(routing=RoutingConfig(interval_steps=2))
     return Draw(
         seed=seed,
         num_workers=num_workers,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 import pytest
 import torch
 from pooled_training import (
@@ -146,7 +144,7 @@ def test_batches_smaller_than_the_workers_and_tails_of_one(
     num_workers: int, num_samples: int, batch: int, heterogeneous: bool
 ) -> None:
     data = dataset(num_samples=num_samples)
-    config = dataclasses.replace(UNEVEN[num_workers], heterogeneous=heterogeneous)
+    config = UNEVEN[num_workers].replace(heterogeneous=heterogeneous)
     worker = trained(mlp, sgd, data, batch=batch)
     outcome = run_ranks(worker, num_workers=num_workers, num_servers=1, config=config)
     model = mlp()
@@ -187,7 +185,7 @@ def test_dataloader_workers_give_the_same_samples(num_loading: int) -> None:
 def test_overlap_is_one_step_late_and_no_more(num_workers: int) -> None:
     """A gradient is computed on the parameters before the last step; that is by choice, so it does not decay."""
     data = dataset(num_samples=160)
-    config = dataclasses.replace(UNEVEN[num_workers], overlap=1)
+    config = UNEVEN[num_workers].replace(overlap=1)
     outcome = run_ranks(trained(mlp, sgd, data), num_workers=num_workers, num_servers=2, config=config)
     assert all(stats.staleness_max == 1 and stats.num_refused == 0 for stats in outcome.stats)
     model, viewed = mlp(), mlp()
@@ -233,7 +231,7 @@ def test_batch_norm_statistics_follow_the_policy(policy: str) -> None:
         assert model.norm.num_batches_tracked.dtype == torch.int64
         seen[job.worker_index] = (model.norm.running_mean.clone(), model.norm.num_batches_tracked.clone())
 
-    config = dataclasses.replace(UNEVEN[2], data=DataConfig(buffers=policy))
+    config = UNEVEN[2].replace(data=DataConfig(buffers=policy))
     run_ranks(worker, num_workers=2, num_servers=1, config=config)
     expected = {
         "mean": [0.75 * own[0] + 0.25 * own[1]] * 2,

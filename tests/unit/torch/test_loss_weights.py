@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import itertools
 import logging
 from collections.abc import Callable
@@ -184,11 +183,11 @@ def test_auto_has_the_bits_of_the_right_declaration(loss: Loss, declared: str) -
 
 @pytest.mark.slow
 def test_the_setting_decides_unless_the_script_does(caplog: pytest.LogCaptureFixture) -> None:
-    config, loss = dataclasses.replace(UNEVEN, loss="sum"), WARNED["sum over the global batch"][0]
+    config, loss = UNEVEN.replace(loss="sum"), WARNED["sum over the global batch"][0]
     assert_exact(loss, config)
     assert_exact(labels, config, options={"loss": "mean"})
     declared = distributed(tokens, options={"loss": "mean"})
-    assert torch.equal(distributed(tokens, dataclasses.replace(UNEVEN, loss="mean")), declared)
+    assert torch.equal(distributed(tokens, UNEVEN.replace(loss="mean")), declared)
     assert findings(caplog) == []
 
 
@@ -290,7 +289,7 @@ def test_workers_that_disagree_fall_back(caplog: pytest.LogCaptureFixture) -> No
 
 @pytest.mark.parametrize("loss", [tokens, summed])
 def test_the_jobs_loss_scale_is_not_the_scripts_factor(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
-    config = dataclasses.replace(UNEVEN, precision=("fp16", "fp32", "bf16"))
+    config = UNEVEN.replace(precision=("fp16", "fp32", "bf16"))
     assert_exact(loss, config, backward=lambda job, value: job.backward(value))
     assert findings(caplog) == []
 
@@ -304,7 +303,7 @@ def test_sharded_gradients(loss: Loss) -> None:
 def test_servers_weight_async_workers_by_their_counts(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
     """A single step, whose window waits for all groups, so that no gradient is stale."""
     window = WindowConfig(quorum_frac=1.0, deadline="fixed", fixed_s=30.0)
-    config = dataclasses.replace(UNEVEN, sync_mode="async", window=window, staleness=StalenessConfig(decay="none"))
+    config = UNEVEN.replace(sync_mode="async", window=window, staleness=StalenessConfig(decay="none"))
     outcome = run_ranks(lambda job: train(job, loss, num_samples=BATCH), num_workers=3, config=config)
     assert len(outcome.jobs[0].loop.client.grouping.groups) == 3
     torch.testing.assert_close(outcome.results[0], train(None, loss, num_samples=BATCH), rtol=0, atol=1e-6)
@@ -315,7 +314,7 @@ def test_changing_groups_push_the_counts_of_all_targets(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     follow(monkeypatch, cycle([[[1, 2], [3]], [[1], [2, 3]]]), every=1)
-    config = dataclasses.replace(UNEVEN, sync_mode="hybrid", staleness=StalenessConfig(decay="none"))
+    config = UNEVEN.replace(sync_mode="hybrid", staleness=StalenessConfig(decay="none"))
     outcome = run_ranks(lambda job: train(job, tokens, batch=5), num_workers=3, config=config)
     client = outcome.jobs[0].loop.client
     assert len(client.grouping.groups) == 2
@@ -324,7 +323,7 @@ def test_changing_groups_push_the_counts_of_all_targets(
 
 
 def test_a_group_of_one_notices_a_wrong_weight(caplog: pytest.LogCaptureFixture) -> None:
-    distributed(WARNED["own factor"][0], dataclasses.replace(UNEVEN, sync_mode="async"))
+    distributed(WARNED["own factor"][0], UNEVEN.replace(sync_mode="async"))
     assert findings(caplog) == [Finding.MISFIT]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import os
 from collections.abc import Callable, Iterator
@@ -304,7 +303,7 @@ def test_an_option_is_exact(options: dict[str, Any]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["hybrid", "async"])
 def test_every_mode_applies_each_sample_once(mode: str) -> None:
-    config = dataclasses.replace(UNEVEN, sync_mode=mode, sync_group_size=2 if mode == "hybrid" else 0)
+    config = UNEVEN.replace(sync_mode=mode, sync_group_size=2 if mode == "hybrid" else 0)
     outcome = run_ranks(lambda job: train(job, plain(labels)), num_workers=3, config=config)
     assert outcome.applied_weight == len(X) * len(outcome.jobs[0].loop.client.route.shards)
     assert_exact(plain(tokens), RunConfig(sync_mode=mode, optimizer_on="servers"), num_workers=1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 
 import pytest
@@ -212,6 +211,6 @@ def test_a_worker_that_skips_a_batch_pushes_the_gradient_that_the_others_changed
             optimizer.step()
         return model.weight.detach().clone()
 
-    config = dataclasses.replace(CONFIG, optimizer_on="servers")
+    config = CONFIG.replace(optimizer_on="servers")
     for weight in run_ranks(worker, num_workers=3, num_servers=2, config=config).results:
         torch.testing.assert_close(weight, torch.full_like(weight, -0.75))

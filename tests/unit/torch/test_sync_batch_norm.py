@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import dataclasses
 import pickle
 from collections.abc import Callable
 from typing import Any
@@ -110,7 +109,7 @@ def assert_exact(backward: Backward, config: RunConfig = UNEVEN, **options: Any)
 @pytest.mark.usefixtures("both_places")
 def test_parameters_and_statistics_are_those_of_one_process(name: str) -> None:
     precision = ("fp32", "fp16", "fp32") if BACKWARDS[name] is scaled else ()
-    assert_exact(BACKWARDS[name], dataclasses.replace(UNEVEN, precision=precision))
+    assert_exact(BACKWARDS[name], UNEVEN.replace(precision=precision))
 
 
 def test_filler_samples_do_not_count() -> None:
@@ -212,7 +211,7 @@ def test_several_groups_say_once_whose_statistics_they_use(
     mode: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     follow(monkeypatch, cycle([[[1, 2], [3]], [[1], [2, 3]]] if mode == "hybrid" else [[[1], [2], [3]]]), every=1)
-    config = dataclasses.replace(UNEVEN, sync_mode=mode)
+    config = UNEVEN.replace(sync_mode=mode)
     results = run_ranks(lambda job: train(job, batch=6), num_workers=3, config=config).results
     torch.testing.assert_close(results[0], results[2])
     assert caplog.text.count("the statistics of each group's batch") == 1

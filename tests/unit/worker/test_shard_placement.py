@@ -35,7 +35,7 @@ PLACES: list[tuple[tuple[float, ...], tuple[int, ...], list[int]]] = [
 
 @pytest.mark.parametrize(("rates", "servers", "counts"), PLACES)
 def test_shards_follow_the_servers_rates(rates: tuple[float, ...], servers: tuple[int, ...], counts: list[int]) -> None:
-    config = dataclasses.replace(CONFIG, routing=RoutingConfig(servers=servers))
+    config = CONFIG.replace(routing=RoutingConfig(servers=servers))
     route = place_shards(TENSORS, config=config, roles=ROLES, facts=facts(*rates), num_moments=0)
     assert [len(route.shards_of(server)) for server in range(3)] == counts
 
@@ -46,7 +46,7 @@ NEEDS = [("sync", 0, 2), ("sync", 2, 4), ("async", 0, 4), ("hybrid", 3, 7)]
 
 @pytest.mark.parametrize(("mode", "num_moments", "copies"), NEEDS)
 def test_a_server_has_memory_for_all_that_belongs_to_a_shard(mode: str, num_moments: int, copies: int) -> None:
-    config = dataclasses.replace(CONFIG, sync_mode=mode)
+    config = CONFIG.replace(sync_mode=mode)
     for memory_bytes, fits in ((2 * copies * 1024, True), (2 * copies * 1024 - 1, False)):
         known = facts(1e9, 1e9, 1e9, memory_bytes=memory_bytes)
         if fits:
@@ -69,7 +69,7 @@ def test_a_worker_has_memory_for_its_gradients_and_the_one_just_made() -> None:
 
 
 def test_one_process_keeps_each_dtype_in_one_shard_as_it_is() -> None:
-    config = dataclasses.replace(CONFIG, compression=CompressionConfig(rules=("*=fp16",)))
+    config = CONFIG.replace(compression=CompressionConfig(rules=("*=fp16",)))
     assert len(place_shards(TENSORS, config=config, roles=ALONE, facts={}, num_moments=2).shards) == 1
     assert {spec.codec for spec in with_rules(TENSORS, (), config=config, roles=ALONE)} == {"none"}
     assert {spec.codec for spec in with_rules(TENSORS, (), config=config, roles=ROLES)} == {"fp16"}
@@ -103,7 +103,7 @@ def test_a_change_that_does_not_fit_is_refused(keys: list[int], servers: list[in
 def test_without_moves_only_pinned_shards_may_lie_elsewhere() -> None:
     """Two of six tensors are the user's on server 2: they are no reason to refuse servers 0 and 1."""
     routing = RoutingConfig(migrate=False, servers=(0, 1))
-    config = dataclasses.replace(CONFIG, routing=routing)
+    config = CONFIG.replace(routing=routing)
     specs = tuple(dataclasses.replace(spec, server=2 if index in (1, 4) else -1) for index, spec in enumerate(TENSORS))
     route = place_shards(specs, config=config, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
     assert [(len(route.shards_of(server)), server) for server in range(3)] == [(2, 0), (2, 1), (2, 2)]
@@ -114,7 +114,7 @@ def test_without_moves_only_pinned_shards_may_lie_elsewhere() -> None:
 
 def test_servers_that_hold_everything_already_are_fine_without_moves() -> None:
     routing = RoutingConfig(migrate=False, servers=(0, 2))
-    config = dataclasses.replace(CONFIG, routing=routing)
+    config = CONFIG.replace(routing=routing)
     route = place_shards(TENSORS, config=config, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
     check_servers([0, 1, 2], route=route, routing=routing)
     with pytest.raises(ConfigError, match="routing.migrate is off, so no shard can move"):
