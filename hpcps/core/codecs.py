@@ -87,7 +87,7 @@ def register(entry: CodecEntry) -> None:
     Raises:
         ConfigError: the entry is invalid, or its name or number is taken.
     """
-    names = {"auto", "packed", *(each.name for each in CODECS.values())}
+    names = {"auto", *(each.name for each in CODECS.values())}
     response = {**CODECS, entry.number: entry}.get(entry.response_codec)
     needs = {
         "an unused lowercase name": entry.name.isidentifier() and entry.name.islower() and entry.name not in names,

@@ -37,7 +37,6 @@ class Emulation:
     def __init__(self, config: RunConfig) -> None:
         self._config = own = config.emulate
         self.link_bytes_per_s = own.link_bytes_per_s
-        self.has_devices = bool(own.speeds or own.server_bytes_per_s or own.script or own.trace)
         self.has_slow_servers = any(own.server_bytes_per_s) or any(each.is_server for each in own.parsed_script())
         self.has_workers = bool(own.speeds or own.trace) or not all(each.is_server for each in own.parsed_script())
         self.check = partial(check_emulation, own)

@@ -130,7 +130,7 @@ def _parse(name: str, info: Type, value: object) -> object:
     if isinstance(info, VarTupleType):
         return _parse_list(name, info.item_type, value)
     # A text setting also accepts what TOML reads as a number, a date or a time if its quotes are left out.
-    if not isinstance(value, str | numbers.Real | os.PathLike | datetime.date | datetime.time):
+    if not isinstance(value, str | int | numbers.Real | os.PathLike | datetime.date | datetime.time):
         raise ValueError
     text = str(value)
     word = text.strip().lower()
