@@ -21,7 +21,7 @@ from runs import ROOT, Figure, launch_words, read_results, run_program
 
 from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.telemetry.reader import read_run
-from hpcps.telemetry.summary import summarize
+from hpcps.telemetry.summary import diagnose
 from hpcps.torch.device.devices import device_name
 from hpcps.torch.server.on_device import rules_on, step_s
 from hpcps.torch.server.rules import describe_optimizer
@@ -71,7 +71,7 @@ def timeline() -> Iterator[str]:
         shutil.rmtree(folder, ignore_errors=True)
         words = launch_words(3, ["--server-num", "1", "--log-dir", str(folder), *flags], HERE / "equal.py", ["hpcps"])
         run_program(words, name=name, limit_s=LIMIT_S, log=folder.with_suffix(".log"))
-        times = summarize(read_run(folder)).after[0]
+        times = diagnose(read_run(folder)).workers[0]
         rest_s = times.step_s - times.compute_s
         yield f"{name:<34}{1e3 * times.step_s:>8.1f}{1e3 * times.compute_s:>9.1f}{1e3 * rest_s:>10.1f}"
 

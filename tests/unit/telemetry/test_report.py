@@ -1,4 +1,4 @@
-"""Reading and summarizing synthetic event files."""
+"""Reading and diagnosing synthetic event files."""
 
 from __future__ import annotations
 
@@ -20,11 +20,7 @@ from hpcps.errors import ConfigError, DataError
 from hpcps.telemetry.diagnosis import SETTLE_STEPS, WorkerTimes
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.reader import read_run
-from hpcps.telemetry.summary import (
-    efficiency,
-    s_star_of_speeds,
-    summarize,
-)
+from hpcps.telemetry.summary import diagnose, s_star_of_speeds
 
 Fields = dict[str, Any]
 times = partial(WorkerTimes, push_bytes=12, pull_bytes=40)
@@ -67,11 +63,11 @@ def counters(num_pushes: int, mean: float, largest: float) -> Fields:
 
 
 def two_phases(slow: bool) -> list[Fields]:
-    """30 steps of 1/4 s with 100 samples, then 10 of 1/8 s; the fast worker's batch size grows from 100 to 150."""
+    """30 steps of 1/4 s with 100 samples, then 25 of 1/8 s; the fast worker's batch size grows from 100 to 150."""
     first, then = (0.25, 0.09375) if slow else (0.0625, 0.125)
     steps = [step(n, 0.25 * (n + 1), 0.25, 100, compute_s=first) for n in range(30)]
     later = 50 if slow else 150
-    return steps + [step(30 + n, 7.5 + 0.125 * (n + 1), 0.125, later, compute_s=then) for n in range(10)]
+    return steps + [step(30 + n, 7.5 + 0.125 * (n + 1), 0.125, later, compute_s=then) for n in range(25)]
 
 
 def balanced_run(folder: Path) -> None:
@@ -182,63 +178,33 @@ def test_metric_is_found_or_named(tmp_path: Path) -> None:
         run.metric("loss")
 
 
-def test_throughput_is_of_the_steps_after_the_new_partition(tmp_path: Path) -> None:
+def test_the_diagnosis_is_of_the_steps_after_the_new_partition(tmp_path: Path) -> None:
     balanced_run(tmp_path)
-    summary = summarize(read_run(tmp_path))
-    assert (summary.num_steps, summary.num_samples) == (20, 2000)
-    assert summary.samples_per_s == pytest.approx(200 / 0.125)
-    # By hand: 28 = 30 equal steps less the two that are not timed.
-    assert summary.before == (
-        times(rank=1, num_steps=28, num_samples=100, compute_s=0.0625, wait_s=0.1875, step_s=0.25),
-        times(rank=2, num_steps=28, num_samples=100, compute_s=0.25, wait_s=0.0, step_s=0.25),
-    )
-    assert summary.after == (
-        times(rank=1, num_steps=10, num_samples=150, compute_s=0.125, wait_s=0.0, step_s=0.125),
-        times(rank=2, num_steps=10, num_samples=50, compute_s=0.09375, wait_s=0.03125, step_s=0.125),
+    diagnosis = diagnose(read_run(tmp_path))
+    assert diagnosis.samples_per_s == pytest.approx(200 / 0.125)
+    assert diagnosis.workers == (
+        times(rank=1, num_steps=25, num_samples=150, compute_s=0.125, wait_s=0.0, step_s=0.125),
+        times(rank=2, num_steps=25, num_samples=50, compute_s=0.09375, wait_s=0.03125, step_s=0.125),
     )
 
 
 @pytest.mark.parametrize("events", [[], [partition_event(0.0, [10, 10], "equal shares: heterogeneous is off")]])
 def test_without_a_new_partition_only_the_first_steps_are_left_out(tmp_path: Path, events: list[Fields]) -> None:
     assert SETTLE_STEPS == 22
-    # The first 22 steps take 1 s, the other 5 take 0.5 s.
-    ends = [float(n + 1) for n in range(22)] + [22 + 0.5 * (n + 1) for n in range(5)]
-    steps = [step(n, end_s, 1.0 if n < 22 else 0.5, 10) for n, end_s in enumerate(ends)]
+    # The first 22 steps take 1 s, the other 21 take 0.5 s.
+    ends = [float(n + 1) for n in range(22)] + [22 + 0.5 * (n + 1) for n in range(21)]
+    steps = [step(n, end_s, 1.0 if n < 22 else 0.5, 10, compute_s=0.5) for n, end_s in enumerate(ends)]
     write(tmp_path, 0, [*events, counters(4, 0.0, 0)])
     write(tmp_path, 1, steps)
     write(tmp_path, 2, steps)
-    summary = summarize(read_run(tmp_path))
-    assert (summary.num_steps, summary.samples_per_s) == (10, 40.0)
-
-
-def test_workers_out_of_step_are_measured_from_first_start_to_last_end(tmp_path: Path) -> None:
-    # Rank 1 steps in 0.25 s from 0 on, rank 2 in 0.5 s: their steady parts cover 5.5 to 8 s and 11 to 14 s.
-    write(tmp_path, 1, [step(n, 0.25 * (n + 1), 0.25, 30) for n in range(32)])
-    write(tmp_path, 2, [step(n, 0.5 * (n + 1), 0.5, 10) for n in range(28)])
-    summary = summarize(read_run(tmp_path))
-    assert summary.samples_per_s == pytest.approx((10 * 30 + 6 * 10) / (14.0 - 5.5))
-
-
-def test_a_run_too_short_to_settle_is_an_error(tmp_path: Path) -> None:
-    write(tmp_path, 1, [step(n, 0.1 * (n + 1), 0.1, 4) for n in range(22)])
-    with pytest.raises(DataError, match=r"rank 1 has 22 steps and none after .*, need more than 22; train for more"):
-        summarize(read_run(tmp_path))
+    diagnosis = diagnose(read_run(tmp_path))
+    assert ([worker.num_steps for worker in diagnosis.workers], diagnosis.samples_per_s) == ([21, 21], 40.0)
 
 
 def test_a_run_without_steps_is_an_error(tmp_path: Path) -> None:
     write(tmp_path, 0, [counters(0, 0.0, 0)])
-    with pytest.raises(DataError, match="got no worker step"):
-        summarize(read_run(tmp_path))
-
-
-def test_staleness_is_weighted_by_pushes_over_servers(tmp_path: Path) -> None:
-    balanced_run(tmp_path)
-    summary = summarize(read_run(tmp_path))
-    assert (summary.staleness_mean, summary.staleness_max) == (0.0, 0.0)
-    write(tmp_path, 0, [counters(30, 1.0, 4)])
-    write(tmp_path, 3, [counters(10, 3.0, 9)])
-    summary = summarize(read_run(tmp_path))
-    assert (summary.staleness_mean, summary.staleness_max) == (1.5, 9.0)
+    with pytest.raises(DataError, match="got no step with samples"):
+        diagnose(read_run(tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -252,12 +218,6 @@ def test_s_star_of_speeds(speeds: tuple[float, ...], expected: float) -> None:
 def test_s_star_refuses_invalid_speeds(speeds: tuple[float, ...]) -> None:
     with pytest.raises(ConfigError, match=r"cannot compute S\*: got speeds .* write for example 3:2:1:1"):
         s_star_of_speeds(speeds)
-
-
-def test_efficiency_is_speed_up_over_s_star() -> None:
-    assert efficiency(1.68, 1.75) == pytest.approx(0.96)
-    with pytest.raises(ConfigError, match=r"got S\* = 0\.900, need at least 1"):
-        efficiency(1.0, 0.9)
 
 
 @pytest.mark.slow
