@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hpcps.core.events.ranks import PATH_NAMES
+from hpcps.core.events import PATH_NAMES
 
 __all__ = ["choose_path"]
 
