@@ -571,7 +571,7 @@ class RunConfig(Section, frozen=True, kw_only=True):
         Literal["auto", "workers", "servers"],
         "where the optimizer runs: workers, servers, or auto (usually the workers; the log says which)",
     ] = "auto"
-    ddp: Annotated[bool, "run a script that was written for torchrun, unchanged; implies heterogeneous"] = False
+    ddp: Annotated[bool, "run a script that was written for torchrun, unchanged; implied by torchrun's flags"] = False
     loss: Annotated[
         Literal["auto", "mean", "sum"],
         "the kind of loss, which decides how unequal batches are weighted; auto: detect it; mean: a mean over the"

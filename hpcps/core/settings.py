@@ -146,11 +146,13 @@ def _find(spelling: str, source: str) -> Setting:
     if name in SETTINGS:
         return SETTINGS[name]
     where = f"cannot accept setting {abbreviate(spelling)} from the {source}"
-    if inside := ", ".join(each for each in SETTINGS if each.startswith(f"{name}.")):
+    inside = ", ".join(each for each in SETTINGS if each.startswith(f"{name.partition('.')[0]}."))
+    if name in _SECTIONS:
         raise ConfigError(f"{where}: it is a section, need one setting; set one of {inside}")
     if near := _nearest(name[:100]):
         raise ConfigError(f"{where}: unknown, nearest is {near!r}; write {near}")
-    raise ConfigError(f"{where}: unknown, and no similar name exists; list all with hpcps run --show-config")
+    remedy = f"set one of {inside}" if inside else "list all with hpcps run --show-config"
+    raise ConfigError(f"{where}: unknown, and no similar name exists; {remedy}")
 
 
 def _nearest(name: str) -> str:
@@ -165,7 +167,7 @@ def _nearest(name: str) -> str:
 
 def nested_layer(source: str, values: Mapping[str, object]) -> Layer:
     """Build a layer from values such as ``{"seed": 3, "comm": {"mode": "rma"}, "window": job.config.window}``."""
-    flat = {}
+    flat: dict[str, object] = {}
     for name, value in values.items():
         fields = msgspec.structs.asdict(value) if isinstance(value, Section) else value
         flat |= {f"{name}.{each}": fields[each] for each in fields} if isinstance(fields, Mapping) else {name: value}

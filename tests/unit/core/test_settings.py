@@ -173,7 +173,10 @@ UNKNOWN = [
     ("quorum_fraction", "unknown, nearest is 'window.quorum_frac'; write window.quorum_frac"),
     ("comm.seed", "unknown, nearest is 'seed'; write seed"),
     ("data", "it is a section, need one setting; set one of data.prefetch_steps, data.lease_steps, data.buffers"),
-    ("comm.num_slots", "unknown, and no similar name exists; list all with hpcps run --show-config"),
+    (
+        "merge.xyzzy",
+        "unknown, and no similar name exists; set one of merge.max_delay_frac, merge.outer_lr, merge.outer_momentum",
+    ),
     ("xyzzy", "unknown, and no similar name exists; list all with hpcps run --show-config"),
 ]
 
