@@ -7,7 +7,7 @@ import ast
 import pytest
 from layers import PACKAGE
 
-OUTSIDE_A_JOB = ("core/config/", "cli/", "demo/")
+OUTSIDE_A_JOB = ("core/config.py", "cli/", "demo/")
 """These define the settings, or start jobs with them."""
 
 USERS = {

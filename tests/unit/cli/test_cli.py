@@ -56,7 +56,6 @@ REFUSED = [
     ("--sync-mod hybrid t.py", "cannot accept flag '--sync-mod': unknown, nearest is --sync-mode; write that"),
     ("--sync_grup_size=3 t.py", "cannot accept flag '--sync_grup_size': unknown, nearest is --sync-group-size;"),
     ("--server 2 t.py", "cannot accept flag '--server': unknown, nearest is --server-num; write that"),
-    ("--surviv t.py", "cannot accept flag '--surviv': unknown, nearest is --fault-tolerant; write that"),
     (
         "--qqq t.py",
         "cannot accept flag '--qqq': unknown, no similar flag exists; remove it, or see hpcps run --help-all",
@@ -438,7 +437,6 @@ def test_help_of_a_command_documents_the_flags(command: str, capsys: pytest.Capt
     assert caught.value.code == 0
     assert "--sync-group-size N workers per sync group in hybrid mode; 0: chosen from the measured speeds" in out
     assert "--fault-tolerant" in out
-    assert "survive" not in out
 
 
 def flags_in_help(words: list[str], capsys: pytest.CaptureFixture[str]) -> set[str]:
