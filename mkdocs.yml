@@ -6,7 +6,7 @@ site_dir: build/site
 strict: true
 use_directory_urls: false # so that links also work without a web server
 hooks: [docs/site_pages.py]
-watch: [README.md, CONTRIBUTING.md]
+watch: [README.md, CHANGELOG.md, CONTRIBUTING.md]
 exclude_docs: |
   *.py
   *.in
@@ -44,7 +44,6 @@ nav:
       - how-to/install.md
       - how-to/configure.md
       - how-to/troubleshooting.md
-      - how-to/upgrade.md
   - Existing scripts:
       - how-to/ddp.md
       - how-to/compare.md
@@ -86,7 +85,7 @@ nav:
       - reference/settings.md
       - reference/formats.md
       - reference/patches.md
-      - reference/old-names.md
       - Examples: examples.md
       - performance.md
+      - CHANGELOG.md
       - CONTRIBUTING.md
