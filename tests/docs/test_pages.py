@@ -114,7 +114,7 @@ def test_a_guide_is_short(document: str) -> None:
 
 
 def test_the_readme_links_every_page() -> None:
-    assert [document for document in DOCUMENTS[3:] if f"]({document})" not in text_of("README.md")] == []
+    assert [document for document in DOCUMENTS[4:] if f"]({document})" not in text_of("README.md")] == []
 
 
 def test_generated_files_are_current() -> None:
@@ -124,7 +124,7 @@ def test_generated_files_are_current() -> None:
     )
 
 
-@pytest.mark.parametrize("document", [each for each in DOCUMENTS if not each.endswith("settings.md")])
+@pytest.mark.parametrize("document", [each for each in DOCUMENTS if not each.endswith(("settings.md", "CHANGELOG.md"))])
 def test_settings_exist(document: str) -> None:
     sections = {name.partition(".")[0] for name in SETTINGS if "." in name}
     words = re.findall(r"(?:`|--set )([a-z]+)\.([a-z_]+)\b(?!\.|\()", text_of(document))
