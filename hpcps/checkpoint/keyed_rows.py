@@ -1,4 +1,4 @@
-"""The entries of an export for a table of which only some rows are stored: ``ids``, ``rows``, ``seed`` and ``std``."""
+"""The entries of an export or a ``state_dict`` for a table of which only some rows are stored."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hpcps.protocol.table_spec import ANY_ID, RowInit
 
 __all__ = ["ENTRIES", "KeyedRows", "as_floats", "initial_rows"]
 
-ENTRIES = ("ids", "rows", "seed", "std")
+ENTRIES = ("ids", "rows", "seed", "std", "training_seed", "training_std")
 _CHECKED_IDS = 1 << 20
 """Ids that are compared at a time."""
 
@@ -30,19 +30,21 @@ class KeyedRows:
         ids: int64, ascending.
         rows: one for each id.
         initial: the seed and standard deviation of all other rows; None: a hashed table has zeros there.
+        training_initial: those from which such a table starts other rows in training; exports lack them.
     """
 
     ids: torch.Tensor
     rows: torch.Tensor
     initial: RowInit | None = None
+    training_initial: RowInit | None = None
 
     def __getstate__(self) -> list[Any]:
-        """A pickled table holds ``initial`` as a plain pair."""
-        return [self.ids, self.rows, self.initial and tuple(self.initial)]
+        """A pickled table holds each `RowInit` as a plain pair."""
+        return [self.ids, self.rows, *(each and tuple(each) for each in (self.initial, self.training_initial))]
 
     def __setstate__(self, state: list[Any]) -> None:
-        ids, rows, initial = state
-        vars(self).update(ids=ids, rows=rows, initial=initial and RowInit(*initial))
+        ids, rows, *pairs = state
+        vars(self).update(vars(KeyedRows(ids, rows, *(each and RowInit(*each) for each in pairs))))
 
     @classmethod
     def find(cls, state: Mapping[str, Any], prefix: str) -> KeyedRows | None:
@@ -63,19 +65,15 @@ class KeyedRows:
         pieces = (ids[begin : begin + _CHECKED_IDS + 1] for begin in range(0, len(ids), _CHECKED_IDS))
         if any(piece[0] < 0 or (piece[1:] <= piece[:-1]).any() for piece in pieces):
             raise ConfigError(f"cannot load {prefix}ids: need distinct ids of 0 or more in ascending order; sort them")
-        if f"{prefix}seed" not in state:
-            return cls(ids, rows)
-        std = float(state.get(f"{prefix}std", math.nan))
-        if not 0 <= std < math.inf:
-            raise ConfigError(f"cannot load {prefix}seed: {prefix}std is missing or out of range; need 0 or more")
-        return cls(ids, rows, RowInit(int(state[f"{prefix}seed"]), std))
+        return cls(ids, rows, _find_initial(state, prefix), _find_initial(state, f"{prefix}training_"))
 
     def entries(self, prefix: str) -> dict[str, torch.Tensor]:
         """The entries for a state dict."""
         found = {f"{prefix}ids": self.ids, f"{prefix}rows": self.rows}
-        if self.initial is not None:
-            found[f"{prefix}seed"] = torch.tensor(self.initial.seed, dtype=torch.int64, device="cpu")
-            found[f"{prefix}std"] = torch.tensor(self.initial.std, dtype=torch.float64, device="cpu")
+        for start, initial in ((prefix, self.initial), (f"{prefix}training_", self.training_initial)):
+            if initial is not None:
+                found[f"{start}seed"] = torch.tensor(initial.seed, dtype=torch.int64, device="cpu")
+                found[f"{start}std"] = torch.tensor(initial.std, dtype=torch.float64, device="cpu")
         return found
 
     def chunks(self, num_rows: int) -> Iterator[tuple[Array, Array]]:
@@ -90,6 +88,15 @@ class KeyedRows:
             places = np.searchsorted(known, ids)
             is_stored = known.take(places, mode="clip") == ids
             out[is_stored] = as_floats(self.rows[torch.from_numpy(places[is_stored])])
+
+
+def _find_initial(state: Mapping[str, Any], prefix: str) -> RowInit | None:
+    if f"{prefix}seed" not in state:
+        return None
+    std = float(state.get(f"{prefix}std", math.nan))
+    if not 0 <= std < math.inf:
+        raise ConfigError(f"cannot load {prefix}seed: {prefix}std is missing or out of range; need 0 or more")
+    return RowInit(int(state[f"{prefix}seed"]), std)
 
 
 def as_floats(rows: torch.Tensor) -> Array:

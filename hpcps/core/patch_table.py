@@ -107,6 +107,8 @@ PATCHES = (
           "Ends a pipelined pull when the script loads a C++ extension of torch; only with such a pull"),
     Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
           "Lets torch's clipping functions work on the reduced gradient"),
+    Patch("torch.optim.swa_utils:AveragedModel", ("update_parameters",), Use.NATIVE,
+          "Averages the rows of embedding tables; only in a job with tables"),
     Patch("torch.nn:Parameter", ("__new__",), Use.NATIVE,
           "Waits for the new values of a parameter that it wraps; only with the optimizer on servers of another host"),
     Patch(f"{_LOADER}:DataLoader", ("_index_sampler",), Use.BALANCING,

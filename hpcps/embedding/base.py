@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from hpcps import kernels
+from hpcps.checkpoint.keyed_rows import KeyedRows
 from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
 from hpcps.embedding.pooling import Bags, pool
@@ -62,10 +63,13 @@ class ServerTable(TableState):
 
         :meta private:
         """
-        if self.num_embeddings != ANY_ID or not self._has_moved or self._source is None:
+        if self.num_embeddings != ANY_ID or not self._has_moved:
             return False
-        is_evaluation = not (self.training or (records_gradient and self.weight.requires_grad))
-        return is_evaluation or not self._source.has_optimizer(self._number)
+        if not (self.training or (records_gradient and self.weight.requires_grad)):
+            return True
+        if self._source is None:
+            return isinstance(self.first_values, KeyedRows) and self.first_values.training_initial is None
+        return not self._source.has_optimizer(self._number)
 
     @uncompiled
     def rows(self, ids: torch.Tensor) -> torch.Tensor:
@@ -77,9 +81,7 @@ class ServerTable(TableState):
 
     def _deduplicate(self, ids: torch.Tensor) -> UniqueIds:
         given = host_ids(ids)
-        if self._source is None:
-            return UniqueIds(given)
-        found = self._source.deduplicate(self._number, given)
+        found = UniqueIds(given) if self._source is None else self._source.deduplicate(self._number, given)
         if found.within(self.num_embeddings) is not found.unique:
             self._refuse_ids(given)
         return found
@@ -100,7 +102,7 @@ class ServerTable(TableState):
     def _fetch(self, unique: Ids, device: torch.device, *, exact: bool = False) -> torch.Tensor:
         """The rows of the distinct ids of a batch, for torch's operators."""
         if self._source is None:
-            return self._fetch_local(torch.from_numpy(unique)).to(device, self.weight.dtype)
+            return self._fetch_local(unique).to(device, self.weight.dtype)
         self._refuse_late_weight()
         stored_only = self.zeroes_unseen(records_gradient=torch.is_grad_enabled())
         rows = self._source.look_up(self._number, unique, exact=exact, stored_only=stored_only)
@@ -114,11 +116,14 @@ class ServerTable(TableState):
             " correct the data, or make the table larger"
         )
 
-    def _fetch_local(self, unique: torch.Tensor) -> torch.Tensor:
-        """The loaded rows of a table that belongs to no job."""
-        rows = self._local_rows(unique)
-        if rows is None:
+    def _fetch_local(self, unique: Ids) -> torch.Tensor:
+        """The rows of a table that belongs to no job."""
+        if self.first_values is None and not self.weight.numel():
             _refuse_without_job()
+        self._refuse_edits()
+        rows = self.select_rows(
+            self.all_rows(), unique, zeroes=self.zeroes_unseen(records_gradient=torch.is_grad_enabled())
+        )
         if torch.is_grad_enabled() and self.weight.requires_grad:
             rows.requires_grad_().register_hook(_refuse_without_job)  # type: ignore[no-untyped-call]
         return rows
@@ -179,6 +184,6 @@ def host_ids(ids: Any) -> Ids:
 
 def _refuse_without_job(*_: object) -> NoReturn:
     raise ConfigError(
-        "cannot use a table that belongs to no job; first create the DistributedOptimizer that has its weight, or"
-        " load its rows if it is only used for inference"
+        "cannot use a table that belongs to no job; first create the DistributedOptimizer that has its weight, or,"
+        " if it is only used for inference, load its rows and compute no gradient for them"
     )

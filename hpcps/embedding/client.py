@@ -33,7 +33,7 @@ from hpcps.embedding.protocol import (
 )
 from hpcps.embedding.row_codec import decode_rows, encode_ids, encode_rows, gradient_codec, rows_bytes
 from hpcps.protocol.batch_messages import RowMigrationRequest
-from hpcps.protocol.table_spec import TableSpec
+from hpcps.protocol.table_spec import RowInit, TableSpec
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["Ids", "RowClient"]
@@ -44,6 +44,8 @@ _Places: TypeAlias = list[Ids | None]
 _REQUEST_NUMBERS = itertools.count(1)
 _MIGRATION_BYTES, _MIGRATION_FRAC = 64 * MiB, 0.01
 """Bytes of rows scanned per round of a migration; with bounded memory, a fraction of ``tables.memory_bytes``."""
+_LISTED_IDS = 1 << 22
+"""Stored ids per request for them, which bounds the size of a response."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -57,6 +59,8 @@ class _Pending:
         rows: the result, by bank.
         exact: the rows arrive uncompressed.
         stored_only: the tables that give zeros for an id without a stored row.
+        listed: as in `RowRequest`.
+        listings: the responses to that, with their ids.
     """
 
     num_missing: int
@@ -65,6 +69,8 @@ class _Pending:
     rows: list[Array] = field(default_factory=list)
     exact: bool = False
     stored_only: tuple[int, ...] = ()
+    listed: tuple[int, int, int] | None = None
+    listings: list[tuple[RowResponse, Ids]] = field(default_factory=list)
 
 
 class RowClient:
@@ -137,6 +143,29 @@ class RowClient:
             self._refreshed[number] = self._clock
         return number
 
+    def count_stored(self, table: int) -> int:
+        """The number of a table's stored rows."""
+        return sum(response.num_stored for response, _ in self._list(table, 0, 0))
+
+    def list_stored(self, table: int) -> tuple[Ids, RowInit]:
+        """The ascending ids of a table's stored rows after all steps of this worker, and what generates the others."""
+        num_requests = min(1 + self.count_stored(table) // _LISTED_IDS, NUM_PARTS)
+        ranges = np.array_split(np.arange(NUM_PARTS), num_requests)
+        listings = [each for parts in ranges for each in self._list(table, int(parts[0]), len(parts))]
+        ids = np.concatenate([own for _, own in listings])
+        ids.sort()
+        initial = listings[0][0].initial
+        assert initial is not None  # as in every listing
+        return ids, initial
+
+    def _list(self, table: int, first: int, num_parts: int) -> list[tuple[RowResponse, Ids]]:
+        places = self._split_by_server(self._no_ids)
+        number = self._register(
+            _Pending(num_missing=0, ids=self._no_ids, places=places, listed=(table, first, num_parts))
+        )
+        self._request(number)
+        return self._wait(number).listings
+
     def _refresh(self, number: int, *, early: bool = False) -> None:
         """Request the prefetched rows that have changed. Unless ``early``, this is the final refresh."""
         if number not in self._refreshed:
@@ -172,6 +201,7 @@ class RowClient:
                 refresh=is_refresh,
                 exact=pending.exact,
                 stored_only=pending.stored_only,
+                listed=pending.listed,
             )
             self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids], is_request=True)
 
@@ -342,6 +372,8 @@ class RowClient:
         if pending is None:  # a further optimizer has replaced the client that made the request
             bulk.release()
             return
+        if pending.listed is not None:
+            pending.listings.append((response, bulk.body.copy().view(np.int64)))
         server = self._servers.index(bulk.source)
         offset = 4 * sum(response.changed)
         changed = split_body(bulk.body[:offset], [4 * count for count in response.changed])

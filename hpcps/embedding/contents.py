@@ -18,9 +18,8 @@ from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.modules import ANY_ID
 from hpcps.embedding.protocol import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.specs import TrainedTable
-from hpcps.embedding.state import TableState
-from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks
-from hpcps.protocol.table_spec import TableSpec
+from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks, iter_ids
+from hpcps.errors import ConfigError
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.training_loop import TrainingLoop
@@ -43,8 +42,8 @@ class TableContents(StepHooks, ABC):
         self._loop = loop
         self._metrics = loop.metrics
         self.is_over = False
-        self._is_excluded = False
-        self._warned: set[str] = set()
+        self.is_excluded = False
+        self.max_matrix_bytes = loop.config.tables.state_dict_bytes
         self._with_first_values = [table.module for table in tables]
 
     def load(self) -> None:
@@ -90,33 +89,48 @@ class TableContents(StepHooks, ABC):
         own = self._tables[table]
         own.module._has_moved = own.is_trained or own.spec.num_rows != ANY_ID or not is_seeded
 
-    def read_all(self, table: int) -> torch.Tensor | None:
-        """Return all rows for a module's ``state_dict``; or None, with a warning, if that is not possible."""
-        spec = self._tables[table].spec
-        if self._is_excluded:
-            return None
-        num_bytes = 4 * spec.num_rows * spec.dim
-        if why := self._why_no_matrix(spec, num_bytes):
-            self.warn(f"the state of the model lacks the rows of table {spec.name!r}: {why}")
-            return None
-        if num_bytes > _LOGGED_READ_BYTES:
-            logger.info("reading all %s of table %r from the servers into TMPDIR", format_bytes(num_bytes), spec.name)
-        pieces = (
-            self._rows.look_up({table: np.arange(begin, min(begin + CHUNK_ROWS, spec.num_rows))}, exact=True)[table]
-            for begin in range(0, spec.num_rows, CHUNK_ROWS)
-        )
-        self._metrics.pause()
-        matrix = concat_chunks(pieces, (spec.num_rows, spec.dim))
-        self._metrics.resume()
-        return matrix
+    def read_all(self, table: int) -> KeyedRows:
+        """Return a copy of the stored rows. Not collective.
 
-    def write_all(self, table: int, module: TableState, rows: torch.Tensor | KeyedRows | None) -> None:
-        """Replace all rows with the first worker's; None only warns. Collective over the workers."""
-        name = self._tables[table].spec.name
-        if rows is None or module is not self._tables[table].module:
-            why = "a copy of a model has no rows of its own" if rows is not None else "the loaded state lacks them"
-            self.warn(f"the rows of table {name!r} stay as they are: {why}")
+        Raises:
+            ConfigError: the servers have shut down, and `before_close` has not kept the rows.
+        """
+        own = self._tables[table]
+        spec = own.spec
+        if self.is_over:
+            raise ConfigError(
+                f"cannot read the rows of table {spec.name!r}: the job is over, and they were too large to keep on this"
+                " worker; save or copy the model inside 'with hpcps.init()', or export the job's checkpoint"
+            )
+        self._metrics.pause()
+        ids, initial = self._rows.list_stored(table)
+        if (num_bytes := 4 * ids.size * spec.dim) > _LOGGED_READ_BYTES:
+            logger.info("reading all %s of table %r from the servers into TMPDIR", format_bytes(num_bytes), spec.name)
+        pieces = (self._rows.look_up({table: some}, exact=True)[table] for some in iter_ids(ids))
+        rows = concat_chunks(pieces, (ids.size, spec.dim))
+        self._metrics.resume()
+        if self.seeded()[table]:
+            return KeyedRows(torch.from_numpy(ids), rows, initial)
+        return KeyedRows(torch.from_numpy(ids), rows, training_initial=initial if own.is_trained else None)
+
+    def before_close(self) -> None:
+        """Give the tables their rows, so that the script can save and use its model after the job.
+
+        The first worker reads at most ``tables.state_dict_bytes``, and so do all others together.
+        """
+        num_bytes = sum(4 * each.spec.dim * self._rows.count_stored(at) for at, each in enumerate(self._tables))
+        worker = self._loop.worker
+        if num_bytes * (worker.num_workers - 1 if worker.worker_index else 1) > self.max_matrix_bytes:
             return
+        try:
+            for number, table in enumerate(self._tables):
+                table.module.hold_rows(self.read_all(number))
+        except OSError as error:  # most scripts never use them, so the job has not failed
+            logger.warning("the embedding tables lose their rows with the job: cannot write to TMPDIR: %s", error)
+
+    def write_all(self, table: int, rows: torch.Tensor | KeyedRows) -> None:
+        """Replace all rows with the first worker's, which the servers have on return. Collective over the workers."""
+        name = self._tables[table].spec.name
         self._loop.before_collective(f"loads the rows of table {name!r}")
         self._loop.client.end_of_data()
         self._metrics.pause()
@@ -125,24 +139,18 @@ class TableContents(StepHooks, ABC):
         if self._loop.worker.worker_index == 0:
             self._write(table, rows)
             if not self._steps.num_gradients:  # a further optimizer would reset the servers
-                module.keep_rows(rows)
+                self._tables[table].module.keep_rows(rows)
         self._rows.barrier()
         self._metrics.resume()
 
     @contextlib.contextmanager
     def excluded(self) -> Iterator[None]:
         """Omit the rows from the ``state_dict`` of modules: the servers add them to a checkpoint."""
-        self._is_excluded = True
+        self.is_excluded = True
         try:
             yield
         finally:
-            self._is_excluded = False
-
-    def warn(self, text: str) -> None:
-        """Log a warning once."""
-        if text not in self._warned and not self._is_excluded:
-            self._warned.add(text)
-            logger.warning("%s", text)
+            self.is_excluded = False
 
     def _write(self, table: int, given: Any) -> None:
         if not isinstance(given, KeyedRows):
@@ -150,7 +158,7 @@ class TableContents(StepHooks, ABC):
             self._send(table, ((index * CHUNK_ROWS + np.arange(len(piece)), piece) for index, piece in pieces))
             return
         rank = self._loop.client.rank
-        seed, scale = given.initial or ("", 0.0)
+        seed, scale = given.initial or given.training_initial or ("", 0.0)
         self._tell_servers(BeginTableLoad(rank=rank, table=table, seed=str(seed), scale=scale))
         self._send(table, given.chunks(CHUNK_ROWS))
         self._tell_servers(EndTableLoad(rank=rank, table=table))
@@ -170,18 +178,6 @@ class TableContents(StepHooks, ABC):
         client.control.register(TableLoadAck, acks.append)
         client.control.send_to_servers(message)
         client.control.wait("the servers to load a table", until=lambda: len(acks) == len(client.roles.servers))
-
-    def _why_no_matrix(self, spec: TableSpec, num_bytes: int) -> str:
-        if self.is_over:
-            return "the job is over, and its servers have shut down; call state_dict() inside 'with hpcps.init()'"
-        max_bytes = self._loop.config.tables.state_dict_bytes
-        remedy = "save the job with --checkpoint-dir, and get the rows from hpcps ckpt export"
-        if spec.num_rows == ANY_ID:
-            return f"it takes any id; {remedy}"
-        if spec.expire_after:
-            return f"they expire; {remedy}"
-        sizes = f"they have {format_bytes(num_bytes)}, tables.state_dict_bytes is {format_bytes(max_bytes)}"
-        return f"{sizes}; raise that, or {remedy}" if num_bytes > max_bytes else ""
 
     @abstractmethod
     def _drop_prefetched(self) -> None:

@@ -18,6 +18,7 @@ import msgspec
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, Sender
 from hpcps.protocol.messages import BulkKind
+from hpcps.protocol.table_spec import RowInit
 
 __all__ = [
     "NUM_PARTS",
@@ -56,6 +57,7 @@ class RowRequest:
         refresh: send only the rows that changed since the prefetch with the same number; no ids follow.
         exact: bypass the table's codec.
         stored_only: the tables that give zeros for an id without a stored row.
+        listed: a table, and the first and the number of some of its parts, whose stored ids replace the rows.
     """
 
     number: int
@@ -67,6 +69,7 @@ class RowRequest:
     refresh: bool = False
     exact: bool = False
     stored_only: tuple[int, ...] = ()
+    listed: tuple[int, int, int] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +81,8 @@ class RowResponse:
         changed: for a refresh, the number of rows per bank, whose indices in the request precede the rows; else empty.
         busy_s: seconds that the server has spent on rows since the job began.
         num_rows: rows that it has looked up or updated in that time.
-        num_stored: rows that it stores.
+        num_stored: rows that it stores; in response to ``listed``, those of that table.
+        initial: in response to ``listed``, the seed and standard deviation of the table's other rows.
     """
 
     number: int
@@ -86,6 +90,7 @@ class RowResponse:
     busy_s: float = 0.0
     num_rows: int = 0
     num_stored: int = 0
+    initial: RowInit | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -149,7 +154,7 @@ class Repartition:
 
 
 class BeginTableLoad(ControlMessage, frozen=True, kw_only=True):
-    """First worker to every server: the rows of an export that follow replace all stored rows of a table.
+    """First worker to every server: the rows that follow replace all stored rows of a table.
 
     Args:
         rank: world rank of the worker.

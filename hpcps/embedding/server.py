@@ -38,7 +38,7 @@ from hpcps.embedding.row_codec import (
 )
 from hpcps.embedding.store import TableStore, read_rows
 from hpcps.errors import ProtocolError
-from hpcps.protocol.table_spec import TableSpec
+from hpcps.protocol.table_spec import RowInit, TableSpec
 
 __all__ = ["RowServer"]
 
@@ -149,7 +149,10 @@ class RowServer(TableStore):
             for parts in self._protocol.on_gradients(header, bulk.source, message):
                 self._step(parts)
         for request in self._protocol.take_ready():
-            self._respond(request)
+            if request.header.listed is None:
+                self._respond(request)
+            else:
+                self._list(request)
 
     def _parse(self, header: RowRequest | RowGradients, bulk: BulkMessage) -> _Parsed:
         """Check the size of a message body, then split it into ids and gradients."""
@@ -267,6 +270,19 @@ class RowServer(TableStore):
             num_stored=sum(table.num_touched for table in self._tables),
         )
         self._channel.bulk(request.bulk.source, pack_rows(response), body, then=then)
+
+    def _list(self, request: _Parsed) -> None:
+        index, first, num_parts = request.header.listed
+        table, spec = self._tables[index], self._specs[index]
+        request.bulk.release()
+        response = RowResponse(
+            number=request.header.number,
+            changed=[],
+            num_stored=table.num_touched,
+            initial=RowInit(spec.seed, spec.scale),
+        )
+        ids = table.touched(first, num_parts) if num_parts else NO_IDS
+        self._channel.bulk_parts(request.bulk.source, pack_rows(response), [ids])
 
     def _look_up(self, ids: BankIds, out: Bytes, *, codec: Codec, stored_only: Collection[int]) -> None:
         dim = ids.bank.dim

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import copy
+import logging
+import weakref
+from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import torch
-from torch.nn import functional
 
 from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, initial_rows
-from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, refuse_gradients
-from hpcps.errors import ConfigError, DataError
+from hpcps.comm.channel import Array
+from hpcps.core.config import TablesConfig
+from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, iter_ids, refuse_gradients
+from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID, RowInit
 
 __all__ = ["TableHost", "TableState"]
 
-_SHARED = ("_source", "first_values")
+logger = logging.getLogger(__name__)
 
 _Table = TypeVar("_Table", bound="TableState")
 
@@ -25,15 +29,15 @@ class TableHost(Protocol):
     """The interface through which a table reads and writes all of its rows on the servers of a job."""
 
     is_over: bool
+    is_excluded: bool
+    """True while a checkpoint is saved or restored. The servers handle the rows, so a ``state_dict`` omits them."""
+    max_matrix_bytes: int
 
-    def read_all(self, table: int) -> torch.Tensor | None:
-        """All rows, for a module's ``state_dict``; None if they are unavailable."""
+    def read_all(self, table: int) -> KeyedRows:
+        """Return a copy of the stored rows."""
 
-    def write_all(self, table: int, module: TableState, rows: torch.Tensor | KeyedRows | None) -> None:
-        """Overwrite all rows; None only warns. Collective over the workers."""
-
-    def warn(self, text: str) -> None:
-        """Log a warning, once per text."""
+    def write_all(self, table: int, rows: torch.Tensor | KeyedRows) -> None:
+        """Replace all rows. Collective over the workers."""
 
 
 class TableState(torch.nn.Module):
@@ -47,6 +51,10 @@ class TableState(torch.nn.Module):
     norm_type = 2.0
     scale_grad_by_freq = False
     sparse = True
+
+    _max_matrix_bytes = TablesConfig().state_dict_bytes
+    """A larger table has ids and rows in its ``state_dict``. A job sets its own limit."""
+    _copied_from: weakref.ref[TableState] | None = None
 
     def __init__(
         self,
@@ -90,7 +98,10 @@ class TableState(torch.nn.Module):
         self.expire_after = expire_after
         self.seed = int(torch.randint(2**62, (), device=_real_device(None))) if seed is None else seed
         self.first_values: Any = None
-        """The initial rows, as `KeyedRows` or any matrix that supports slicing; None: random, or already sent."""
+        """The initial rows, as `KeyedRows` or any matrix that supports slicing; None: random, or already sent.
+
+        Without a job, these are the table's rows.
+        """
         self.weight = torch.nn.Parameter(
             torch.empty(0, embedding_dim, device=_real_device(device), dtype=dtype), requires_grad=not _freeze
         )
@@ -147,12 +158,54 @@ class TableState(torch.nn.Module):
 
         :meta private:
         """
+        self.first_values = _clone(rows)
+
+    def hold_rows(self, rows: torch.Tensor | KeyedRows) -> None:
+        """Leave the job, if any, and own these rows.
+
+        :meta private:
+        """
+        self._source = None
+        self.first_values = rows
+        self._has_moved = isinstance(rows, KeyedRows) and rows.initial is None
+        if self.weight.numel():  # a matrix that the script has assigned
+            self.weight.data = self.weight.new_empty(0, self.embedding_dim)
+        self._unchanged = self.weight._version
+        self._guard()
+
+    def all_rows(self) -> torch.Tensor | KeyedRows:
+        """Return the current rows: a copy of those on the servers, or without a job the table's own.
+
+        :meta private:
+        """
+        if self._source is not None:
+            self._refuse_late_weight()
+            return self._source.read_all(self._number)
+        if self.weight.numel():
+            return self.weight.detach()
+        if self.first_values is None:
+            no_ids = torch.empty(0, dtype=torch.int64, device="cpu")
+            return KeyedRows(no_ids, torch.empty(0, self.embedding_dim, device="cpu"), self._own_initial)
+        if not isinstance(self.first_values, torch.Tensor | KeyedRows):
+            self.initialize_from(self.first_values)
+        rows: torch.Tensor | KeyedRows = self.first_values
+        return rows
+
+    def select_rows(self, rows: torch.Tensor | KeyedRows, ids: Array, *, zeroes: bool = False) -> torch.Tensor:
+        """Copy some of `all_rows` to float32 on the CPU. An id without a row has its initial values, or ``zeroes``.
+
+        :meta private:
+        """
         if not isinstance(rows, KeyedRows):
-            self.initialize_from(rows)
-            return
-        shape = len(rows.ids), self.embedding_dim
-        values = concat_chunks(iter_chunks(rows.rows), shape) if shape[0] else torch.empty(shape, device="cpu")
-        self.first_values = KeyedRows(rows.ids.clone(), values, rows.initial)
+            return rows.detach()[torch.from_numpy(ids)].float().cpu()
+        if zeroes:
+            found = np.zeros((ids.size, self.embedding_dim), np.float32)
+        else:
+            found = initial_rows(ids, self.embedding_dim, rows.initial or rows.training_initial or self._own_initial)
+        if self.padding_idx is not None:
+            found[ids == self.padding_idx] = 0
+        rows.look_up(ids, found)
+        return torch.from_numpy(found)
 
     def release_first_values(self) -> None:
         """Free the initial rows, unless they stay the current ones and so can start the table in another job.
@@ -197,6 +250,7 @@ class TableState(torch.nn.Module):
         self._source = source
         self._number = number
         self._name = name
+        self._max_matrix_bytes = source.max_matrix_bytes
         self._has_moved |= self.weight.requires_grad
         self._guard(is_live=True)
 
@@ -204,22 +258,23 @@ class TableState(torch.nn.Module):
         return f"{self.num_embeddings}, {self.embedding_dim}"
 
     def __deepcopy__(self, memo: dict[int, Any]) -> TableState:
-        """Return a module that shares this one's rows on the servers, for example for an averaged model."""
-        if self._source is not None and self.weight.requires_grad:
-            self._source.warn(
-                "a copy of a model shares its embedding tables with the original, so their rows keep changing; use"
-                " model.state_dict() to keep the current rows"
-            )
+        """Return a table that belongs to no job and owns a copy of the current rows."""
+        state = self._state()
+        rows = state.pop("first_values")
+        if self._source is None and isinstance(rows, torch.Tensor | KeyedRows):
+            rows = _clone(rows)
         clone = memo[id(self)] = type(self).__new__(type(self))
-        own = {name: value for name, value in self._state().items() if name not in _SHARED}
-        clone.__setstate__(copy.deepcopy(own, memo) | {name: self.__dict__[name] for name in _SHARED})
+        clone.__setstate__(copy.deepcopy(state, memo) | {"first_values": rows, "_copied_from": weakref.ref(self)})
         return clone
 
     def __getstate__(self) -> dict[str, Any]:
         """Pickle the rows, as the initial values for another job, but not the connection to the servers."""
         if facts := getattr(self.weight, "facts", None):
             facts.is_pickling = True
-        return {**self._state(), "_source": None, "first_values": self._keyed_rows() or self._matrix()}
+        state = self._state()
+        if self._source is None and self.first_values is not None:  # it may be an open file
+            state["first_values"] = self.all_rows()
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__ |= state
@@ -231,95 +286,102 @@ class TableState(torch.nn.Module):
         guard(self.weight, TableFacts(shape=shape, has_std=self.std is not None, name=self._name, is_live=is_live))
 
     def _state(self) -> dict[str, Any]:
-        """The attributes for a copy, whose weight starts a new version counter."""
-        return {**self.__dict__, "_unchanged": -self._is_changed}
+        """The attributes for a copy without a job, whose weight starts a new version counter."""
+        state = {**self.__dict__, "_unchanged": -self._is_changed, "_source": None, "_copied_from": None}
+        if self._source is not None:
+            rows = self.all_rows()
+            state |= {"first_values": rows, "_has_moved": isinstance(rows, KeyedRows) and rows.initial is None}
+        return state
+
+    @property
+    def _own_initial(self) -> RowInit:
+        return RowInit(self.seed, 1.0 if self.std is None else self.std)
+
+    @property
+    def _saves_matrix(self) -> bool:
+        """True if the ``state_dict`` is that of torch's layer. That does not depend on how many rows are trained."""
+        return not self.expire_after and 4 * self.num_embeddings * self.embedding_dim <= self._max_matrix_bytes
 
     @property
     def _is_changed(self) -> bool:
         """True if the script changed the empty weight in place before the table joined a job."""
         return self._source is None and self.weight._version > self._unchanged
 
-    def _matrix(self) -> torch.Tensor | None:
-        """All rows, if they are available."""
-        if self._source is not None:
-            self._refuse_late_weight()
-            return self._source.read_all(self._number)
-        if self.weight.numel():
-            return self.weight.detach()
-        return self.first_values if isinstance(self.first_values, torch.Tensor) else None
-
-    def _keyed_rows(self) -> KeyedRows | None:
-        """The ids and rows that a table without a job has loaded."""
-        is_local = self._source is None and not self.weight.numel()
-        return self.first_values if is_local and isinstance(self.first_values, KeyedRows) else None
-
-    def _local_rows(self, unique_ids: torch.Tensor) -> torch.Tensor | None:
-        """The rows of a table that belongs to no job, on the device that holds them; None if it has loaded none."""
-        keyed = self._keyed_rows()
-        if keyed is None:
-            matrix = self._matrix()
-            return None if matrix is None else functional.embedding(unique_ids.to(matrix.device), matrix)
-        ids = unique_ids.cpu().long().numpy()
-        if (outside := ids[(ids < 0) | (ids > self.num_embeddings - 1)]).size:
-            raise DataError(
-                f"cannot look up id {outside[0]}: the table has {self.num_embeddings} rows; correct the data, or make"
-                " the table larger"
-            )
-        if self.num_embeddings == ANY_ID and keyed.initial is None:
-            rows = np.zeros((ids.size, self.embedding_dim), np.float32)
-        else:
-            own = RowInit(self.seed, 1.0 if self.std is None else self.std)
-            rows = initial_rows(ids, self.embedding_dim, keyed.initial or own)
-        if self.padding_idx is not None:
-            rows[ids == self.padding_idx] = 0
-        keyed.look_up(ids, rows)
-        return torch.from_numpy(rows)
+    def _as_matrix(self, rows: KeyedRows) -> torch.Tensor:
+        if len(rows.ids) == self.num_embeddings:
+            return rows.rows
+        pieces = (self.select_rows(rows, ids).numpy() for ids in iter_ids(np.arange(self.num_embeddings)))
+        return concat_chunks(pieces, (self.num_embeddings, self.embedding_dim))
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
-        if not keep_vars and (keyed := self._keyed_rows()) is not None:
+        if keep_vars or (self._source is not None and self._source.is_excluded):
+            return
+        self._refuse_edits()
+        rows = self.all_rows()
+        if isinstance(rows, KeyedRows) and self._saves_matrix:
+            rows = self._as_matrix(rows)
+            if self._copied_from is not None and self._source is None:
+                self.first_values = rows  # a moving average may be updated in place, through its state_dict
+        if isinstance(rows, KeyedRows):
             del destination[f"{prefix}weight"]
-            destination.update(keyed.entries(prefix))
-        elif not keep_vars and (matrix := self._matrix()) is not None:
-            destination[f"{prefix}weight"] = matrix
+            destination.update(rows.entries(prefix))
+        else:
+            destination[f"{prefix}weight"] = rows
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
-        """Load a matrix, or the ids and rows of an export; an empty weight leaves the rows unchanged."""
+        """Replace the rows by a matrix, or by ids and rows. Without either, the weight counts as a missing key."""
         key = f"{prefix}weight"
         hooks = self._load_state_dict_pre_hooks
         for hook in hooks.values():  # they may rename or resize the matrix
             hook(state_dict, prefix, *others)
         is_changed = self._is_changed
-        if (keyed := KeyedRows.find(state_dict, prefix)) is not None:
-            self._take_rows(keyed)
+        own = [key, *(prefix + name for name in ENTRIES)]
+        rest = {name: each for name, each in state_dict.items() if name not in own}
+        if (rows := self._find_rows(state_dict, prefix)) is not None:
+            self._take_rows(rows)
             is_changed = False
-            taken = [prefix + name for name in ENTRIES]
-            state_dict = {name: each for name, each in state_dict.items() if name not in taken} | {key: self.weight}
-        elif key in state_dict and not self.weight.numel():
-            self._take_rows(state_dict[key] if state_dict[key].numel() else None)
-            is_changed &= not state_dict[key].numel()
-            state_dict = {**state_dict, key: self.weight}
+        if rows is not None or (self._source is not None and self._source.is_excluded):
+            rest[key] = self.weight
+        elif len(rest) < len(state_dict):
+            logger.warning("the loaded state has no rows for %s, which strict=False leaves as they are", key)
         self._load_state_dict_pre_hooks = {}
         try:
-            super()._load_from_state_dict(state_dict, prefix, *others)
+            super()._load_from_state_dict(rest, prefix, *others)
         finally:
             self._load_state_dict_pre_hooks = hooks
         self._unchanged = self.weight._version - is_changed
 
-    def _take_rows(self, rows: torch.Tensor | KeyedRows | None) -> None:
+    def _find_rows(self, state_dict: dict[str, Any], prefix: str) -> torch.Tensor | KeyedRows | None:
+        keyed = KeyedRows.find(state_dict, prefix)
+        matrix: torch.Tensor | None = state_dict.get(f"{prefix}weight")
+        if matrix is not None and matrix.numel():
+            # With both, the script has updated the table's own state with the other form.
+            return keyed if keyed is not None and self._saves_matrix else matrix
+        original = self._copied_from() if self._copied_from is not None and self._source is None else None
+        if keyed is None and original is not None and original._source is not None and original._source.is_excluded:
+            return original.all_rows()  # in a checkpoint, a copy without rows stands for those on the servers
+        return keyed
+
+    def _take_rows(self, rows: torch.Tensor | KeyedRows) -> None:
         if isinstance(rows, KeyedRows):
             self._check_keyed(rows)
-        elif rows is not None:
+        else:
             self._check_matrix(rows)
         if self._source is not None and not self._source.is_over:
-            self._source.write_all(self._number, self, rows)
-        elif rows is not None:
-            self._source = None
-            self._has_moved = isinstance(rows, KeyedRows) and rows.initial is None
-            if self.weight.numel():  # a matrix that the script has assigned
-                self.weight.data = self.weight.new_empty(0, self.embedding_dim)
-            self._guard()
-            self.keep_rows(rows)
+            self._source.write_all(self._number, rows)
+        elif self.weight.numel() and not isinstance(rows, KeyedRows):  # a matrix that the script has assigned
+            self.weight.detach().copy_(rows)
+        else:
+            self.hold_rows(_clone(rows))
+            self._max_matrix_bytes = 0  # without a job, a table saves the form that it has loaded
+
+    def _refuse_edits(self) -> None:
+        if self._is_changed and not self.weight.numel() and (self.std is None or self.first_values is not None):
+            raise ConfigError(
+                f"cannot use the rows of {self!r}: the script has changed its weight in place, which is only a"
+                " placeholder; set rows with load_state_dict, or pass std= for their initial values"
+            )
 
     def _refuse_late_weight(self) -> None:
         if self.weight.numel():
@@ -333,7 +395,7 @@ class TableState(torch.nn.Module):
         if keyed.rows.shape[1] != self.embedding_dim or largest >= self.num_embeddings:
             raise ConfigError(
                 f"cannot set the rows of {self!r}: got rows of {keyed.rows.shape[1]} values with ids up to {largest};"
-                " give the table the size of the exported one"
+                " give the table the size of the saved one"
             )
 
     def _check_matrix(self, matrix: Any) -> None:
@@ -347,6 +409,12 @@ class TableState(torch.nn.Module):
                 f"cannot set the rows of {self!r}: got a matrix of {tuple(matrix.shape)}, need the shape of the table;"
                 " give the table the size of the matrix"
             )
+
+
+def _clone(rows: torch.Tensor | KeyedRows) -> torch.Tensor | KeyedRows:
+    matrix = rows.rows if isinstance(rows, KeyedRows) else rows
+    values = concat_chunks(iter_chunks(matrix), (len(matrix), matrix.shape[1]))
+    return replace(rows, ids=rows.ids.clone(), rows=values) if isinstance(rows, KeyedRows) else values
 
 
 def _real_device(device: torch.device | str | int | None) -> torch.device:

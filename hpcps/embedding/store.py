@@ -94,7 +94,7 @@ class TableStore:
         return _describe_start(spec, saved)
 
     def begin_load(self, index: int, initial: RowInit | None) -> None:
-        """Empty a table for the rows of an export. ``initial`` is its new seed and standard deviation, if any."""
+        """Empty a table for loaded ids and rows. ``initial`` is its new seed and standard deviation, if any."""
         self._replaced[index] = self._reset(index, initial)
 
     def end_load(self, index: int) -> None:

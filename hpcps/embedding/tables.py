@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -13,6 +14,7 @@ import numpy as np
 import torch
 
 from hpcps.core.host_memory import keep_freed_memory
+from hpcps.embedding.averaging import patch_averaged_model
 from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
 from hpcps.embedding.contents import TableContents
@@ -31,6 +33,8 @@ from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Tables"]
 
+logger = logging.getLogger(__name__)
+
 
 class Tables(TableContents):
     """The tables of one worker."""
@@ -43,9 +47,12 @@ class Tables(TableContents):
         modules = [table.module for table in tables]
         self._lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
         self._stagings: dict[torch.device, RowStaging] = {}
+        self._has_warned = False
         for number, table in enumerate(tables):
             table.module.join(self, number, name=table.spec.name)
-        if tables:  # a batch's rows, vectors and gradients are freed together, which shrinks the heap in every step
+        if tables:
+            patch_averaged_model()
+            # A batch's rows, vectors and gradients are freed together, which shrinks the heap in every step.
             keep_freed_memory()
 
     # --- rows ------------------------------------------------------------------------------------------
@@ -62,8 +69,8 @@ class Tables(TableContents):
         """Return the rows of sorted, distinct ids."""
         if self.is_over:
             raise ConfigError(
-                "cannot look up rows of embedding tables: the job is over, and its servers have shut down; do so inside"
-                " 'with hpcps.init()'"
+                "cannot look up rows of embedding tables: the job is over, and they were too large to keep on this"
+                " worker; do so inside 'with hpcps.init()'"
             )
         return self._lookups.rows(table, ids, exact=exact, stored_only=stored_only)
 
@@ -160,8 +167,12 @@ class Tables(TableContents):
         return any(table.is_trained for table in self._of(optimizer_index).values())
 
     def before_state_dict(self, optimizer_index: int) -> None:
-        if any(state_dim(table.spec) for table in self._of(optimizer_index).values()):
-            self.warn("the optimizer's state_dict lacks the state of embedding tables; --checkpoint-dir saves that too")
+        has_state = any(state_dim(table.spec) for table in self._of(optimizer_index).values())
+        if has_state and not (self._has_warned or self.is_excluded):
+            self._has_warned = True
+            logger.warning(
+                "the optimizer's state_dict lacks the state of embedding tables; --checkpoint-dir saves that too"
+            )
 
     def push(self, optimizer_index: int, *, share_frac: float, num_steps: int) -> None:
         if not self._tables:

@@ -2,7 +2,7 @@
 
     metadata, such as dtype and requires_grad   as for any parameter; the script sees the shape of the table
     copies, views and elementwise results       are guarded like the weight itself
-    in-place changes                            refused once the table has joined a job
+    in-place changes                            refused once the table has joined a job, also those of a copy by it
     sums, norms, concatenation, hooks, saving   warn, because scripts apply them to all parameters
     anything else                               refused
 
@@ -27,6 +27,7 @@ from torch.utils.hooks import unserializable_hook
 
 from hpcps.embedding.gradient_mark import GradientMark, check_not_scaled, is_zero, mark_like
 from hpcps.errors import ConfigError
+from hpcps.torch.gradient.zeroing import is_in_place
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.client import Array
 
@@ -38,6 +39,7 @@ __all__ = [
     "guard",
     "is_gradient_cleared",
     "iter_chunks",
+    "iter_ids",
     "mark_gradient",
     "refuse_gradients",
 ]
@@ -226,10 +228,15 @@ def iter_chunks(matrix: Any) -> Iterator[Array]:
         yield np.ascontiguousarray(piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece, "f4")
 
 
+def iter_ids(ids: Array) -> Iterator[Array]:
+    """Yield the ids of one chunk of rows at a time."""
+    return (ids[begin : begin + CHUNK_ROWS] for begin in range(0, ids.size, CHUNK_ROWS))
+
+
 def concat_chunks(pieces: Iterator[Array], shape: tuple[int, int]) -> torch.Tensor:
     """Copy chunks into a new matrix. Several chunks are backed by a temporary file that is freed with the matrix."""
     if shape[0] <= CHUNK_ROWS:
-        return torch.tensor(next(pieces))
+        return torch.tensor(next(pieces, np.empty(shape, np.float32)), device="cpu")
     with tempfile.TemporaryFile() as file:
         file.writelines(piece.data for piece in pieces)
         file.flush()
@@ -254,13 +261,14 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
         return mark_like(function(*args, **kwargs), was_zeroed=True)
     if not guarded or name in ("grad", "_grad") or name.startswith("new") or name.endswith("_like"):
         return function(*args, **kwargs)
-    first = guarded[0]
-    facts = guarded[0].facts
+    # What is computed from a live weight stands for live rows, even if a copy's weight took part.
+    first = next((each for each in guarded if each.facts and each.facts.is_live), guarded[0])
+    facts = first.facts
     assert facts is not None
     if _INIT in (caller, getattr(function, "__module__", "")):
         return _initialize(first, facts, function, args, kwargs)
-    if is_setter and name == "data" and facts.is_live and args[0] is first.weight():
-        _refuse_write(facts)
+    if is_setter and name == "data" and facts.is_live and isinstance(args[0], TableWeight):
+        (_refuse_write if args[0] is first.weight() else _refuse_average)(facts)
     if is_setter or (name in _LIKE and args[0] is not first):
         return function(*args, **kwargs)
     if name in _SIZES and first is first.weight():
@@ -275,6 +283,8 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
     for own, weight, version in weights:
         if own is not None and own.is_live and weight._version != version:
             _refuse_write(own)
+    if facts.is_live and len(guarded) > 1 and is_in_place(name):
+        _refuse_average(facts)
     return _guard_result(result, name, tensors, first)
 
 
@@ -331,6 +341,13 @@ def _refuse_read(facts: TableFacts, name: str, cause: Exception | None = None) -
         f"cannot use the weight of {_title(facts)} in {name}: it is a placeholder, and the rows are on the servers;"
         f" {_READ}"
     ) from cause
+
+
+def _refuse_average(facts: TableFacts) -> NoReturn:
+    raise ConfigError(
+        f"cannot update a copy of {_title(facts)} from its weight: that is a placeholder, and the rows are on the"
+        " servers; average with torch.optim.swa_utils.AveragedModel, and copy with load_state_dict"
+    )
 
 
 def _refuse_write(facts: TableFacts) -> NoReturn:

@@ -171,5 +171,8 @@ class StepHooks:
     def after_refresh(self) -> None:
         """Run during a regrouping, once all pushes are applied. Collective over the workers."""
 
+    def before_close(self) -> None:
+        """Run before the worker leaves the job, while the servers still respond."""
+
     def close(self) -> None:
         """Run when the job closes, or when a further optimizer replaces the `Steps`."""

@@ -328,6 +328,8 @@ class Steps:
         """Run before the worker leaves the job. Collective over the workers."""
         self.site.before_close()
         self._overwrites.before_close()
+        for hook in self.hooks:
+            hook.before_close()
 
     def finish(self) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""

@@ -51,16 +51,16 @@ def test_a_table_may_have_an_optimizer_of_its_own(order: int) -> None:
     torch.testing.assert_close(got, [param.detach() for param in model.parameters()], **CLOSE)
 
 
-def test_copies_of_a_model_see_the_same_rows_and_files_have_them(tmp_path: Path) -> None:
+def test_copies_of_a_model_keep_their_rows_and_files_have_them(tmp_path: Path) -> None:
     """As people keep an average of the weights, or save the whole model."""
 
     def worker(job: Job) -> None:
         model = Net(ht.ServerEmbedding(NUM_ROWS, DIM))
         optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
-        twin = copy.deepcopy(model)
+        twin, before = copy.deepcopy(model), model.table.rows(IDS[0])
         model(IDS[:4], WEIGHTS[:4]).sum().backward()
         optimizer.step()
-        assert torch.equal(twin.table.rows(IDS[0]), model.table.rows(IDS[0]))
+        assert torch.equal(twin.table.rows(IDS[0]), before)
         torch.save(model, tmp_path / "model")
         again = torch.load(tmp_path / "model", weights_only=False)
         assert torch.equal(again.dense[0].weight, model.dense[0].weight)
@@ -100,13 +100,12 @@ def test_common_script_patterns(habit: str) -> None:
     torch.testing.assert_close(run(ht.ServerEmbedding.from_pretrained), run(nn.Embedding.from_pretrained), **CLOSE)
 
 
-def test_the_rows_of_a_finished_job_are_unavailable() -> None:
+def test_a_padding_row_begins_with_zeros() -> None:
     with ht.init() as job:
         model = Net(ht.ServerEmbedding(NUM_ROWS, DIM, 3, sparse=True))
         ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
-        assert not model.table.rows(torch.tensor([3])).any(), "a row for padding begins with zeros"
-    with pytest.raises(ConfigError, match="^cannot look up rows of embedding tables: the job is over"):
-        model(IDS[:4], WEIGHTS[:4])
+        assert not model.table.rows(torch.tensor([3])).any()
+    assert not model.table.rows(torch.tensor([3])).any()
 
 
 def test_prefetched_ids_may_be_a_superset_and_of_any_type() -> None:

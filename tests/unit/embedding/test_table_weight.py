@@ -16,7 +16,7 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
-from hpcps.embedding import contents
+from hpcps.embedding import contents, state, tables
 from hpcps.embedding import weight as table_weight
 from hpcps.errors import ConfigError, HpcpsError
 from hpcps.runtime.job import Job
@@ -29,7 +29,7 @@ BATCHES = torch.randint(NUM_ROWS, (6, 12), generator=torch.Generator().manual_se
 @pytest.fixture
 def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     reported: list[str] = []
-    for module in (contents, table_weight):
+    for module in (contents, state, tables, table_weight):
         monkeypatch.setattr(module.logger, "warning", lambda text, *values: reported.append(text % values))
     return reported
 
@@ -143,48 +143,37 @@ def test_a_penalty_on_the_weight_is_refused() -> None:
 
 def test_only_a_large_state_logs_its_size(monkeypatch: pytest.MonkeyPatch) -> None:
     def worker(job: Job) -> None:
-        model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1))
+        model = nn.ModuleList(ht.ServerEmbedding.from_pretrained(FIRST[:size], False) for size in (NUM_ROWS - 1, None))
         optimizer_of(model, job)
         model.state_dict()
+        assert lines == ["reading all 800 B of table '1' from the servers into TMPDIR"]
 
     lines = []
-    monkeypatch.setattr(contents, "_LOGGED_READ_BYTES", 4 * NUM_ROWS * DIM)
+    monkeypatch.setattr(contents, "_LOGGED_READ_BYTES", 4 * (NUM_ROWS - 1) * DIM)
     monkeypatch.setattr(contents.logger, "info", lambda text, *values: lines.append(text % values))
     run_ranks(worker, num_workers=1)
-    assert lines == ["reading all 820 B of table '1' from the servers into TMPDIR"]
 
 
-def test_an_incomplete_state_warns_once(warnings: list[str]) -> None:
-    def worker(job: Job) -> nn.Module:
+def test_only_the_optimizer_has_an_incomplete_state(warnings: list[str]) -> None:
+    def worker(job: Job) -> None:
         model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1, None))
-        model.load_state_dict(model.state_dict())
         model.append(ht.ServerEmbedding(3, DIM, expire_after=9))
         optimizer = optimizer_of(model, job)
-        optimizer.load_state_dict(optimizer.state_dict())
-        assert [len(each) for each in model.state_dict().values()] == [NUM_ROWS, 0, 0, 0]
-        model[3].load_state_dict(model[3].state_dict())
-        twin = copy.deepcopy(model[0])
-        before = twin.state_dict()
-        twin.load_state_dict({"weight": FIRST})
-        torch.testing.assert_close(model[0].state_dict(), before)
-        return model[0]
+        for _ in range(2):
+            optimizer.load_state_dict(optimizer.state_dict())
+        assert [sorted(table.state_dict()) for table in model] == [
+            ["weight"],
+            ["ids", "rows", "seed", "std"],
+            ["ids", "rows", "training_seed", "training_std"],
+            ["ids", "rows", "seed", "std"],
+        ]
+        model.load_state_dict(copy.deepcopy(model).state_dict())
 
-    config = RunConfig(tables=TablesConfig(state_dict_bytes=4 * NUM_ROWS * DIM))
-    run_ranks(worker, num_workers=1, config=config).results[0].state_dict()
-    reasons = [
-        "lacks the state of embedding tables",
-        "state_dict_bytes is",
-        "takes any id",
-        "expire",
-        "loaded state lacks",
-        "shares its embedding tables",
-        "a copy",
-        "the job is over",
-    ]
-    assert all(reason in text for reason, text in zip(reasons, warnings, strict=True))
+    run_ranks(worker, num_workers=1, config=RunConfig(tables=TablesConfig(state_dict_bytes=4 * NUM_ROWS * DIM)))
+    assert ["lacks the state of embedding tables" in each for each in warnings] == [True]
 
 
-def test_a_checkpoint_has_the_rows_of_a_kept_copy_from_the_servers(tmp_path: Path, warnings: list[str]) -> None:
+def test_a_checkpoint_with_a_kept_copy_resumes_silently(tmp_path: Path, warnings: list[str]) -> None:
     def worker(job: Job) -> tuple[bool, torch.Tensor]:
         model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, seed=1))
         optimizer = optimizer_of(model, job)
@@ -220,7 +209,7 @@ def test_a_copy_is_refused_where_its_original_is(clone: Callable[[Any], Any]) ->
         ht.run(lambda job: optimizer_of(clone(model), job))
 
 
-def test_a_second_job_needs_the_state_of_the_first() -> None:
+def test_a_second_job_continues_with_the_rows_of_the_first() -> None:
     def script(job: Job | None, model: nn.Module) -> dict[str, torch.Tensor]:
         train(model, optimizer := optimizer_of(model, job), job)
         optimizer.load_state_dict(optimizer.state_dict())
@@ -228,11 +217,6 @@ def test_a_second_job_needs_the_state_of_the_first() -> None:
 
     ours, plain = (model_of(kind(NUM_ROWS, DIM)) for kind in (ht.ServerEmbedding, nn.Embedding))
     plain.load_state_dict(ht.run(lambda job: script(job, ours)))
-    for is_trained in (False, True):
-        ours.requires_grad_(is_trained)
-        with pytest.raises(ConfigError, match="were lost when the previous job ended"):
-            ht.run(lambda job: script(job, ours))
-    ours.load_state_dict(plain.state_dict())
     expected = script(None, plain)
     torch.testing.assert_close(ht.run(lambda job: script(job, ours)), expected)
 
@@ -381,8 +365,7 @@ def test_operations_that_need_no_rows_work_silently(warnings: list[str]) -> None
         average = torch.optim.swa_utils.AveragedModel(table)
         for _ in range(2):
             average.update_parameters(table)
-            average.module.weight.data.mul_(0.9).add_(weight.data, alpha=0.1)
-    assert ["a copy of a model shares" in each for each in warnings] == [True]
+    assert not warnings
 
 
 def test_a_load_hook_may_rename_the_matrix() -> None:
