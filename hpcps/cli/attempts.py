@@ -9,47 +9,36 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import math
 import signal
-import socket
-import sys
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from hpcps.checkpoint.location import read_record, remove_record
-from hpcps.cli.child import FAILED, LOST, OUT_OF_MEMORY, run_child, set_mask
-from hpcps.cli.launch_command import (
-    ALLOCATIONS,
-    expected_layout,
-    host_command,
-    job_command,
-    num_ranks_of,
-    relays_signals,
-    wants_reports,
-)
+from hpcps.cli.child import OUT_OF_MEMORY, run_child, say
+from hpcps.cli.hosts import Hosts
+from hpcps.cli.launch_command import ALLOCATIONS, job_command, num_ranks_of
 from hpcps.cli.options import Request, requeue_defaults
 from hpcps.cli.run import with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import LAUNCH_VARIABLE, REQUEUE
 from hpcps.core.paths import absolute_path
 from hpcps.core.settings import DEFAULT_SOURCE
-from hpcps.core.units import counted
 from hpcps.errors import ConfigError
-from hpcps.launch.exit_report import EXIT_WATCH_VARIABLE
-from hpcps.launch.exit_watch import ExitWatch, exit_timeout_s
-from hpcps.launch.host_monitor import HostMonitor
-from hpcps.launch.layout import FIRST_LAYOUT_VARIABLE, Layout, replace_lost
-from hpcps.launch.signal_relay import ADDRESS_VARIABLE, JobConnection
+from hpcps.launch.descriptors import BASE, raise_limit
+from hpcps.launch.host_identity import is_own
 from hpcps.launch.slurm import has_private_shm, is_requeued, job_id, requeue
+from hpcps.runtime.supervisor import EXIT_TIMEOUT_S, TIMEOUT_VARIABLE, Supervisor, SupervisorThread
+from hpcps.runtime.supervisor_protocol import ADDRESS_VARIABLE, FAILED, LOST
 
-__all__ = ["Outcome", "progress_of", "run_attempts", "run_job", "saves_itself", "with_requeue_defaults"]
+__all__ = ["exit_timeout_s", "run_job", "with_requeue_defaults"]
 
+_USUAL_FILES = 1024
 _MISUSED = 2
 """Exit code of a script with invalid arguments."""
-_RETURN_TIMEOUTS = 10
-"""A job that has too few hosts, and cannot be requeued, waits this many heartbeat timeouts for one to return."""
 _PEER_DIED = 14
 """Exit code of Open MPI's ranks after another rank has died."""
 _MAX_LOSSES = 10
@@ -67,12 +56,14 @@ class Outcome:
         is_intended: that exit was a success, or was asked for.
         has_progressed: some attempt has made progress; see `progress_of`.
         has_lost_host: a host of the last attempt has stopped responding.
+        reported_dir: the checkpoint directory that the ranks have named last; the script may have chosen it.
     """
 
     code: int
     is_intended: bool
     has_progressed: bool
-    has_lost_host: bool = False
+    has_lost_host: bool
+    reported_dir: str
 
     @property
     def is_lost(self) -> bool:
@@ -116,7 +107,7 @@ def run_job(request: Request, environ: Mapping[str, str]) -> int:
     code = outcome.code
     if request.requeue and (code == REQUEUE or outcome.is_lost):
         if obstacle := _why_not_requeue(request, environ, outcome):
-            _say(f"{obstacle}; not requeuing it")
+            say(f"{obstacle}; not requeuing it")
         else:
             _requeue(environ, "lost" if outcome.is_lost else "saved")
     elif request.requeue and not code:
@@ -126,191 +117,98 @@ def run_job(request: Request, environ: Mapping[str, str]) -> int:
 
 def run_attempts(request: Request, environ: Mapping[str, str]) -> Outcome:
     """Run the job, and restart it after failures."""
-    checkpoint = request.resolved.config.checkpoint
+    config = request.resolved.config
+    checkpoint = config.checkpoint
     began_s = time.monotonic()
     launch_id = uuid.uuid4().hex
+    has_hosts = _may_restart(request) and len(request.hosts) > 1 and request.num_ranks != 1
+    hosts = Hosts(request, environ) if has_hosts else None
     attempt = request
     has_progressed = False
     num_restarts = 0
     num_losses = 0
-    with contextlib.closing(_Hosts(request, environ)) as hosts:
-        for count in itertools.count():
-            attempt = dataclasses.replace(
-                attempt, variables={**attempt.variables, **_counts(request, count, launch_id)}
-            )
-            outcome = _run_once(attempt, environ, hosts)
-            has_progressed |= outcome.has_progressed
-            if outcome.is_intended:
-                break
-            outcome = dataclasses.replace(outcome, has_lost_host=hosts.check())
-            left_s = checkpoint.time_limit_s + began_s - time.monotonic()
-            num_losses = 1 if outcome.has_progressed else num_losses + 1
-            is_tolerated = request.resolved.config.fault_tolerant and outcome.is_lost and num_losses <= _MAX_LOSSES
-            num_restarts += not is_tolerated
-            if num_restarts > request.restarts:
-                break
-            if checkpoint.time_limit and left_s <= 0:
-                _say("the time limit has passed; not restarting the job")
-                break
-            if count and _is_stuck(request, outcome):
-                has_none = not (checkpoint.is_on or saves_itself(request))
-                text = "and has no --checkpoint-dir to show progress" if has_none else f"without {progress_of(request)}"
-                _say(f"the script failed again {text}; not restarting it")
-                break
-            if (placed := hosts.next_attempt()) is None:
-                break
-            limit = [f"--time-limit={max(left_s, 1):.0f}s"] if checkpoint.time_limit else []
-            attempt = dataclasses.replace(placed, flags=(*placed.flags, *limit))
-            why = "--fault-tolerant" if is_tolerated else f"{request.restarts - num_restarts + 1} left"
-            _say(f"the job failed with exit code {outcome.code}; restarting it ({why})")
+    reported_dir = ""
+    for count in itertools.count():
+        outcome = _run_once(
+            attempt, environ, hosts, counts=_counts(request, count, launch_id), reported_dir=reported_dir
+        )
+        reported_dir = outcome.reported_dir
+        has_progressed |= outcome.has_progressed
+        num_losses = 1 if outcome.has_progressed else num_losses + 1
+        is_tolerated = config.fault_tolerant and outcome.is_lost and num_losses <= _MAX_LOSSES
+        num_restarts += not is_tolerated
+        if outcome.is_intended or num_restarts > request.restarts:
+            break
+        left_s = checkpoint.time_limit_s + began_s - time.monotonic()
+        if checkpoint.time_limit and left_s <= 0:
+            say("the time limit has passed; not restarting the job")
+            break
+        if count and _is_stuck(request, outcome):
+            has_none = not (checkpoint.is_on or reported_dir or saves_itself(request))
+            text = "and has no --checkpoint-dir to show progress" if has_none else f"without {progress_of(request)}"
+            say(f"the script failed again {text}; not restarting it")
+            break
+        placed = request if hosts is None else hosts.next_attempt(may_shrink=not saves_itself(request))
+        if placed is None:
+            break
+        limit = [f"--time-limit={max(left_s, 1):.0f}s"] if checkpoint.time_limit else []
+        attempt = dataclasses.replace(placed, flags=(*placed.flags, *limit))
+        why = "--fault-tolerant" if is_tolerated else f"{request.restarts - num_restarts + 1} left"
+        say(f"the job failed with exit code {outcome.code}; restarting it ({why})")
     return dataclasses.replace(outcome, has_progressed=has_progressed)
 
 
-class _Hosts:
-    """The hosts of a launch. It monitors them if the job may restart and has several."""
+def exit_timeout_s(environ: Mapping[str, str]) -> float:
+    """Return the time that a job may take to end after its scripts.
 
-    def __init__(self, request: Request, environ: Mapping[str, str]) -> None:
-        self._request = request
-        self._monitor: HostMonitor | None = None
-        self._alive: list[str] = []
-        self._first = Layout(workers=(), servers=())
-        self._is_reported = False
-        self._moved: Layout | None = None
-        """The layout of the current attempt, unless it is the first."""
-        self._has_lost = False
-        if _may_restart(request) and len(request.hosts) > 1 and request.num_ranks != 1:
-            self._first = expected_layout(request, environ)
-            node = [environ["SLURMD_NODENAME"]] if request.requeue and "SLURMD_NODENAME" in environ else []
-            argv = [sys.executable, "-m", "hpcps.launch.sentinel", *node]
-            commands = {host: host_command(request, environ, host, argv) for host in request.hosts}
-            self._monitor = HostMonitor(
-                commands,
-                environ,
-                timeout_s=request.resolved.config.comm.heartbeat_timeout_s,
-                on_return=lambda host: _say(f"{host} responds again; the next restart may use it"),
-            )
-
-    def watcher(self, connection: JobConnection | None) -> Callable[[], Sequence[str]] | None:
-        """A function that returns the lost hosts of the running attempt."""
-        monitor = self._monitor
-
-        def lost() -> Sequence[str]:
-            assert monitor is not None
-            self.note_report(connection)
-            return monitor.silent((self._moved or self._first).ranks_by_host)
-
-        return None if monitor is None else lost
-
-    def note_report(self, connection: JobConnection | None) -> None:
-        """Replace the expected layout and timeout by those that the job has chosen."""
-        if self._monitor is None or connection is None or connection.layout is None:
-            return
-        self._monitor.timeout_s = connection.timeout_s
-        if self._is_reported or self._moved:
-            return
-        layout = connection.layout.renamed({own: host for host, own in self._monitor.hostnames.items()})
-        if set(layout.ranks_by_host) <= set(self._request.hosts):
-            self._first = layout
-            self._is_reported = True
-
-    def check(self) -> bool:
-        """After a failure, find out which hosts respond. Returns whether the attempt has lost one."""
-        if self._monitor is None:
-            return False
-        self._alive = self._monitor.alive()
-        if not self._monitor.hostnames:
-            _say("cannot check the hosts: no extra process could be started on them; assuming that all hosts work")
-            self._alive = list(self._request.hosts)
-        lost = [host for host in (self._moved or self._first).ranks_by_host if host not in self._alive]
-        if lost:
-            _say(f"lost {', '.join(lost)}")
-        self._has_lost |= bool(lost)
-        return bool(lost)
-
-    def next_attempt(self) -> Request | None:
-        """The request for the hosts that respond; None if they are too few."""
-        request = self._request
-        if self._monitor is None or not self._has_lost:
-            return request
-        gpus = {node.name: node.num_gpus for node in request.nodes}
-        num_hosts = len(set(self._first.workers))
-        min_hosts = request.min_hosts or int(not saves_itself(request))
-        min_hosts = 0 if request.min_hosts >= num_hosts else min_hosts
-        wait_s = 0.0 if request.requeue else _RETURN_TIMEOUTS * request.resolved.config.comm.heartbeat_timeout_s
-        end_s = time.monotonic() + wait_s
-        while (layout := replace_lost(self._first, self._alive, gpus=gpus, min_hosts=min_hosts)) is None:
-            if time.monotonic() >= end_s:
-                _say(
-                    f"cannot restart the job on {', '.join(self._alive) or 'no host'}: it needs workers on"
-                    f" {min_hosts or num_hosts} hosts; allow fewer with --nnodes MIN:MAX, or name a spare host"
-                )
-                return None
-            self._alive = self._monitor.alive()
-        self._moved = layout
-        _say(
-            f"continuing with {counted(layout.num_workers, 'worker')} on"
-            f" {', '.join(dict.fromkeys(filter(None, layout.workers)))}"
-        )
-        named = layout.renamed(self._monitor.hostnames)
-        flags = (
-            *request.flags,
-            f"--worker-num={layout.num_workers}",
-            f"--server-num={len(layout.servers)}",
-            "--worker-endpoints=",
-            f"--server-endpoints={','.join(named.servers)}",
-        )
-        variables = {**request.variables, FIRST_LAYOUT_VARIABLE: named.encode()}
-        return dataclasses.replace(
-            request, flags=flags, variables=variables, layout=layout, may_overcommit=True, follows_loss=True
-        )
-
-    def close(self) -> None:
-        if self._monitor is not None:
-            self._monitor.close()
+    Raises:
+        ConfigError: the user has set something other than a positive number.
+    """
+    text = environ.get(TIMEOUT_VARIABLE, "")
+    try:
+        seconds = float(text or EXIT_TIMEOUT_S)
+    except ValueError:
+        seconds = math.nan
+    if not seconds > 0:
+        raise ConfigError(f"cannot accept {TIMEOUT_VARIABLE}={text!r}: need seconds above 0; write inf for no limit")
+    return seconds
 
 
-def _run_once(request: Request, environ: Mapping[str, str], hosts: _Hosts) -> Outcome:
+def _run_once(
+    request: Request, environ: Mapping[str, str], hosts: Hosts | None, *, counts: Mapping[str, str], reported_dir: str
+) -> Outcome:
     config = request.resolved.config
-    is_local = set(request.hosts) <= {socket.gethostname()} and not any(name in environ for name in ALLOCATIONS)
-    before = _newest(request)
-    watch = ExitWatch(
-        num_ranks_of(request, environ),
-        limit_s=exit_timeout_s(environ),
-        is_local=is_local,
-        say=_say,
+    before = _newest(request, reported_dir)
+    num_ranks = num_ranks_of(request, environ)
+    if num_ranks + BASE > _USUAL_FILES:
+        raise_limit(num_ranks + BASE)
+    supervisor = Supervisor(
+        num_ranks, say=say, heartbeat_timeout_s=config.comm.heartbeat_timeout_s, exit_limit_s=exit_timeout_s(environ)
     )
-    with contextlib.closing(watch), contextlib.ExitStack() as stack:
-        watched = dataclasses.replace(request, variables={**request.variables, EXIT_WATCH_VARIABLE: watch.address})
-        command = job_command(watched, environ, explains=False)
-        variables = command.environment(environ)
-        connection = None
-        if wants_reports(request, environ):
-            connection = stack.enter_context(contextlib.closing(JobConnection(is_local=is_local)))
-            connection.start()
-            variables[ADDRESS_VARIABLE] = connection.address
-        code, is_intended = run_child(
-            command.argv,
-            variables,
-            saves=config.checkpoint.is_on,
-            connection=connection if relays_signals(request) else None,
-            lost_hosts=hosts.watcher(connection),
-            watch=watch,
-        )
-    hosts.note_report(connection)
-    may_hide_loss = Path(command.argv[0]).name != "srun" and not watch.is_overdue
-    if not code and may_hide_loss and connection is not None and _is_cut_short(connection, hosts):
-        _say("the launcher has reported success, but the job did not reach its end")
-        code = LOST
-        is_intended = False
-    has_trained = saves_itself(request) and connection is not None and connection.has_trained
-    return Outcome(code=code, is_intended=is_intended, has_progressed=has_trained or _newest(request) != before)
+    with contextlib.closing(SupervisorThread(supervisor, is_local=_is_local(request, environ))) as thread:
+        variables = {**request.variables, **counts, ADDRESS_VARIABLE: thread.address}
+        command = job_command(dataclasses.replace(request, variables=variables), environ, explains=False)
+        with contextlib.nullcontext() if hosts is None else hosts.watching(thread):
+            environment = command.environment(environ)
+            code, is_intended = run_child(command.argv, environment, saves=config.checkpoint.is_on, thread=thread)
+    # Open MPI's mpirun exits with 0 when it loses a host, which may be before any rank has reported.
+    may_have_lost = not is_intended or not (code or supervisor.jobs)
+    has_lost_host = hosts.check(supervisor) if hosts is not None and may_have_lost else False
+    reported_dir = supervisor.checkpoint_dir or reported_dir
+    return Outcome(
+        code=code or (LOST if has_lost_host else 0),
+        is_intended=is_intended and not has_lost_host,
+        has_progressed=(saves_itself(request) and supervisor.has_trained) or _newest(request, reported_dir) != before,
+        reported_dir=reported_dir,
+        has_lost_host=has_lost_host,
+    )
 
 
-def _is_cut_short(connection: JobConnection, hosts: _Hosts) -> bool:
-    """Whether a job has lost a host. Open MPI's mpirun exits with 0 when it loses the daemon of another host."""
-    if connection.layout is None:
-        return hosts.check()
-    return connection.is_open and set(connection.layout.ranks_by_host) != {socket.gethostname()}
+def _is_local(request: Request, environ: Mapping[str, str]) -> bool:
+    """Whether all ranks run on this host."""
+    if not request.hosts:
+        return not any(name in environ for name in ALLOCATIONS)
+    return all(host == environ.get("SLURMD_NODENAME") or is_own(host) for host in request.hosts)
 
 
 def _may_restart(request: Request) -> bool:
@@ -329,21 +227,21 @@ def _counts(request: Request, num_restarts: int, launch_id: str) -> dict[str, st
     return {**counts, LAUNCH_VARIABLE: launch_id} if _may_restart(request) else {}
 
 
-def _newest(request: Request) -> list[Path]:
+def _newest(request: Request, reported_dir: str) -> list[Path]:
     """The newest checkpoint, if there is one and it may decide on another attempt."""
     if not (_may_restart(request) or request.requeue):
         return []
     from hpcps.checkpoint.directory import CheckpointDirectory  # imported late, because it loads numpy
 
     config = request.resolved.config.checkpoint
-    directory = absolute_path(config.dir or read_record(config).directory or config.default_dir)
+    directory = absolute_path(config.dir or read_record(config).directory or config.default_dir or reported_dir)
     return CheckpointDirectory(Path(directory)).newest_first()[:1] if directory else []
 
 
 def _warn_of_private_shm(request: Request) -> None:
     """Warn if the in-memory checkpoints of a job that requeues itself will not reach its next attempt."""
     if request.requeue and request.resolved.config.checkpoint.replicas and has_private_shm():
-        _say(
+        say(
             "this site gives each job a private /dev/shm, so a requeue loses the in-memory checkpoints of --replicas"
             " and resumes from disk; add --restarts N to recover within the job"
         )
@@ -377,23 +275,17 @@ def _count_loss(request: Request, environ: Mapping[str, str]) -> int:
 
 def _requeue(environ: Mapping[str, str], what: str) -> None:
     """Ask Slurm to requeue this job, and wait for Slurm to end this process."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # Slurm may send it before scontrol returns
-    received: list[bool] = []  # another thread, such as numpy's, may still receive it
+    received: list[bool] = []  # Slurm may send SIGTERM before scontrol returns
     before = signal.signal(signal.SIGTERM, lambda *_: received.append(True))
     try:
         problem = requeue(environ)
         if problem:
-            _say(f"the job was {what}, but not requeued: {problem}")
+            say(f"the job was {what}, but not requeued: {problem}")
         else:
-            _say(f"the job was {what} and requeued; it resumes from its newest checkpoint, if it saves any")
+            say(f"the job was {what} and requeued; it resumes from its newest checkpoint, if it saves any")
     finally:
         signal.signal(signal.SIGTERM, before)
-        set_mask(mask)
     if received:
         signal.raise_signal(signal.SIGTERM)
     if not problem:
         time.sleep(_REQUEUE_S)
-
-
-def _say(text: str) -> None:
-    print(f"hpcps launch: {text}", file=sys.stderr, flush=True)

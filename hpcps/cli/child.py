@@ -10,30 +10,24 @@ import signal
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING
 
 from hpcps.core.config import REQUEUE
+from hpcps.runtime.supervisor import Supervisor, SupervisorThread
+from hpcps.runtime.supervisor_protocol import FAILED, LOST, Stop
+from hpcps.telemetry.console import is_terminal, relay
 
-if TYPE_CHECKING:
-    from hpcps.launch.exit_watch import ExitWatch
-    from hpcps.launch.signal_relay import JobConnection
+__all__ = ["OUT_OF_MEMORY", "end_process", "run_child", "say"]
 
-__all__ = ["FAILED", "LOST", "OUT_OF_MEMORY", "run_child", "set_mask"]
-
-FAILED = 1
-"""Exit code of a launcher after any failure."""
-LOST = 128 + signal.SIGKILL
-"""Exit code of a job that has lost a host."""
 OUT_OF_MEMORY = 253
 """Exit code that srun(1) reserves for a task that exceeded the job's memory. Versions that return 1 say why."""
 
 _POLL_S = 0.1
-_KILL_S = 1.0
-"""Time that a launcher gets to end the ranks that it still reaches."""
+_KILL_S, _KILL_AFTER_LOSS_S = 5.0, 1.0
+"""Time that a launcher gets to end its ranks; less after a loss, because it may wait for a host that is gone."""
 
 _LIBC = ctypes.CDLL(None)
 _PR_SET_PDEATHSIG = 1
@@ -45,63 +39,44 @@ _KILLED = {
 }
 """The likely cause, by exit code."""
 
-ABORT_S = 5.0
-"""Time in which a job ends by itself: after the grace period, or after its launcher was terminated."""
+_CRASHES = (signal.SIGABRT, signal.SIGBUS, signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM)
+"""MPICH's launcher exits with the bare number of the signal that has ended a rank."""
+
 TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 _SIGNALS = (*TERMINATING, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class SignalForwarder:
-    """Blocks signals until the child exists, and then forwards them. Ignored signals (nohup) stay ignored.
+    """Forwards the signals of this process, once the child exists. Ignored signals (nohup) stay ignored.
 
     Args:
         saves: the job checkpoints and exits on SIGUSR1, which every launcher forwards to its ranks. The first
             terminating signal is therefore forwarded as SIGUSR1.
-        connection: takes the first terminating signal to the scripts. The child is then terminated only at the
-            ``deadline``, after the grace period, or by a further Ctrl-C.
+        thread: that of the supervisor, which otherwise takes the first terminating signal to the scripts of an open
+            job. Launchers would kill the ranks within a second.
     """
 
-    def __init__(self, *, saves: bool, connection: JobConnection | None) -> None:
-        from hpcps.launch.signal_relay import GRACE_S
-
+    def __init__(self, *, saves: bool, thread: SupervisorThread | None) -> None:
         self.received: list[int] = []
         """The signals that end the job. A script may handle the others and continue."""
-        self.deadline: threading.Timer | None = None
-        self.has_own_group = saves or connection is not None
-        self._limit_s = GRACE_S + ABORT_S
+        self.is_relayed = False
+        self.has_own_group = saves or (thread is not None and thread.supervisor.num_ranks != 1)
         self._saves = saves
-        self._connection = connection
+        self._thread = thread
         self._child: subprocess.Popen[bytes] | None = None
         self._waiting: list[int] = []
-        self._handlers = {each: signal.getsignal(each) for each in _SIGNALS if signal.getsignal(each) != signal.SIG_IGN}
-        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
-
-    def install(self) -> None:
-        """Replace the signal handlers of this process."""
-        for number in self._handlers:
-            signal.signal(number, self._on_signal)
-
-    def prepare_child(self) -> None:
-        """Run in the child, between fork and exec."""
-        for number in self._handlers:
-            signal.signal(number, signal.SIG_DFL)
-        if self.has_own_group:
-            os.setpgid(0, 0)  # so that Ctrl-C reaches only the parent
-        set_mask(self._mask)
+        numbers = [each for each in _SIGNALS if signal.getsignal(each) != signal.SIG_IGN]
+        self._handlers = {number: signal.signal(number, self._on_signal) for number in numbers}
 
     def forward_to(self, child: subprocess.Popen[bytes]) -> None:
         """Forward the signals that have arrived, and all later ones."""
         self._child = child
         self._forward()
-        set_mask(self._mask)
 
     def close(self) -> None:
-        """Restore the handlers and the mask."""
-        if self.deadline is not None:
-            self.deadline.cancel()
+        """Restore the handlers."""
         for number, handler in self._handlers.items():
             signal.signal(number, handler)
-        set_mask(self._mask)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if number in TERMINATING or (self._saves and number == signal.SIGUSR1):
@@ -116,23 +91,28 @@ class SignalForwarder:
             del self._waiting[0]
 
     def _send(self, child: subprocess.Popen[bytes], number: int) -> None:
-        if self._saves and len(self.received) == 1 and number in TERMINATING:
-            os.write(2, f"hpcps launch: {signal.Signals(number).name}: requesting a checkpoint\n".encode())
+        name = signal.Signals(number).name
+        thread = self._thread if number in TERMINATING else None
+        job = None if thread is None else thread.supervisor.open_job
+        if (self._saves or (job is not None and job.saves)) and len(self.received) == 1 and number in TERMINATING:
+            os.write(2, f"hpcps launch: {name}: requesting a checkpoint\n".encode())
             child.send_signal(signal.SIGUSR1)
-        elif number in TERMINATING and self.deadline is not None:
-            # Slurm, shells and timeout(1) repeat their signals; only a user's repetition means "now".
-            if number == signal.SIGINT and _terminal_interrupts():
-                child.send_signal(number)
-        elif number in TERMINATING and self._connection is not None and self._connection.send(number):
-            self.deadline = threading.Timer(self._limit_s, child.terminate)
-            self.deadline.start()
+        elif thread is not None and job is not None and not (job.saves or self.is_relayed):
+            self.is_relayed = True
+            stop = Stop(number, 128 + number, f"hpcps launch received {name}")
+            thread.calls.put(partial(thread.supervisor.stop_scripts, stop))
+        elif thread is not None and self.is_relayed and not (number == signal.SIGINT and _terminal_interrupts()):
+            return  # Slurm, shells and timeout(1) repeat their signals; only a user's repetition means "now"
         elif number != signal.SIGINT or self.has_own_group or not _terminal_interrupts():
+            if thread is not None:
+                thread.supervisor.expects_end = True
             child.send_signal(number)
 
 
-def set_mask(mask: Iterable[int]) -> None:
-    """Set the signals that this thread blocks."""
-    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+def say(text: str) -> None:
+    """Print a line of ``hpcps launch``."""
+    with contextlib.suppress(OSError):  # a job whose terminal is gone must still be supervised
+        print(f"hpcps launch: {text}\n", end="", file=sys.stderr, flush=True)
 
 
 def _terminal_interrupts() -> bool:
@@ -144,13 +124,7 @@ def _terminal_interrupts() -> bool:
 
 
 def run_child(
-    words: Sequence[str],
-    environ: Mapping[str, str],
-    *,
-    saves: bool = False,
-    connection: JobConnection | None = None,
-    lost_hosts: Callable[[], Sequence[str]] | None = None,
-    watch: ExitWatch | None = None,
+    words: Sequence[str], environ: Mapping[str, str], *, saves: bool = False, thread: SupervisorThread | None = None
 ) -> tuple[int, bool]:
     """Run a child process to completion, and forward signals to it.
 
@@ -158,51 +132,53 @@ def run_child(
         words: its command line.
         environ: its environment.
         saves: see `SignalForwarder`.
-        connection: see `SignalForwarder`.
-        lost_hosts: returns the hosts of the job that have stopped responding. The child is then ended, because
-            launchers wait for such a host.
-        watch: finds that the job stalls after its scripts have ended. The child is then ended, and the exit code is
-            that of the scripts.
+        thread: that of the supervisor, which runs as long as the child, and ends it if it is overdue.
 
     Returns: its exit code, and whether the exit was intended.
     """
-    from hpcps.telemetry.console import is_terminal, relay
-
-    print(f"hpcps launch: {shlex.join(words)}", file=sys.stderr, flush=True)
-    signals = SignalForwarder(saves=saves, connection=connection)
-    lost: list[str] = []
-    watcher: threading.Thread | None = None
+    say(shlex.join(words))
+    signals = SignalForwarder(saves=saves, thread=thread)
 
     def prepare() -> None:
         _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)  # end the job if this process is killed
         _remove_stale_rendezvous(environ)
-        signals.prepare_child()
+        if signals.has_own_group:
+            os.setpgid(0, 0)  # so that Ctrl-C reaches only the parent
+
+    def end_child(code: int) -> None:
+        seconds = _KILL_AFTER_LOSS_S if code == LOST else _KILL_S
+        threading.Thread(target=end_process, args=[child, seconds], daemon=True).start()
 
     try:
-        signals.install()
         source = subprocess.DEVNULL if saves or (signals.has_own_group and os.isatty(0)) else None
         errors = subprocess.PIPE if is_terminal() else None  # the ranks cannot detect the terminal themselves
         child = subprocess.Popen(list(words), env=dict(environ), preexec_fn=prepare, stdin=source, stderr=errors)
-        if lost_hosts is not None:
-            threading.Thread(target=_end_on_loss, args=[child, lost_hosts, signals.received, lost], daemon=True).start()
-        if watch is not None:
-            watcher = threading.Thread(target=_end_on_stall, args=[child, watch], daemon=True)
-            watcher.start()
+        if thread is not None:
+            thread.start(end_child)
         signals.forward_to(child)
         relay(child)
         code = _wait(child)
-        if watch is not None and watcher is not None:
-            watcher.join()
-            # Open MPI's mpirun may crash when several ranks exit with a nonzero code, as they do for a requeue.
-            has_crashed = watch.code != 0 and -code in (signal.SIGSEGV, signal.SIGABRT)
-            code = watch.code if watch.is_overdue or has_crashed else code
+        if thread is not None:
+            thread.close()
+            code = _corrected(code, thread.supervisor)
     except OSError as error:
-        print(f"hpcps launch: cannot start {words[0]!r}: {error.strerror}; check that it runs", file=sys.stderr)
-        return 1, True
+        say(f"cannot start {words[0]!r}: {error.strerror}; check that it runs")
+        return FAILED, True
     finally:
         signals.close()
-    was_relayed = signals.deadline is not None
-    return _outcome(words[0], code, signals.received, has_lost_host=bool(lost), was_relayed=was_relayed)
+    return _outcome(words[0], code, signals.received, was_relayed=signals.is_relayed)
+
+
+def _corrected(code: int, supervisor: Supervisor) -> int:
+    """The launcher's return code, unless the supervisor knows better."""
+    # Open MPI's mpirun may crash when several ranks exit with a nonzero code, as they do for a requeue.
+    has_crashed = supervisor.code != 0 and -code in (signal.SIGSEGV, signal.SIGABRT)
+    if has_crashed or (supervisor.is_overdue and code != OUT_OF_MEMORY):
+        return -signal.SIGKILL if supervisor.code == LOST else supervisor.code  # no rank is known to have been killed
+    if not code and (supervisor.abort is not None or supervisor.open_job is not None):
+        say("the launcher has reported success, but the job did not reach its end")  # as mpirun does without a host
+        return supervisor.code or LOST
+    return 128 + code if supervisor.code in (0, LOST) and code in _CRASHES else code
 
 
 def _remove_stale_rendezvous(environ: Mapping[str, str]) -> None:
@@ -225,56 +201,29 @@ def _wait(child: subprocess.Popen[bytes]) -> int:
             return child.wait(_POLL_S)
 
 
-def _outcome(
-    launcher: str, code: int, received: Sequence[int], *, has_lost_host: bool, was_relayed: bool
-) -> tuple[int, bool]:
+def _outcome(launcher: str, code: int, received: Sequence[int], *, was_relayed: bool) -> tuple[int, bool]:
     """Explain the child's return code after these signals; returns what `run_child` does."""
     was_killed = code < 0
     code = 128 - code if was_killed else code
     ends = [number for number in received if number in TERMINATING]
     if code == REQUEUE:
         return code, True
-    if has_lost_host and not ends:
-        return LOST, False
     if was_relayed and not code:
         code = FAILED  # the scripts have ended cleanly, but their training is incomplete
     if ends and code:
-        print(f"hpcps launch: ended by {signal.Signals(ends[-1]).name}", file=sys.stderr)
+        say(f"ended by {signal.Signals(ends[-1]).name}")
         code = 128 + ends[-1] if code in (FAILED, 128 + signal.SIGUSR1) else code
     elif code == OUT_OF_MEMORY and os.path.basename(launcher) == "srun":
-        print("hpcps launch: a rank exceeded the job's memory; raise Slurm's --mem or --mem-per-cpu", file=sys.stderr)
+        say("a rank exceeded the job's memory; raise Slurm's --mem or --mem-per-cpu")
     elif code in _KILLED and not was_killed:
-        print(
-            f"hpcps launch: a rank was ended by {signal.Signals(code - 128).name} (the line above names it);"
-            f" {_KILLED[code]}",
-            file=sys.stderr,
-        )
+        say(f"a rank was ended by {signal.Signals(code - 128).name} (the line above names it); {_KILLED[code]}")
     return code, code == 0 or bool(received)
 
 
-def _end_on_loss(
-    child: subprocess.Popen[bytes], lost_hosts: Callable[[], Sequence[str]], received: Sequence[int], lost: list[str]
-) -> None:
-    """End the child once a host is lost, and add the hosts to ``lost``. A job that was told to end keeps its time."""
-    while child.returncode is None:
-        if (found := lost_hosts()) and set(received).isdisjoint(TERMINATING):
-            lost += found
-            print(f"hpcps launch: {', '.join(found)} stopped responding; ending this attempt", file=sys.stderr)
-            _end(child, _KILL_S)
-            return
-        time.sleep(_POLL_S)
-
-
-def _end_on_stall(child: subprocess.Popen[bytes], watch: ExitWatch) -> None:
-    while child.returncode is None:
-        if watch.poll(_POLL_S):
-            _end(child, ABORT_S)
-            return
-
-
-def _end(child: subprocess.Popen[bytes], seconds: float) -> None:
-    """Terminate the child, which then kills its ranks, and kill it after some time."""
-    child.terminate()
+def end_process(process: subprocess.Popen[bytes], seconds: float) -> None:
+    """Terminate a launcher, which then kills its ranks, and kill it after some time."""
+    process.terminate()
     with contextlib.suppress(subprocess.TimeoutExpired):
-        child.wait(seconds)
-    child.kill()
+        process.wait(seconds)
+    process.kill()
+    process.wait()

@@ -12,7 +12,6 @@ import shlex
 import sys
 from collections.abc import Mapping, Sequence
 
-from hpcps.cli.child import run_child
 from hpcps.cli.help import HELP_FLAGS, TieredParser
 from hpcps.cli.options import Request, add_flags, add_launcher_flags, requeue_defaults
 from hpcps.cli.run import check_program, print_settings
@@ -61,11 +60,10 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     try:
         if asks := [flag for flag in take_torchrun_flags(parser, arguments)[1] if flag in HELP_FLAGS]:
             parser.parse_args(asks)  # before the imports
-        from hpcps.cli.attempts import run_job, with_requeue_defaults
+        from hpcps.cli.attempts import exit_timeout_s, run_job, with_requeue_defaults
         from hpcps.cli.endpoint_check import check_endpoints
         from hpcps.cli.implied_flags import read_launch_request
         from hpcps.cli.launch_command import job_command
-        from hpcps.launch.exit_watch import exit_timeout_s
 
         exit_timeout_s(environ)  # refuses a wrong value before any effect
         request, notes = read_launch_request(parser, arguments, environ)
@@ -98,8 +96,9 @@ def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
     Raises:
         HpcpsError: nothing can be launched.
     """
+    from hpcps.cli.child import run_child
     from hpcps.cli.endpoint_check import check_endpoints
     from hpcps.cli.launch_command import job_command
 
     command = job_command(check_endpoints(request, environ), environ, name=name)
-    return run_child(command.argv, command.environment(environ), saves=False)[0]
+    return run_child(command.argv, command.environment(environ))[0]

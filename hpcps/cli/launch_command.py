@@ -19,7 +19,6 @@ from hpcps.launch.allocation import Node, order_warning
 from hpcps.launch.arguments import protect
 from hpcps.launch.layout import Layout
 from hpcps.launch.mpirun import Command, HostSlots
-from hpcps.launch.signal_relay import ADDRESS_VARIABLE
 from hpcps.launch.slurm import components, inherited_requests
 
 __all__ = [
@@ -28,8 +27,6 @@ __all__ = [
     "host_command",
     "job_command",
     "num_ranks_of",
-    "relays_signals",
-    "wants_reports",
 ]
 
 ALLOCATIONS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "PE_HOSTFILE")
@@ -41,18 +38,6 @@ _FORWARD = (
     *("TORCH", "PYTORCH_", "TRITON_", "HF_", "TRANSFORMERS_", "TOKENIZERS_", "ACCELERATE_", "WANDB_"),
 )
 """How the variables begin that ranks on other hosts need. Over ssh, Open MPI forwards only its own."""
-
-
-def relays_signals(request: Request) -> bool:
-    """Whether terminating signals go to the scripts, and not to the launcher."""
-    config = request.resolved.config
-    return not (config.checkpoint.is_on or request.num_ranks == 1 or request.dry_run)
-
-
-def wants_reports(request: Request, environ: Mapping[str, str]) -> bool:
-    """Whether the job's first server is to connect to this process."""
-    may_span_hosts = bool(request.hosts) or any(name in environ for name in ALLOCATIONS)
-    return relays_signals(request) or (may_span_hosts and not request.dry_run)
 
 
 def job_command(request: Request, environ: Mapping[str, str], *, name: str = "run", explains: bool = True) -> Command:
@@ -67,7 +52,6 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
     hosts = _hosts(request, num_ranks)
     launcher = mpirun.find_launcher(environ, kind=request.launcher)
     words, reasons = protect([*request.flags, *program_words(request.program)], launcher_kind=launcher.kind)
-    address = [ADDRESS_VARIABLE] if name == "run" and wants_reports(request, environ) else []
     takes_nodes = bool(hosts and request.may_overcommit) and launcher.kind == "srun"
     hidden = inherited_requests(environ) if takes_nodes else ()
     restored = ["env", *(f"{each}={environ[each]}" for each in hidden)] if hidden else []  # scripts may read them
@@ -78,7 +62,7 @@ def job_command(request: Request, environ: Mapping[str, str], *, name: str = "ru
         as_root=os.geteuid() == 0,
         num_cores=environment.usable_cores(),
         hosts=hosts,
-        forward=list(dict.fromkeys([*_forwarded(environ), *variables, *address])),
+        forward=list(dict.fromkeys([*_forwarded(environ), *variables])),
         parts=parts,
         saves=request.resolved.config.checkpoint.is_on,
         may_overcommit=request.may_overcommit,
@@ -99,7 +83,7 @@ def host_command(request: Request, environ: Mapping[str, str], host: str, argv: 
         node = _node(request, host)
         group = [f"--het-group={node.component}"] if len(parts) > 1 else []
         flags = ["--mpi=none", "--nodes=1", "--ntasks=1", f"--nodelist={host}", "--overlap", "--gres=none"]
-        argv = ("srun", *group, *flags, "--cpu-bind=none", "--job-name=hpcps-sentinel", *argv)
+        argv = ("srun", *group, *flags, "--cpu-bind=none", "--job-name=hpcps-check", *argv)
         return Command(argv=argv, hidden=inherited_requests(environ))
     return mpirun.build_command(
         mpirun.find_launcher(environ, kind=request.launcher),

@@ -76,15 +76,16 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         if is_first:
             print_settings(request)
         return 0
-    from hpcps.launch.exit_report import EXIT_WATCH_VARIABLE
     from hpcps.runtime.process import PROCESS
+    from hpcps.runtime.supervisor_protocol import ADDRESS_VARIABLE
 
     PROCESS.cli_layers = request.layers
     PROCESS.default_layers = (defaults,)
     PROCESS.start_dir = os.getcwd()
     PROCESS.is_run_command = True
-    # Processes that the script starts are no ranks.
-    PROCESS.exit_report.connect(os.environ.pop(EXIT_WATCH_VARIABLE, ""), rank=0 if hint is None else hint.rank or 0)
+    if address := os.environ.pop(ADDRESS_VARIABLE, ""):  # processes that the script starts are no ranks
+        PROCESS.link.is_launched = True
+        PROCESS.link.connect(address, rank=0 if hint is None else hint.rank or 0, name="hpcps launch")
     if request.resolved.config.checkpoint.is_on:
         from hpcps.checkpoint.signals import interrupts
 

@@ -21,7 +21,7 @@ def descriptors_needed(*, world_size: int, num_local: int, is_first_server: bool
     Args:
         world_size: ranks of the job.
         num_local: ranks on this rank's host.
-        is_first_server: the rank runs the failure detector, with a connection to every rank.
+        is_first_server: the rank may run the supervisor, with a connection to every rank.
         uses_sockets: MPI runs over TCP, and may connect this rank to any on another host.
     """
     sockets = is_first_server * world_size + uses_sockets * (world_size - num_local)

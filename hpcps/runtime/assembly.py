@@ -1,4 +1,4 @@
-"""Assembly: builds a server, a worker, or both in one process, and connects them to torch and the failure detector.
+"""Assembly: builds a server, a worker, or both in one process, and connects them to torch and the supervisor.
 
 Emulated devices are made here and passed down; an emulated link is part of the transport.
 torch is imported inside the functions, so that a script under ``hpcps run`` can set its environment variables first.
@@ -7,17 +7,14 @@ torch is imported inside the functions, so that a script under ``hpcps run`` can
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import logging
 import math
 import os
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from hpcps.checkpoint.coordinator import resume_hint
 from hpcps.checkpoint.replicas import shortfall
 from hpcps.comm.channel import Channel
 from hpcps.coordinator.progress_meter import ProgressMeter
@@ -27,22 +24,22 @@ from hpcps.core.host_memory import free_memory, frozen_heap
 from hpcps.core.layout import Roles
 from hpcps.core.patching import untested_version
 from hpcps.launch.layout import Layout
-from hpcps.launch.signal_relay import ADDRESS_VARIABLE, SignalReceiver
 from hpcps.launch.slurm import seconds_left
 from hpcps.policy.placement import spread_devices
-from hpcps.runtime.failure_detector import FailureDetector, JobHooks
 from hpcps.runtime.failures import abort_with_error, disconnect, end_job
 from hpcps.runtime.job import Job
 from hpcps.runtime.process import ProcessState
-from hpcps.runtime.shutdown import RankShutdown, Supervisor
+from hpcps.runtime.supervisor import Supervisor, SupervisorThread, loss_message
+from hpcps.runtime.supervisor_link import Member
+from hpcps.runtime.supervisor_protocol import JobStart, Status
 from hpcps.server.loop import ServerLoop
 from hpcps.telemetry.event_log import EventLog
 from hpcps.transport.loopback import single_process_pair
-from hpcps.transport.world import World
+from hpcps.transport.world import World, gather_texts
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = ["RankContext", "build_single_process", "build_worker", "layout_of", "run_server"]
+__all__ = ["RankContext", "build_single_process", "build_worker", "find_supervisor", "layout_of", "run_server"]
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +48,7 @@ _SAVE_POLL_S = 0.01
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankContext:
-    """What a rank of either role has once all ranks are connected; ``detector_address`` is the first server's."""
+    """What a rank of either role has once all ranks are connected."""
 
     process: ProcessState
     config: RunConfig
@@ -60,8 +57,6 @@ class RankContext:
     channel: Channel
     events: EventLog
     progress: ProgressMeter
-    detector: FailureDetector
-    detector_address: str
 
     def memory(self) -> int:
         """Free bytes of this host, divided by its number of ranks with the same role."""
@@ -106,10 +101,12 @@ def run_server(context: RankContext) -> None:
             memory=context.memory,
             progress=context.progress,
         )
-        _join_detector(
-            context, waits_for=lambda: "" if server.busy else "work", checkpoint_dir=lambda: server.state_dir
+        _join_supervisor(
+            context,
+            waits_for=lambda: "" if server.busy else "work",
+            checkpoint_dir=lambda: server.state_dir,
+            is_saving=lambda: server.busy,
         )
-        context.process.exit_report.serve(lambda: server.busy)
         with frozen_heap(num_workers=len(roles.workers)):
             server.serve()
         context.events.end()
@@ -134,7 +131,7 @@ def build_worker(context: RankContext) -> Job:
         disconnect(process, channel)
 
     job = Job(loop, events=events, device=device, close=close, abort=partial(abort_with_error, process))
-    _join_detector(
+    _join_supervisor(
         context,
         waits_for=lambda: channel.waits_for,
         checkpoint_dir=lambda: job.checkpoints.config.dir,
@@ -220,71 +217,74 @@ def _with_time_limit(config: RunConfig) -> RunConfig:
     return config.replace(checkpoint=config.checkpoint.replace(time_limit=f"{left_s:.0f}s"))
 
 
-def _join_detector(
+def find_supervisor(process: ProcessState, world: World, config: RunConfig, *, first: int) -> None:
+    """Unless all ranks are connected to a supervisor, connect them to a new one in the rank ``first``.
+
+    Collective: all ranks.
+    """
+    link = process.link
+    if all(gather_texts(world.control, "connected" * link.is_connected)):
+        return
+    address = ""
+    if world.rank == first:
+        say = partial(logger.error, "%s")
+        supervisor = Supervisor(world.size, say=say, heartbeat_timeout_s=config.comm.heartbeat_timeout_s)
+        thread = SupervisorThread(supervisor, is_local=len(world.host_leaders) == 1)
+        thread.start()
+        address = thread.address
+    name = Status(rank=first, host=world.ranks[first].host, role="server").name
+    link.connect(gather_texts(world.control, address)[first], rank=world.rank, name=name)
+
+
+def _join_supervisor(
     context: RankContext,
     *,
     waits_for: Callable[[], str],
     checkpoint_dir: Callable[[], str],
     num_steps: Callable[[], int] = lambda: 0,
+    is_saving: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Connect to the failure detector. If that fails, each wait of the channel keeps its own deadline instead."""
+    """Tell the supervisor that this rank is in the job. Without one, each wait of the channel keeps its deadline."""
     config = context.config
-    channel = context.channel
-    hooks = JobHooks(
+    link = context.process.link
+    if not link.is_connected:
+        return
+    rank = context.world.rank
+    first = context.roles.servers[0]
+    layout = layout_of(context.world, context.roles)
+    job = JobStart(
+        workers=layout.workers,
+        servers=layout.servers,
         deadline_s=config.comm.deadline_s,
         heartbeat_timeout_s=config.comm.heartbeat_timeout_s,
-        end=partial(end_job, channel),
-        is_server=context.roles.is_server(channel.rank),
-        waits_for=waits_for,
-        resume_hint=lambda: resume_hint(checkpoint_dir(), copied=config.checkpoint.replicas > 0),
+        saves=config.checkpoint.is_on,
+        has_replicas=config.checkpoint.replicas > 0,
     )
-    if not config.checkpoint.is_on:  # such jobs have their own response to signals
-        shutdown = RankShutdown(channel, context.detector.send, is_server=hooks.is_server, num_steps=num_steps)
-        hooks = dataclasses.replace(hooks, shutdown=shutdown, supervisor=_supervisor(context))
-    try:
-        context.detector.join(context.detector_address, hooks)
-    except OSError as error:
-        logger.warning("the first server is unreachable over TCP (%s), so dead ranks and hangs are found late", error)
-        return
-    context.process.detector = context.detector
-    channel.deadline_s = math.inf
-    if hooks.shutdown is not None:
-        _watch_signals(context, hooks.shutdown)
-    if context.world.rank == context.roles.servers[0]:
-        _connect_to_launch(context, hooks)
+    elsewhere = (each for host, each in context.world.host_leaders.items() if host != layout.servers[0])
+    reporter = next(elsewhere, context.roles.workers[0])
 
+    def on_supervisor_lost() -> None:
+        if rank == reporter:
+            logger.error("%s", loss_message(link.supervisor_name, checkpoint_dir(), job))
 
-def _supervisor(context: RankContext) -> Supervisor | None:
-    """The supervisor, if this rank is the first server."""
-
-    def abort(code: int) -> None:
-        context.process.exit_report.end(code, aborts=True)
-        context.detector.leave()
-        context.channel.abort(code)
-
-    return Supervisor(context.roles.workers, abort) if context.world.rank == context.roles.servers[0] else None
-
-
-def _watch_signals(context: RankContext, shutdown: RankShutdown) -> None:
-    """Until the job closes, stop it on a signal to this rank."""
-    process = context.process
-    process.shutdown = shutdown
-    shutdown.guard_signals()
-    process.at_disconnect.callback(shutdown.close)
-    if context.world.rank == context.roles.workers[0]:
-        threading.Thread(target=shutdown.report_first_step, name="hpcps-first-step", daemon=True).start()
-
-
-def _connect_to_launch(context: RankContext, hooks: JobHooks) -> None:
-    """On the first server: take the signals of ``hpcps launch``, and tell it the job's layout and first step."""
-    report = None if hooks.shutdown is None else partial(hooks.shutdown.report_signal, "hpcps launch")
-    layout = layout_of(context.world, context.roles)
-    address = os.environ.get(ADDRESS_VARIABLE, "")
-    receiver = SignalReceiver(address, report, layout=layout, timeout_s=hooks.heartbeat_timeout_s)
-    context.process.at_disconnect.callback(receiver.close)
-    if hooks.supervisor is not None:
-        hooks.supervisor.on_trained = receiver.report_trained
-        context.process.at_disconnect.callback(hooks.supervisor.close)
+    if rank == first:
+        link.send(job)
+    is_server = context.roles.is_server(rank)
+    link.end_job = partial(end_job, context.process)
+    link.join(
+        Member(
+            channel=context.channel,
+            job=job,
+            role="server" if is_server else "worker",
+            index=(context.roles.servers if is_server else context.roles.workers).index(rank),
+            waits_for=waits_for,
+            checkpoint_dir=checkpoint_dir,
+            on_supervisor_lost=on_supervisor_lost,
+            num_steps=num_steps,
+            is_saving=is_saving,
+        )
+    )
+    context.channel.deadline_s = math.inf
 
 
 def layout_of(world: World, roles: Roles) -> Layout:

@@ -24,7 +24,6 @@ from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.config import DEFAULT_DIR, LAUNCH_VARIABLE, RunConfig
 from hpcps.core.emulation import Emulation
 from hpcps.core.events import NetworkEvent, RunEvent
-from hpcps.core.layout import Roles
 from hpcps.core.settings import COMMAND_LINE, SLURM, Resolved, changed, nested_layer, resolve
 from hpcps.core.units import counted
 from hpcps.errors import LaunchError
@@ -45,9 +44,15 @@ from hpcps.launch.slurm import check_step, component_of, components, is_requeued
 from hpcps.launch.sockets import warn_of_silent_peers
 from hpcps.launch.threads import binding_warning, choose_threads
 from hpcps.policy.placement import PlaceRoles, RolesDecision
-from hpcps.runtime.assembly import RankContext, build_single_process, build_worker, layout_of, run_server
+from hpcps.runtime.assembly import (
+    RankContext,
+    build_single_process,
+    build_worker,
+    find_supervisor,
+    layout_of,
+    run_server,
+)
 from hpcps.runtime.endpoints import locate_endpoints
-from hpcps.runtime.failure_detector import FailureDetector
 from hpcps.runtime.failures import install_hooks
 from hpcps.runtime.job import Job
 from hpcps.runtime.process import Aborter, ProcessState
@@ -201,7 +206,7 @@ def _start_mpi(process: ProcessState, hint: LauncherHint, resolved: Resolved, *,
         world = open_world(versions=versions, gpus=gpus, settings=settings, component=component_of(os.environ))
     install_hooks(process, rank=world.rank, abort=world.abort if world.size > 1 else None)
     check_world(hint, mpi_size=world.size, library=world.library)
-    if hint.launcher == "srun" and process.exit_report.is_watched and process.wait_for_ranks is None:
+    if hint.launcher == "srun" and process.link.is_launched and process.wait_for_ranks is None:
         process.wait_for_ranks = synchronize_finalize()
     return world
 
@@ -225,8 +230,7 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
     archive_previous_run(directory, rank=rank, world_size=world.size)
     open_logs(directory, rank=rank, world_size=world.size, host=hosts[rank], role=role, level=config.log.level)
     displays = open_displays(config.log, is_alone=False, restarts=_is_restart()) if rank == first else []
-    detector = FailureDetector(rank, _rank_names(hosts, roles), hosts=hosts, first=first)
-    address = gather_texts(world.control, detector.address)[first]
+    find_supervisor(process, world, config, first=first)
     show_workers(world.control, roles.workers)
     process.has_joined = True
     process.hosts = hosts
@@ -259,8 +263,6 @@ def _connect(process: ProcessState, world: World, config: RunConfig) -> RankCont
         channel=channel,
         events=events,
         progress=progress,
-        detector=detector,
-        detector_address=address,
     )
 
 
@@ -313,13 +315,6 @@ def _open_events(
     )
     trace_on_signal(events.folder)
     return events
-
-
-def _rank_names(hosts: Sequence[str], roles: Roles) -> list[str]:
-    """The name of each rank in messages."""
-    kinds = {rank: f"server {index}" for index, rank in enumerate(roles.servers)}
-    kinds |= {rank: f"worker {index}" for index, rank in enumerate(roles.workers)}
-    return [f"{kinds[rank]} (rank {rank} on {host})" for rank, host in enumerate(hosts)]
 
 
 def _set_threads(world: World) -> None:

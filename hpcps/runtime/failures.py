@@ -21,12 +21,12 @@ from typing import NoReturn, TypeGuard
 
 from hpcps.comm.channel import Channel
 from hpcps.core.patching import patch
-from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
+from hpcps.errors import ConfigError, HpcpsError, LaunchError
 from hpcps.launch.environment import kill_launcher, launcher_hint, notify_launcher
-from hpcps.launch.signal_relay import GRACE_S
+from hpcps.launch.sockets import call_after
 from hpcps.runtime.interpreter import exit_code, finish_script, flush_files
 from hpcps.runtime.process import Aborter, ProcessState
-from hpcps.runtime.shutdown import call_after
+from hpcps.runtime.supervisor_protocol import FAILED, GRACE_S, LOST
 from hpcps.transport.script_world import finalize, finalize_if_manual, is_manual
 from hpcps.transport.world import abort_world, load_library
 
@@ -42,10 +42,8 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-_FAILED, _MISUSED = 1, 2
-"""Exit codes for an error and for invalid settings."""
-_LOST = 128 + signal.SIGKILL
-"""Exit code after a rank died, if the launcher does not report its own."""
+_MISUSED = 2
+"""Exit code for invalid settings."""
 _RANK_0_GRACE_S = 3.0
 """Time that rank 0 gets to report a start-up error and abort, before another rank does."""
 _OS_EXIT = os._exit
@@ -128,14 +126,13 @@ def abort_with_error(process: ProcessState, error: BaseException) -> None:
     code = exit_code(error)
     report = "".join(traceback.format_exception(error))
     lines = "".join(f"[rank {aborter.rank}] {line}\n" for line in report.rstrip().split("\n"))
-    shutdown = process.shutdown
-    is_stopping = shutdown is not None and shutdown.stop is not None
-    if not (is_stopping and isinstance(error, SystemExit | KeyboardInterrupt)):  # the first server has said why
+    is_stopping = process.link.stop is not None
+    if not (is_stopping and isinstance(error, SystemExit | KeyboardInterrupt)):  # the supervisor has said why
         sys.stdout.flush()
         sys.stderr.write(lines)
         sys.stderr.flush()
         logger.error("this rank ends the job with code %d: %r", code, error)
-    code = code or _FAILED
+    code = code or FAILED
     try:
         if process.job is not None or not process.has_joined:  # a server runs no script
             # A thread or an exit handler may wait for ranks that wait for this one.
@@ -148,22 +145,19 @@ def abort_with_error(process: ProcessState, error: BaseException) -> None:
         _abort(process, code)
 
 
-def end_job(channel: Channel, lost_rank: bool) -> None:
-    """Abort the job because the failure detector found a lost rank or a hang."""
-    if lost_rank:
+def end_job(process: ProcessState, code: int) -> None:
+    """Abort the job for the supervisor, or because the supervisor was lost."""
+    os._exit = _OS_EXIT
+    if code == LOST:
         kill_launcher()
-    channel.abort(_LOST if lost_rank else _FAILED)
+    (_exit_now if process.channel is None else process.channel.abort)(code)
 
 
 def disconnect(process: ProcessState, channel: Channel) -> None:
-    """Close the channel and the failure detector at the normal end of a job."""
-    _close_channel(process, channel)
+    """Close the channel at the normal end of a job."""
+    process.link.close_job(channel)
+    process.servers_exited |= process.link.has_given_up
     process.channel = None
-    process.shutdown = None
-    process.at_disconnect.close()
-    if process.detector is not None:
-        process.detector.close()
-        process.detector = None
     # Under hpcps run an error must still end the other ranks: they may be waiting for this one in the next job.
     process.aborter = Aborter(channel.rank, _abort_outside_job) if process.is_run_command else None
 
@@ -175,76 +169,55 @@ def leave_script(process: ProcessState, error: BaseException | None = None) -> N
         process: the state of this process.
         error: the exception that ended the script, if any.
     """
-    report = process.exit_report
-    if not (report.is_watched or is_manual()):
+    if not (process.link.is_launched or is_manual()):
         return
     if not isinstance(error, SystemExit | None):  # Python prints the traceback before it runs the exit handlers
         return
-    if not process.is_exiting:
+    if not process.link.is_exiting:
         _finish_script(process)
-    report.end(exit_code(error))
+    process.link.end_script(exit_code(error))
     _stay_if_given_up(process)
     if process.wait_for_ranks is not None:
         process.wait_for_ranks()
     finalize_if_manual()
 
 
-def _close_channel(process: ProcessState, channel: Channel) -> None:
-    """Close the channel, unless ``hpcps launch`` finds that this stalls: the script may still have to save results."""
-    report = process.exit_report
-    stalled = ChannelError("the job does not close", rank=channel.rank)
-    report.close(partial(channel.interrupt, stalled))
-    try:
-        channel.close()
-    except ChannelError as error:
-        if error.__cause__ is not stalled:
-            raise
-        report.has_given_up = True
-        process.servers_exited = True
-    report.run()
-
-
 def _stay_if_given_up(process: ProcessState) -> None:
     """Wait to be killed if the job has not closed: a crash in ``MPI_Finalize`` would end the other scripts."""
-    if process.exit_report.has_given_up:
+    if process.link.has_given_up:
         threading.Event().wait()
 
 
 def _finish_script(process: ProcessState) -> None:
     """Run the script's part of Python's shutdown, unless that has begun."""
-    if process.shutdown is not None:
-        process.shutdown.is_exiting = True
-    if process.is_exiting:
+    if process.link.is_exiting:
         flush_files(closes_archives=True)
     else:
-        process.is_exiting = True
+        process.link.is_exiting = True
         finish_script()
 
 
 def _announce_end(process: ProcessState, code: int) -> None:
     """Let the other ranks notice that this script has ended. Returns only if the job can close normally."""
-    shutdown = process.shutdown
-    process.exit_report.end(code)
-    if threading.current_thread() is threading.main_thread():
+    link = process.link
+    is_killed = link.is_killed
+    if link.is_stoppable and threading.current_thread() is threading.main_thread():
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-            if shutdown is not None and signal.getsignal(number) != signal.SIG_DFL:  # its handlers have ended with it
+            if signal.getsignal(number) != signal.SIG_DFL:  # its handlers have ended with it
                 signal.signal(number, signal.SIG_IGN)
-    if shutdown is not None:
-        shutdown.report_end(code)
+    link.end_script(code)
     if process.script_connections is not None:
         process.script_connections.close()
-    if shutdown is not None and (code or shutdown.is_killed):
-        time.sleep(2 * GRACE_S)  # the first server aborts the job before that
-        code = code or _FAILED
+    if link.is_stoppable and (code or is_killed):
+        time.sleep(2 * GRACE_S)  # the supervisor aborts the job before that
+        code = code or FAILED
     if code:
         _abort(process, code)
 
 
 def _abort(process: ProcessState, code: int) -> None:
     os._exit = _OS_EXIT  # the last resort of an abort
-    process.exit_report.end(code, aborts=True)
-    if process.detector is not None:
-        process.detector.leave()
+    process.link.announce_abort(code)
     if process.aborter is not None:
         process.aborter.abort(code)
 
@@ -260,8 +233,8 @@ def _on_uncaught(
 
 def _on_exit(process: ProcessState) -> None:
     """Abort a job that the script left open, because it would keep all other ranks waiting."""
-    if process.aborter is not None and not process.is_exiting:
-        process.is_exiting = True
+    if process.aborter is not None and not process.link.is_exiting:
+        process.link.is_exiting = True
         error = LaunchError(
             f"cannot end rank {process.aborter.rank}: the script has finished, but the job is still open; write"
             " 'with hpcps.init() as job:' or call job.close()",
@@ -289,7 +262,7 @@ def _abort_startup(aborter: Aborter, error: HpcpsError) -> None:
     if rank:
         time.sleep(_RANK_0_GRACE_S)
         os.write(2, f"hpcps: rank {rank}: {error}\n".encode())
-    aborter.abort(_MISUSED if isinstance(error, ConfigError) else _FAILED)
+    aborter.abort(_MISUSED if isinstance(error, ConfigError) else FAILED)
 
 
 def _abort_outside_job(code: int) -> None:

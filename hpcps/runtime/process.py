@@ -5,21 +5,18 @@ A process can run several jobs in turn (``hpcps.run``).
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from hpcps.core.settings import Layer, file_layers
-from hpcps.launch.exit_report import ExitReport
+from hpcps.runtime.supervisor_link import SupervisorLink
 
 if TYPE_CHECKING:
     from hpcps.comm.channel import Channel
-    from hpcps.runtime.failure_detector import FailureDetector
     from hpcps.runtime.job import Job
     from hpcps.runtime.process_groups import ScriptConnections
-    from hpcps.runtime.shutdown import RankShutdown
 
 __all__ = ["PROCESS", "Aborter", "ProcessState"]
 
@@ -43,14 +40,10 @@ class ProcessState:
         aborter: how an uncaught error ends the job; None if there are no other ranks to end.
         job: the most recent job of this worker.
         channel: the open channel to the other ranks, if any.
-        detector: the failure detector; None if there are no other ranks, or it could not connect.
-        shutdown: this rank's part in ending the job; None without a detector, and if signals request checkpoints.
-        at_disconnect: what is closed together with the channel.
+        link: the connection to the supervisor.
         script_connections: the connections of a DDP script that has other ranks.
-        exit_report: tells ``hpcps launch`` when the script has ended.
         wait_for_ranks: waits until all ranks finalize MPI; None where ``MPI_Finalize`` does so itself.
         has_joined: this process has been part of a job.
-        is_exiting: Python's exit handlers run, or have run.
         servers_exited: the server processes exit with the current job, so no other job can follow.
         hosts: the host of each rank of the most recent job.
         ddp_session: this worker's view of a DDP script, if it runs one.
@@ -63,14 +56,10 @@ class ProcessState:
     aborter: Aborter | None = None
     job: Job | None = None
     channel: Channel | None = None
-    detector: FailureDetector | None = None
-    shutdown: RankShutdown | None = None
-    at_disconnect: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
+    link: SupervisorLink = field(default_factory=SupervisorLink)
     script_connections: ScriptConnections | None = None
-    exit_report: ExitReport = field(default_factory=ExitReport)
     wait_for_ranks: Callable[[], None] | None = None
     has_joined: bool = False
-    is_exiting: bool = False
     servers_exited: bool = False
     hosts: tuple[str, ...] = ()
     ddp_session: object = None

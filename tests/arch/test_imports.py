@@ -17,7 +17,14 @@ SOURCES = {".".join(path.relative_to(PACKAGE).with_suffix("").parts): path for p
 """By path below the package; a package's ``__init__`` keeps its name."""
 LOADED_BY_CLI = ("root", "errors", "core", "cli", "demo.__init__")
 """What a command may import when it is loaded; the rest belongs inside its functions."""
-LOADED_LATE = ("cli.attempts", "cli.endpoint_check", "cli.implied_flags", "cli.launch_command")
+LOADED_LATE = (
+    "cli.attempts",
+    "cli.child",
+    "cli.endpoint_check",
+    "cli.hosts",
+    "cli.implied_flags",
+    "cli.launch_command",
+)
 """Parts of commands that belong to that rest themselves."""
 
 

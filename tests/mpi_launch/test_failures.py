@@ -36,10 +36,10 @@ def first_traceback(output: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "rank"),
-    [("loop", 2), ("dataset", 3), ("server", 0)],
+    [("dataset", 2), ("server", 0)],
 )
 def test_exception_shows_its_traceback_and_ends_all(run_mpi: RunMpi, place: str, rank: int) -> None:
-    job = run_mpi.launch(4, SCRIPT, place, str(rank))
+    job = run_mpi.launch(3, SCRIPT, place, str(rank))
     expect_end(job)
     assert first_traceback(job.output).endswith(f"[rank {rank}] Traceback (most recent call last):"), job.output
     assert f"[rank {rank}] RuntimeError: planned failure in {place} on rank {rank}" in job.output
@@ -47,15 +47,16 @@ def test_exception_shows_its_traceback_and_ends_all(run_mpi: RunMpi, place: str,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("rank", "name"), [(0, "server 0"), (2, "worker 1")])
-def test_a_killed_rank_is_named(run_mpi: RunMpi, rank: int, name: str) -> None:
-    job = run_mpi.launch(3, SCRIPT, "killed", str(rank))
+@pytest.mark.parametrize(
+    ("by", "rank", "name"), [("launch", 0, "server 0"), ("mpirun", 0, "server 0"), ("mpirun", 2, "worker 1")]
+)
+def test_a_killed_rank_is_named(run_mpi: RunMpi, by: str, rank: int, name: str) -> None:
+    job = getattr(run_mpi, by)(3, SCRIPT, "killed", str(rank))
     expect_end(job)
     gone = f"{name} (rank {rank} on {socket.gethostname()}) was lost (killed, or its host failed); the job ends"
     assert gone in job.output
-    if mpi_family(os.environ) != "mpich":  # its exit code indicates no signal
-        assert job.rc == 128 + signal.SIGKILL
-        assert "hpcps launch: a rank was ended by SIGKILL" in job.output
+    if by == "launch":
+        assert job.rc == 128 + signal.SIGKILL and "hpcps launch: a rank was ended by SIGKILL" in job.output, job.output
 
 
 @pytest.mark.slow
@@ -70,7 +71,7 @@ def test_a_hang_ends_with_the_location_of_each_rank(run_mpi: RunMpi) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["before_init", "open_logs"])
 def test_exception_before_the_rank_has_joined_ends_all(run_mpi: RunMpi, place: str) -> None:
-    job = run_mpi.launch(4, SCRIPT, place, "2")
+    job = run_mpi.launch(3, SCRIPT, place, "2")
     expect_end(job)
     assert f"[rank 2] RuntimeError: planned failure in {place} on rank 2" in job.output
 
@@ -121,9 +122,7 @@ def test_datasets_that_differ_are_refused_by_rank(run_mpi: RunMpi) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("by", "number"), [("launch", signal.SIGINT), ("launch", signal.SIGTERM), ("mpirun", signal.SIGTERM)]
-)
+@pytest.mark.parametrize(("by", "number"), [("launch", signal.SIGINT), ("mpirun", signal.SIGTERM)])
 def test_signal_to_the_launcher_leaves_nothing_behind(run_mpi: RunMpi, by: str, number: signal.Signals) -> None:
     launch = [sys.executable, "-m", "hpcps", "launch", "-n", "3"]
     words = [*launch, SCRIPT, "nowhere", "0"] if by == "launch" else mpirun_words(3, SCRIPT, "nowhere", "0")

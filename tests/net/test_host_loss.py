@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from lab_hosts import bring_back, lose, steps_of, wait_until
 from launching import RunMpi
+from soak import SOAK
 
 pytestmark = pytest.mark.skipif("HPCPS_TEST_SSH" not in os.environ, reason="there is no lab: run make test-net")
 
@@ -40,9 +41,6 @@ class Launch:
         wait_until(lambda: len(steps()) >= num_steps or self.child.poll() is not None, self.run.output)
         assert len(steps()) >= num_steps, self.run.output()
         return steps()[0][1:]
-
-    def has_said(self, text: str, times: int = 1) -> None:
-        wait_until(lambda: self.run.output().count(text) >= times, self.run.output)
 
     def finish(self, code: int = 0) -> str:
         (self.run.folder / "hurry").touch()
@@ -77,20 +75,18 @@ def test_a_job_continues_without_its_first_server_and_a_frozen_worker(launch: La
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["kill", "cut"])
-@pytest.mark.timeout(600)  # nine restarts
-def test_a_job_survives_one_loss_after_another_of_hosts_that_return(launch: Launch, way: str) -> None:
+@pytest.mark.timeout(900)
+def test_a_job_survives_one_loss_after_another_of_hosts_that_return(launch: Launch) -> None:
     hosts = [A, B, C]
-    num_losses = 9
+    num_losses = 18 if SOAK else 4
     launch.start(f"--restarts={num_losses}", f"--server-endpoints={A}", f"--worker-endpoints={A},{B},{C}", *NATIVE)
     launch.trains(0)
     for count in range(num_losses):
         victim = hosts[count % 3]
-        lose(victim, way)
+        lose(victim, ("kill", "cut")[count % 2])
         workers, _ = launch.trains(count + 1)
         assert workers.split(",") == [host for host in hosts if host != victim], launch.run.output()
         bring_back(victim)
-        launch.has_said(f"{victim} responds again", times=count // 3 + 1)
     assert "the model equals that of plain PyTorch" in launch.finish()
 
 

@@ -126,7 +126,7 @@ class GlooGroup:
             try:
                 work.wait()
             except RuntimeError as error:
-                # Usually a member has died. The failure detector names it, and ends the job so that it can restart.
+                # Usually a member has died. The supervisor names it, and ends the job so that it can restart.
                 time.sleep(2 * self._client.config.comm.heartbeat_timeout_s)
                 channel.interrupt(ChannelError(f"gloo cannot sum gradients: {error}", rank=channel.rank))
                 return

@@ -464,14 +464,11 @@ def test_a_ddp_script_is_restarted_while_it_trains(slurm, monkeypatch, capsys, t
 
 
 REPORTING_JOB = """
-import os, socket, sys
+import os, sys
 if "--mpi=list" not in sys.argv:
-    token, port, *_ = os.environ["HPCPS_SIGNAL_RELAY"].split(",")
-    with socket.create_connection(("127.0.0.1", int(port))) as connection:
-        connection.recv(100)
-        connection.sendall(token.encode() + b"\\n" + b"trained\\n" * {trains})
-        connection.shutdown(socket.SHUT_WR)
-        connection.recv(1)
+    from hpcps.runtime.supervisor_protocol import ADDRESS_VARIABLE, Status, connect
+
+    connect(os.environ[ADDRESS_VARIABLE]).send(Status(num_steps={trains}))
     sys.exit({code})
 """
 
