@@ -1,7 +1,4 @@
-"""Jobs whose ranks are killed at any moment, again and again, end as if nothing had happened.
-
-HPCPS_CHAOS_KILLS says how many are killed in all; `make chaos` kills 200.
-"""
+"""Jobs whose ranks are killed while they start, train and write a checkpoint end as if nothing had happened."""
 
 from __future__ import annotations
 
@@ -12,13 +9,17 @@ import random
 import signal
 import sys
 import time
+from pathlib import Path
 
 import pytest
 import torch
-from launching import Job, RunMpi, processes
+from lab_hosts import wait_until
+from launching import Job, RunMpi, ranks_of
+from soak import SOAK
 
-KILLS = int(os.environ.get("HPCPS_CHAOS_KILLS", "15"))
-KILLS_A_JOB = 3
+KILLS = 200 if SOAK else 30
+MOMENTS = ("start", "training", "training", "training", "checkpoint", "checkpoint")
+"""Of the kills of one job."""
 CASES = [
     ("sync", 4, 1),
     ("hybrid --local-steps off", 5, 1),
@@ -85,38 +86,57 @@ def undisturbed() -> dict[int, list[object]]:
     return {}
 
 
+def freeze_in_checkpoint(folder: Path, ranks: list[int], *, older: set[Path]) -> bool:
+    """Stop the ranks if they write a checkpoint right now."""
+    if not set(folder.glob("step-*.partial")) - older:
+        return False
+    for pid in ranks:
+        os.kill(pid, signal.SIGSTOP)
+    if set(folder.glob("step-*.partial")) - older:
+        return True
+    for pid in ranks:
+        os.kill(pid, signal.SIGCONT)
+    return False
+
+
+def kill_a_rank(run_mpi: RunMpi, mark: str, moment: str, dice: random.Random, *, num_ranks: int) -> None:
+    folder = run_mpi.folder / "killed"
+    num_restarts = run_mpi.output().count("; restarting it")
+    older = set(folder.glob("step-*"))
+    wait_until(lambda: len(ranks_of(mark)) == num_ranks, run_mpi.output)
+    ranks = list(ranks_of(mark).values())
+    if moment == "checkpoint":
+        wait_until(lambda: freeze_in_checkpoint(folder, ranks, older=older), run_mpi.output, poll_s=0.001)
+    elif moment == "training":
+        wait_until(lambda: set(folder.glob("step-*[0-9]")) - older, run_mpi.output, poll_s=0.01)
+        time.sleep(dice.uniform(0.0, 0.1))
+    else:
+        time.sleep(dice.uniform(0.0, 1.5))
+    dice.shuffle(ranks)
+    os.kill(ranks[0], signal.SIGKILL)
+    for pid in ranks[1:]:
+        with contextlib.suppress(ProcessLookupError):  # the launcher has ended it
+            os.kill(pid, signal.SIGCONT)
+    wait_until(lambda: run_mpi.output().count("; restarting it") > num_restarts, run_mpi.output)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(400)  # each death costs a start of all ranks
-@pytest.mark.parametrize("number", range(-(-KILLS // KILLS_A_JOB)))
+@pytest.mark.parametrize("number", range(-(-KILLS // len(MOMENTS))))
 def test_killed_ranks_change_nothing(run_mpi: RunMpi, undisturbed: dict[int, list[object]], number: int) -> None:
     case = number % len(CASES)
     mode, num_ranks, num_servers = CASES[case]
     dice = random.Random(number)
     script = run_mpi.script(SCRIPT)
-    common = [
-        "--sync-mode",
-        *mode.split(),
-        "--server-num",
-        str(num_servers),
-        "--checkpoint-every",
-        "15",
-        "--checkpoint-dir",
-    ]
+    common = ["--sync-mode", *mode.split(), f"--server-num={num_servers}", "--checkpoint-every=15", "--checkpoint-dir"]
     if case not in undisturbed:
         undisturbed[case] = result(run_mpi.launch(num_ranks, *common, "whole", script, "whole"))
     whole = undisturbed[case]
-    command = [sys.executable, "-m", "hpcps", "launch", "-n", str(num_ranks), "--restarts", str(KILLS_A_JOB)]
+    recovery = "--fault-tolerant" if number % 2 else f"--restarts={len(MOMENTS)}"
+    command = [sys.executable, "-m", "hpcps", "launch", "-n", str(num_ranks), recovery]
     child, mark = run_mpi.start([*command, *common, "killed", script, "killed"])
-    for _ in range(KILLS_A_JOB):
-        ranks: list[int] = []
-        while len(ranks) < num_ranks and child.poll() is None:
-            time.sleep(0.05)
-            ranks = [pid for pid, line in processes(mark).items() if "hpcps run" in line and "prte" not in line]
-        time.sleep(dice.uniform(0.0, 8.0))
-        if child.poll() is None:
-            with contextlib.suppress(ProcessLookupError):  # the ranks of a finished job exit before their launcher
-                os.kill(dice.choice(ranks), signal.SIGKILL)
-            time.sleep(0.5)
+    for moment in dice.sample(MOMENTS, len(MOMENTS)):
+        kill_a_rank(run_mpi, mark, moment, dice, num_ranks=num_ranks)
     digest, loss = result(run_mpi.finish(child, mark, timeout_s=120.0))
     counts = [torch.load(path) for path in run_mpi.folder.glob("seen-killed-*")]
     assert len(counts) == num_ranks - num_servers

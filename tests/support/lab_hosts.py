@@ -55,11 +55,13 @@ def bring_back(node: str) -> None:
         _holder_file(node).with_suffix(".away").rename(_holder_file(node))
 
 
-def wait_until(is_true: Callable[[], object], explain: Callable[[], str], limit_s: float = 120.0) -> None:
+def wait_until(
+    is_true: Callable[[], object], explain: Callable[[], str], limit_s: float = 120.0, *, poll_s: float = 0.1
+) -> None:
     end_s = time.monotonic() + limit_s
     while not is_true():
         assert time.monotonic() < end_s, explain()
-        time.sleep(0.1)
+        time.sleep(poll_s)
 
 
 def steps_of(folder: Path, attempt: str) -> list[list[str]]:
