@@ -6,7 +6,7 @@
 #
 #   tests/net/suite.sh [--short]      --short: of Open MPI's checks only the probe, the lost host and one planted fault
 #
-# With SOAK=yes, MPICH gets the checks of Open MPI.
+# With SOAK=yes, MPICH gets the checks of Open MPI, and tests/mpi also runs on two ranks.
 #
 # A check that is missing fails. The last line is `net: N passed, N failed`, counted in checks.
 set -uo pipefail
@@ -40,7 +40,8 @@ mpi_tests() { # mpi_tests STACK ARGUMENTS...
 
 jobs_on() { # jobs_on STACK
     local reports=build/reports/$1-net
-    mpi_tests "$1" --sizes 2 4
+    [ "${SOAK:-}" != yes ] || mpi_tests "$1" --sizes 2
+    mpi_tests "$1" --sizes 4
     check "$1: endpoints, and restarts on the surviving hosts" tests/net/inside.sh "$1" 5 \
         "$python" -m pytest -q tests/net/test_{endpoints,host_loss}.py --junitxml="$reports/host-loss.xml"
     TIMEOUT_S=180 check "$1: examples/digits.py" \

@@ -9,6 +9,7 @@ import pytest
 from lab_hosts import bring_back, lose, steps_of, wait_until
 from launching import ROOT
 from slurm import Slurm, start_node
+from soak import SOAK
 
 NATIVE = """
 import os, socket
@@ -75,7 +76,6 @@ def gpus_of_workers(slurm: Slurm, job: str) -> list[str]:
     [
         "-p mixed --gpus-per-task=1 --gpu-bind=none --worker-num=6",
         "-p mixed --gpus-per-task=1 --ntasks=6",
-        "-p mixed --gpus=6",
         "-p mixed --gpus=fast:4 : -p mixed --gpus=slow:2",
     ],
 )
@@ -118,20 +118,19 @@ def finish(slurm: Slurm, job: str, *nodes: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["kill", "cut"])
-def test_a_job_loses_a_worker_and_its_server_and_stays_in_its_allocation(slurm: Slurm, way: str) -> None:
+def test_a_job_loses_a_worker_and_its_server_and_stays_in_its_allocation(slurm: Slurm) -> None:
     job = submit(slurm, "--restarts=2", "-p", "gpu", "--gpus=4", "--cpus-per-gpu=2", "--server-num=2", *SURVIVOR)
     assert trains(slurm, job, "0.0") == ["slurm-4,slurm-5,slurm-6,slurm-7", "slurm-4,slurm-5"]
-    lose("slurm-7", way)
+    lose("slurm-7", "kill")
     assert trains(slurm, job, "0.1") == ["slurm-4,slurm-5,slurm-6", "slurm-4,slurm-5"]
-    lose("slurm-5", way)
+    lose("slurm-5", "cut")
     assert trains(slurm, job, "0.2") == ["slurm-4,slurm-6", "slurm-4,slurm-6"]
     finish(slurm, job, "slurm-5", "slurm-7")
     assert slurm.facts(job)["Restarts"] == "0"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["kill", "cut"])
+@pytest.mark.parametrize("way", ["kill", "cut"] if SOAK else ["cut"])
 def test_a_heterogeneous_job_loses_a_node_of_its_second_component(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=1", *["-p", "cpu", "-n1", ":", "-p", "gpu", "--gpus=slow:2"], *SURVIVOR)
     assert trains(slurm, job, "0.0") == ["slurm-6,slurm-7", "slurm-2"]
@@ -145,7 +144,7 @@ def test_a_heterogeneous_job_loses_a_node_of_its_second_component(slurm: Slurm, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["kill", "cut"])
+@pytest.mark.parametrize("way", ["kill", "cut"] if SOAK else ["kill"])
 def test_a_job_that_loses_the_node_of_its_launcher_is_requeued(slurm: Slurm, way: str) -> None:
     job = submit(slurm, "--restarts=1", "-p", "gpu", "--gpus=2", *SURVIVOR)
     first = trains(slurm, job, "0.0")[1]

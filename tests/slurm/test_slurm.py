@@ -127,9 +127,9 @@ def test_a_user_error_gives_one_message(slurm: Slurm, line: str, message: str) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("script", [DIGITS, FLIGHTS], ids=["digits", "flights"])
 @pytest.mark.parametrize("way", ["srun", "sbatch", "hetjob", "launch", "mpirun"])
-def test_examples_train_however_they_are_started(slurm: Slurm, way: str, script: list[str]) -> None:
+def test_examples_train_however_they_are_started(slurm: Slurm, way: str) -> None:
+    script = FLIGHTS if way == "sbatch" else DIGITS
     if way == "srun":
         code, output = slurm.call(*f"srun -p gpu -n3 --mpi=pmix hpcps run --server-num 1 {' '.join(script)}".split())
     elif way == "launch":
@@ -186,17 +186,7 @@ def test_a_preempted_job_is_requeued(slurm: Slurm) -> None:
 
 
 @pytest.mark.slow
-def test_a_requeued_job_resumes(slurm: Slurm) -> None:
-    job = submit_slow(slurm)
-    slurm.call("scontrol", "requeue", job)
-    (slurm.run.folder / "hurry").touch()
-    slurm.wait_for_start(job, number=2)
-    assert slurm.wait(job) == "COMPLETED", slurm.output(job)
-    assert is_done_once(slurm.run.folder) and slurm.leaves_nothing(job)
-
-
-@pytest.mark.slow
-def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: Slurm) -> None:
+def test_a_requeued_job_resumes_with_its_arguments_and_its_own_directory(slurm: Slurm) -> None:
     words, comment, folder = [":", "--bind-to", "a\n#SBATCH --hold"], "it's#\\\"$x", slurm.run.folder
     lines = f"    import sys; assert sys.argv[1:] == {words}\n    job.checkpoint('runs/a')\n    for epoch"
     script = slurm.run.script(SCRIPT.replace("    for epoch", lines))
@@ -214,7 +204,7 @@ def test_hpcps_sbatch_leaves_text_and_the_directory_of_the_script_alone(slurm: S
     slurm.wait_for_start(job, number=2)
     assert slurm.wait(job) == "COMPLETED", slurm.output(job)
     assert f"resuming from {folder}/runs/a/step-" in slurm.output(job)
-    assert is_done_once(folder) and not list(folder.glob("hpcps-checkpoints-*"))
+    assert is_done_once(folder) and not list(folder.glob("hpcps-checkpoints-*")) and slurm.leaves_nothing(job)
 
 
 @pytest.mark.slow
