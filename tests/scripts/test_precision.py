@@ -196,7 +196,7 @@ def test_a_device_computes_in_its_fastest_precision(
 
 
 def test_precisions_that_fit_no_job_are_refused() -> None:
-    with pytest.raises(ConfigError, match="precision: got .*int8.* need fp32, bf16 or fp16"):
+    with pytest.raises(ConfigError, match="precision: got .*int8.* need bf16, fp16 or fp32"):
         RunConfig(precision=("int8",))
     with pytest.raises(ConfigError, match="got 2 for 3 workers, need one, or one per worker"):
         run_ranks(train, num_workers=3, config=RunConfig(precision=("fp32", "bf16")))
