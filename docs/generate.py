@@ -112,9 +112,7 @@ def _patches() -> Iterator[str]:
     yield "# Patches"
     yield (
         "hpcps replaces these attributes in the process of a worker, and no others. A library is patched when the"
-        " script imports it.\n`hpcps doctor` checks that the installed versions have each of them.\n"
-        "Without `--ddp`, an audit hook also notes which files the script reads, to"
-        " [recognize new data](limits.md#checkpoints)."
+        " script imports it.\n`hpcps doctor` checks that the installed versions have each of them."
     )
     uses = {
         Use.DDP: ("--ddp", "every job with `--ddp`"),

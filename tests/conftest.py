@@ -69,14 +69,6 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _own_opened_files() -> None:
-    """Keep the files of earlier tests out of this one's checkpoints."""
-    from hpcps.core.opened_files import OPENED
-
-    OPENED.clear()
-
-
-@pytest.fixture(autouse=True)
 def _own_compiler() -> Iterator[None]:
     """After a call of ``torch.compile``, the jobs of later tests in this process would not pipeline their pulls."""
     yield

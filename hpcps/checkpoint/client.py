@@ -2,6 +2,10 @@
 
 It attaches to the loop through `LoopHooks` and message handlers. ``script_state.py`` defines what a worker saves, and
 ``replay.py`` handles the code that a resumed script runs again.
+
+Training ends with a *final* checkpoint. If the script changes its model afterwards, or never calls ``job.finish``,
+closing the job writes one. The job is then marked as *closed*: a later run may train on, but cannot replace the result
+without training.
 """
 
 from __future__ import annotations
@@ -10,14 +14,16 @@ import logging
 import shlex
 import sys
 from collections.abc import Callable
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
+import msgspec
 import numpy as np
 
-from hpcps.checkpoint.data_record import DataRecord
+from hpcps.checkpoint.data_check import DataCheck
 from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
 from hpcps.checkpoint.location import choose_directory, write_record
 from hpcps.checkpoint.messages import (
+    JobClosed,
     ResumeRequest,
     ResumeResponse,
     SaveDecision,
@@ -27,16 +33,16 @@ from hpcps.checkpoint.messages import (
     StopRequest,
     WorkerPaused,
 )
-from hpcps.checkpoint.new_data import NewDataCheck
 from hpcps.checkpoint.replay import Replay, Script
 from hpcps.checkpoint.signals import interrupts
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.config import REQUEUE, CheckpointConfig
 from hpcps.core.layout import Shard
 from hpcps.core.paths import absolute_path
-from hpcps.errors import ConfigError
+from hpcps.errors import ConfigError, DataError, StorageError
 from hpcps.protocol.arrays import write_arrays
-from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
+from hpcps.protocol.control_base import ControlMessage
 from hpcps.worker.client import Array
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.interfaces import Fingerprints, LoopHooks, WorkerInit
@@ -46,16 +52,33 @@ __all__ = ["CheckpointClient", "WorkerState"]
 
 logger = logging.getLogger(__name__)
 
+_Response = TypeVar("_Response", bound=ControlMessage)
+
 
 class WorkerState(Script, Protocol):
     """What `CheckpointClient` calls of `ScriptState`, which documents the methods and needs torch."""
 
+    @property
+    def num_steps(self) -> int: ...
     def start(self) -> None: ...
     def check_savable(self) -> None: ...
+    def check_schedulers(self) -> None: ...
     def staged_shards(self) -> list[Shard]: ...
+    def digest(self) -> tuple[int, int]: ...
+    def publish_edits(self, *, has_stepped: bool) -> None: ...
     def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None: ...
     def restore(self, data: bytes) -> dict[str, Any]: ...
     def start_from(self, path: str) -> None: ...
+
+
+class _Mark(NamedTuple):
+    """Two equal marks of a worker mean that a second final checkpoint would add nothing."""
+
+    num_steps: int
+    epoch: int
+    num_table_edits: int
+    weights: int
+    rest_of_model: int
 
 
 class CheckpointClient(LoopHooks):
@@ -66,54 +89,55 @@ class CheckpointClient(LoopHooks):
         close_job: closes the job before the process exits early.
 
     Attributes:
+        loop: the argument.
         config: the settings in force; nothing is saved without a directory.
         objects: the script's objects that are saved too, by name.
         state: saves and restores the script; None until the script creates an optimizer.
-        new_data: refuses new data that a resumed job would skip.
+        replay: leads a resumed script back to the place of the checkpoint.
+        data: refuses data that differs from the checkpoint's.
+        knows_position: the script has asked for its step or epoch, so it may count on from there after a resume.
     """
 
     def __init__(self, loop: TrainingLoop, *, close_job: Callable[[], None]) -> None:
         self.config = loop.config.checkpoint
         self.objects: dict[str, Any] = {}
         self.state: WorkerState | None = None
-        self._loop = loop
+        self.replay = Replay(loop, lambda: self._state)
+        self.data = DataCheck(loop, self.replay, lambda: self._state.num_steps)
+        self.knows_position = False
+        self.loop = loop
         self._client = loop.client
         self._close_job = close_job
         self._is_first = loop.worker.worker_index == 0
-        self._started = False
-        """The worker has searched for a checkpoint, and saves from now on."""
-        self._has_resumed = False
+        self._found: ResumeResponse | None = None
+        """The checkpoint that the job has resumed from; None: it has not searched yet."""
+        self._mark: _Mark | None = None
+        """The state at the start, or in the last final checkpoint; None: this worker does not save."""
+        self._is_closed = False
+        """The job has resumed from the result of a closed run, and has not trained since."""
+        self._would_repeat = False
+        """It has resumed where only ``job.epochs`` or `knows_position` keeps the script from training again."""
         self._warm_state: WorkerState | None = None
         """The state that got the warm start. A further optimizer replaces it, and resets the servers."""
-        self._saved_steps = 0
-        """The step count of the final checkpoint, or of the one that the job resumed from."""
-        self._first_epochs: list[int] = []
-        """Per loader, the epoch in which the previous attempt ended."""
-        self._cursors: list[int] = []
-        """Per loader, the positions of that epoch that the previous attempt used."""
-        self._skips: list[int] = []
-        """Per loader, the iterations that the script repeats although the previous attempt completed them."""
-        self._first_loader = 0
-        """The index of the first loader that the script creates in the epoch in which it resumes."""
-        self._replay = Replay(loop, lambda: cast(WorkerState, self.state))
-        self._data = DataRecord(warns=self._is_first)
-        self.new_data = NewDataCheck(
-            lambda: cast(WorkerState, self.state).num_steps, self._data.differs, worker=loop.worker.worker_index
-        )
+        self._is_checked = False
+        """The first step of the current loop over ``job.epochs`` has passed `before_step`."""
+        self._has_finished = False
+        """The script has called ``job.finish`` within that loop."""
+        self._num_table_edits = 0
         self._stage = ShardStage(loop.client)
         self._num_queries = 0
         self._held: dict[str, set[int]] = {}
         """Per checkpoint path, the servers that have taken their snapshot."""
-        self._saved: dict[str, SaveResult] = {}
-        self._places: list[SaveDecision] = []
-        self._recovered: list[ResumeResponse] = []
+        self._results: dict[str, SaveResult] = {}
         control = loop.client.control
         control.register(SnapshotStarted, lambda held: self._held.setdefault(held.location, set()).add(held.server))
-        control.register(SaveResult, lambda saved: self._saved.update({saved.location: saved}))
-        control.register(SaveDecision, self._places.append)
-        control.register(ResumeResponse, self._recovered.append)
+        control.register(SaveResult, lambda result: self._results.update({result.location: result}))
         loop.hooks.append(self)
         loop.worker.flow.on_no_loader.append(self._on_no_loader)
+
+    @property
+    def _state(self) -> WorkerState:
+        return cast(WorkerState, self.state)
 
     # --- called by Job ---------------------------------------------------------------------------------
 
@@ -123,9 +147,9 @@ class CheckpointClient(LoopHooks):
         """Apply the arguments of ``job.checkpoint`` where the run's settings have their defaults."""
         given = self.config
         default = CheckpointConfig()
-        directory = choose_directory(given, directory, is_open=self._started, warns=self._is_first)
+        directory = choose_directory(given, directory, is_open=self._found is not None, warns=self._is_first)
         self.config = given.replace(
-            dir="" if self._loop.config.capacity.purpose.stops_script else directory,
+            dir="" if self.loop.config.capacity.purpose.stops_script else directory,
             every=given.every if given.every != default.every else every or default.every,
             keep=given.keep if given.keep != default.keep else keep or default.keep,
             start_from=given.start_from or absolute_path(start_from),
@@ -140,128 +164,189 @@ class CheckpointClient(LoopHooks):
         Returns: whether this call has resumed.
 
         Raises:
-            ConfigError: the checkpoint belongs to another model, ``start_from`` is unusable, or an object cannot be
+            ConfigError: the checkpoint does not fit the script, ``start_from`` is unusable, or an object cannot be
                 saved.
-            DataError: it lies in the middle of an epoch of other data.
         """
-        resumes = self._resume_own()
-        self._has_resumed |= resumes
+        if self.state is None:
+            return False
+        resumes = self._found is None and bool(self.config.dir) and self._resume_own()
         path = self.config.start_from
-        if path and not self._has_resumed and self.state is not None and self.state is not self._warm_state:
+        if path and not (self._found and self._found.path) and self.state is not self._warm_state:
             if self.state.num_steps:
                 raise ConfigError(f"cannot start from {path}: training has begun; call job.checkpoint() earlier")
-            self._loop.before_collective("starts from another job")
+            self.loop.before_collective("starts from another job")
             self.state.start_from(path)
             self._warm_state = self.state
         return resumes
 
     def _resume_own(self) -> bool:
         config = self.config
-        control = self._client.control
-        if self._started or not config.dir or self.state is None:
-            return False
-        self.state.start()
-        self._started = True
+        state = self._state
+        state.start()
         interrupts.install()
-        self._loop.before_collective("looks for a checkpoint")
-        control.send_to_coordinator(
-            ResumeRequest(
-                rank=self._client.rank,
-                directory=config.dir,
-                every_steps=config.every_steps,
-                every_s=config.every_s,
-                keep=config.keep,
-            )
+        self.loop.before_collective("looks for a checkpoint")
+        request = ResumeRequest(
+            rank=self._client.rank,
+            directory=config.dir,
+            every_steps=config.every_steps,
+            every_s=config.every_s,
+            keep=config.keep,
         )
-        control.wait("the servers to read a checkpoint", until=lambda: bool(self._recovered))
-        found = self._recovered.pop()
+        found = self._ask(request, ResumeResponse, "the servers to read a checkpoint")
         if found.refusal:
             raise ConfigError(found.refusal)
         if self._is_first:
             write_record(config, resumed=bool(found.path))
-        self.new_data.prepare(config.dir)
-        ignored = config.start_from, self._loop.config.log.dir
-        if not found.path:
-            self.state.check_savable()
-            self._data.start({}, ())
-            self.new_data.start({}, is_finished=False, ignored=ignored)
-            return False
-        self._first_epochs = found.epochs
-        self._skips = found.num_repeated
-        self._first_loader = found.first_loader
-        self._cursors = found.cursors
-        saved = self.state.restore(found.script_state)
-        self._data.start(saved.get("data", {}), found.cursors)
-        is_finished = not any(found.cursors) and saved.get("replay", {}).get("place", "end") == "end"
-        self.new_data.start(saved.get("new_data", {}), is_finished=is_finished, ignored=ignored)
-        self._replay.resume(saved.get("replay"), is_mid_epoch=any(found.cursors))
-        self._saved_steps = self._loop.metrics.num_steps
-        return True
+        self.data.prepare(config.dir)
+        if found.path:
+            saved = state.restore(found.script_state)
+            self.replay.resume(saved.get("replay"), found.loaders)
+            is_final = saved.get("replay", {}).get("place") == "end"
+            self.data.resume(saved, is_finished=is_final)
+            self._is_closed = is_final and found.is_closed
+            self.knows_position = not is_final and saved.get("knows_position", True)
+            self._would_repeat = self._is_closed or (is_final and not self.replay.is_waiting)
+        else:
+            state.check_savable()
+        self._found = msgspec.structs.replace(found, script_state=b"")
+        self._mark = self._take_mark()
+        return bool(found.path)
+
+    def begin_script_loop(self, count: int) -> None:
+        """Resume, and announce a loop over so many epochs. Collective over the workers.
+
+        Raises:
+            DataError: a finished job would skip these epochs on other data.
+        """
+        loop = self.loop
+        self.resume()
+        is_first_loop = not loop.uses_epochs
+        has_stopped = self.replay.begin_loop(count)
+        self._is_checked = self._has_finished = False
+        if count and loop.metrics.epoch >= loop.num_epochs:
+            self.data.skip_epochs(are_last=loop.metrics.epoch == loop.num_epochs)
+            text = "is already complete; increase the count, or use another checkpoint directory"
+            if has_stopped:
+                text = f"has stopped early in epoch {loop.num_epochs + 1}; to train on, use --start-from"
+            if is_first_loop and self._is_first:
+                sys.stderr.write(f"hpcps: job.epochs({count}) {text}\n")
 
     def before_script_epoch(self, number: int) -> None:
         """Save before an epoch of ``job.epochs`` if a checkpoint is due. Collective over the workers."""
-        if self.config.dir and self._started:
-            loop = self._loop
+        if self._mark is not None and self._found is not None:
+            loop = self.loop
             interrupts.install()
             loop.leave_epochs(lambda epoch: epoch.exited)
-            self._forward_signal()
+            self.before_request()
             loop.worker.flow.send_waypoint(f"begins epoch {number + 1}")
-            place = self._query(final=False)
-            loop.num_loaders = max(loop.num_loaders, self._first_loader)
-            self._replay.begin_script_epoch(number)
-            self._save(place.path, "epoch", exits=place.exits)
+            decision = self._query(is_final=False)
+            loop.num_loaders = max(loop.num_loaders, self._found.first_loader)
+            self.replay.begin_script_epoch(number)
+            self._save(decision.path, "epoch", exits=decision.exits)
 
-    def save_final(self) -> None:
-        """Save the end of training, and wait until the checkpoint is written. Collective over the workers."""
-        if self.config.dir and self._started:
-            if path := self._query(final=True).path:
-                self._save(path, "end", exits=False)
-                self._wait_written(path)
-            self._saved_steps = self._loop.metrics.num_steps
+    def finish(self) -> None:
+        """End training, and wait for a final checkpoint. If that fails, `close` tries again. Collective."""
+        self.loop.finish(merges_buffers=not self._is_closed)
+        if self._mark is None:
+            return
+        in_epoch = self.replay.in_epoch
+        goes_on = in_epoch and self._has_finished  # an earlier call did not end this loop, so this one need not
+        self._has_finished = in_epoch
+        is_changed, is_blocked = self._any(
+            self._take_mark() != self._mark, self.replay.is_replaying, what="ends training"
+        )
+        if is_changed and not (is_blocked or goes_on or self._is_closed):
+            problem = self._save_final()
+            if problem and self._is_first:
+                logger.warning("cannot write the final checkpoint: %s; trying again when the job closes", problem)
+        if not in_epoch:  # within one, a signal must not end a job whose checkpoint says too early that it has finished
             interrupts.restore()
 
-    def warn_if_unsaved(self) -> None:
-        """Warn if the job closes with steps that no final checkpoint contains."""
-        if self._started and self._loop.metrics.num_steps > self._saved_steps and self._is_first:
-            logger.warning(
-                "the end of training is in no checkpoint of %s; call job.finish() on all workers after the last step"
-                " (job.epochs calls it after the last epoch)",
-                self.config.dir,
+    def close(self) -> StorageError | None:
+        """Save the model as the script has left it. Returns the error if it is in no checkpoint. Collective."""
+        if self._mark is None:
+            return None
+        loop = self.loop
+        loop.leave_epochs(lambda epoch: True)
+        mark = self._take_mark()
+        is_changed, is_edited, is_replaying = self._any(
+            mark != self._mark, mark.weights != self._mark.weights, self.replay.is_replaying, what="ends the job"
+        )
+        problem = ""
+        if is_edited and (is_replaying or self._is_closed):
+            problem = (
+                "the script has changed its weights without training, and they would replace the result of an earlier"
+                " run; register what it loads, such as its best weights, with job.checkpoint, or use another directory"
+                " and --start-from"
             )
+        elif is_changed and not is_replaying:
+            loop.finish(merges_buffers=False)
+            problem = (failure := self._save_final()) and f"{failure}; once that is fixed, the same command resumes"
+        interrupts.name = ""  # the job ends anyway
+        interrupts.restore()
+        if problem:
+            return StorageError(f"cannot save the final model to {self.config.dir}: {problem}")
+        if self._is_first and not is_replaying:
+            self._client.control.send_to_coordinator(JobClosed(rank=self._client.rank))
+        return None
 
     # --- hooks -----------------------------------------------------------------------------------------
 
+    def before_step(self) -> None:
+        """Refuse an optimizer step that a resumed job would not make alike.
+
+        Raises:
+            ConfigError: a scheduler is not saved, or the script has no place at which it could resume.
+            DataError: the script trains again on what its checkpoint has trained on.
+        """
+        if not self.config.dir:
+            return
+        self.replay.before_step()
+        if self._is_checked:
+            return
+        if self._found is None:
+            raise ConfigError(
+                f"cannot save the job to {self.config.dir}: the script trains without job.epochs and without a"
+                " DistributedLoader; write for epoch in job.epochs(n), or call job.checkpoint() and count from"
+                " job.num_steps"
+            )
+        has_counters = any(isinstance(each, dict) for each in self.objects.values()) and not self._is_closed
+        is_led = self.replay.in_epoch or self.knows_position or has_counters
+        if self._would_repeat and not is_led:
+            raise DataError(
+                f"cannot resume from {self._found.path}: the script counts its epochs or steps from 0 again, and would"
+                " repeat its training; write for epoch in job.epochs(n), or count from job.num_steps. To train on from"
+                " that model, use another directory and --start-from"
+            )
+        self._state.check_schedulers()
+        self._is_checked = True
+        self._is_closed = self._would_repeat = False
+
     def open_loader(self, loader: LoaderOpen, fingerprints: Fingerprints | None) -> None:
         if loader.trains:
-            sizes = loader.num_samples, loader.global_batch
-            self._data.add(loader.loader, fingerprints, sizes=sizes, is_redrawn=self._replay.in_epoch)
-            if not self._replay.in_epoch:
-                self.new_data.add(loader.loader, is_stream=loader.num_samples == STREAM_SAMPLES)
+            self.data.add(loader, fingerprints)
 
     def restores(self, source: object) -> bool:
         return any(source is each for each in self.objects.values())
 
+    def admits_edit(self) -> bool:
+        self._num_table_edits += not self.replay.is_held
+        return not self.replay.is_held
+
     def skips_epoch(self, loader: int) -> bool:
         self.resume()
-        has_skips = loader < len(self._skips) and self._skips[loader]
-        if self._replay.is_waiting or self._replay.expects_peek or not has_skips:
-            return False
-        self._skips[loader] -= 1
-        self._replay.skip_pass()
-        return True
+        return self.replay.skips_pass(loader)
 
     def begin_epoch(self, loader: int, *, trains: bool, is_first: bool) -> int:
         self.resume()
         if trains and self.config.dir:
             interrupts.install()
-        if trains and self._started:
-            self._replay.before_order()
-        if self._replay.is_waiting:  # a pass before job.epochs is the same in every attempt
-            return 0
-        number = self._first_epochs[loader] if loader < len(self._first_epochs) else 0
-        if loader < len(self._skips):  # passes are left to skip only for a peek, which has the number of the next one
-            number -= self._skips[loader]
-        if number and is_first and not self._loop.uses_epochs and self._is_first:
+        if trains and self._mark is not None:
+            self.replay.before_order()
+        number = self.replay.first_epoch(loader)
+        is_unled = bool(number) and is_first and trains and not self.loop.uses_epochs
+        self._would_repeat |= is_unled
+        if is_unled and self._is_first:
             logger.warning(
                 "resuming in epoch %d, but the script counts epochs by itself: write for epoch in job.epochs(n), which"
                 " starts at that epoch too, or count from job.num_steps",
@@ -270,103 +355,127 @@ class CheckpointClient(LoopHooks):
         return number
 
     def first_position(self, loader: int, epoch: int) -> int:
-        return self._cursors[loader] if loader < len(self._cursors) and epoch == self._first_epochs[loader] else 0
+        return self.replay.first_position(loader, epoch)
 
     def begin_pass(self, epoch: WorkerEpoch) -> None:
-        if not self._started:
+        if self._mark is None:
             return
-        resumes = epoch.first_index > 0 and not (self._replay.is_waiting or self._replay.expects_peek)
-        self._data.begin_pass(epoch.loader, resumes=resumes)
-        self.new_data.begin_pass(epoch.loader, resumes=resumes)
-        self._replay.begin_pass()
+        resumes = epoch.first_index > 0 and not (self.replay.is_waiting or self.replay.expects_peek)
+        self.data.begin_pass(epoch.loader, resumes=resumes)
+        self.replay.begin_pass()
         if resumes and self._is_first:
-            caveat = ". Without job.epochs, code at the top of the epoch takes effect twice"
+            caveat = ". Without job.epochs, the script's changes since job.checkpoint are undone"
             logger.warning(
                 "resuming in mid-epoch, after %d batches: enumerate(loader) counts from 0 again, so take the number of"
                 " a batch from loader.batch_index%s",
                 epoch.first_index,
-                "" if self._replay.in_epoch else caveat,
+                "" if self.replay.in_epoch else caveat,
             )
 
     def end_pass(self, *, peeked: bool) -> None:
-        if self._started:
-            self._replay.end_pass(peeked=peeked)
+        if self._mark is not None:
+            self.replay.end_pass(peeked=peeked)
 
     def before_finish(self) -> None:
-        self._replay.before_finish()
+        self.replay.before_finish()
+        if self._mark is not None:
+            self._state.publish_edits(has_stepped=self._state.num_steps != self._mark.num_steps)
 
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
         return IgnoreFirstTerm(init) if self.config.dir else init
 
     def before_request(self) -> None:
-        self._forward_signal()
-
-    def before_batch(self, assignment: BatchAssignment) -> None:
-        self._replay.before_batch(assignment.index)
-        self._save(assignment.checkpoint_location, "batch", exits=assignment.exits)
-        self._prepare_stage()
-
-    def _on_no_loader(self) -> None:
-        """Without a loader a job can be saved only between the epochs of ``job.epochs``."""
-        has_epochs = self._loop.uses_epochs
-        if not has_epochs:
-            interrupts.restore()
-        if self.config.dir and self._is_first:
-            when = "is saved between two epochs only" if has_epochs else "is not saved"
-            remedy = "" if has_epochs else ", and counts epochs by itself; write for epoch in job.epochs(n)"
-            logger.warning("the job %s: its script reads its batches without a DistributedLoader%s", when, remedy)
-
-    # --- protocol --------------------------------------------------------------------------------------
-
-    def _prepare_stage(self) -> None:
-        """Once the optimizers have created their state, allocate the memory for its copy."""
-        if self._started and self.state is not None and self.state.num_steps > 1 and not self._stage.is_prepared:
-            self._stage.prepare(self.state.staged_shards())
-
-    def _forward_signal(self) -> None:
         if interrupts.name:
             rank = self._client.rank
             self._client.control.send_to_coordinator(StopRequest(rank=rank, reason=f"{interrupts.name} at rank {rank}"))
             interrupts.name = ""
 
-    def _query(self, *, final: bool) -> SaveDecision:
-        """Ask the coordinator whether, and where, to save between two epochs or at the end of training."""
+    def before_batch(self, assignment: BatchAssignment) -> None:
+        self.replay.before_batch(assignment.index)
+        self._save(assignment.checkpoint_location, "batch", exits=assignment.exits)
+        if self._mark is not None and self._state.num_steps > 1 and not self._stage.is_prepared:
+            self._stage.prepare(self._state.staged_shards())  # the optimizers have created their state by now
+
+    def _on_no_loader(self) -> None:
+        """Without a loader a job can be saved only between the epochs of ``job.epochs``, and at its end."""
+        has_epochs = self.loop.uses_epochs
+        if not has_epochs:
+            interrupts.restore()
+        if self._mark is not None and self._is_first:
+            when = "between two epochs only" if has_epochs else "at its end only"
+            remedy = "" if has_epochs else ", and counts epochs by itself; write for epoch in job.epochs(n)"
+            logger.warning("the job is saved %s: its script reads batches without a DistributedLoader%s", when, remedy)
+
+    # --- protocol --------------------------------------------------------------------------------------
+
+    def _take_mark(self) -> _Mark:
+        return _Mark(self._state.num_steps, self.loop.metrics.epoch, self._num_table_edits, *self._state.digest())
+
+    def _any(self, *flags: bool, what: str) -> list[bool]:
+        """Return for each flag whether any worker has set it. Collective over the workers."""
+        return [any(each) for each in zip(*self.loop.gather_bytes(bytes(flags), what), strict=True)]
+
+    def _ask(self, request: ControlMessage, kind: type[_Response], what: str) -> _Response:
         control = self._client.control
-        num_steps = self._loop.metrics.num_steps
-        control.send_to_coordinator(
-            SaveQuery(rank=self._client.rank, index=self._num_queries, num_steps=num_steps, is_final=final)
-        )
+        responses: list[_Response] = []
+        control.register(kind, responses.append)
+        control.send_to_coordinator(request)
+        control.wait(what, until=lambda: bool(responses))
+        return responses.pop()
+
+    def _query(self, *, is_final: bool) -> SaveDecision:
+        """Ask the coordinator whether, and where, to save between two epochs or at the end of training."""
         self._num_queries += 1
-        control.wait(
-            "the other workers to end training" if final else "the next epoch", until=lambda: bool(self._places)
+        query = SaveQuery(
+            rank=self._client.rank,
+            index=self._num_queries,
+            num_steps=self.loop.metrics.num_steps,
+            is_final=is_final,
+            in_epoch=self.replay.in_epoch,
         )
-        return self._places.pop()
+        return self._ask(query, SaveDecision, "the other workers to end training" if is_final else "the next epoch")
+
+    def _save_final(self) -> str:
+        """Save the end of training, and wait for the result. Returns why it has failed; empty: it has not."""
+        self._results.clear()
+        location = self._query(is_final=True).path
+        self._save(location, "end", exits=False)
+        result = self._wait_written(location)
+        if not (location and result.path):
+            return result.problem or "a worker is in the middle of a step"
+        self._mark = self._take_mark()
+        return ""
 
     def _save(self, path: str, place: str, *, exits: bool) -> None:
         """Take part in the checkpoint at ``path``, if there is one; then exit if the coordinator ends this attempt.
 
         `Replay.describe` lists the places.
         """
-        if path and self.state is not None:
-            if self._loop.stepper is not None:
-                self._loop.stepper.flush()
+        if path and self.state is not None and self.loop.stepper is not None:
+            self.loop.stepper.flush()
             loop = {
-                "replay": self._replay.describe(place),
-                "data": self._data.describe(),
-                "new_data": self.new_data.describe(),
+                "replay": self.replay.describe(place),
+                "knows_position": self.knows_position,
+                **self.data.describe(),
             }
-            is_early = self._replay.is_replaying or (place == "batch" and not self.state.num_steps)
+            is_early = self.replay.is_replaying or (place == "batch" and not self.state.num_steps)
             self._stage.begin(path)
             data = None if is_early else self.state.save(self._stage, between_epochs=place != "batch", loop=loop)
             self._client.end_of_data()
             self._client.wait_responses()
             self._pause(path, data)
             self._stage.send()  # only now, because the pause would wait behind it on a slow link
-        if exits and self._loop.config.capacity.purpose.stops_script:
-            self._close_job()
-            raise SystemExit(0)
-        if exits:
-            self._exit_after(path)
+        if exits and self.loop.config.capacity.purpose.stops_script:
+            self._exit(0)
+        if exits and (result := self._wait_written(path)).path:
+            if self._is_first:
+                text = f"saved to {result.path}; --checkpoint-dir {shlex.quote(self.config.dir)} resumes from there"
+                sys.stderr.write(f"hpcps: {text} (exit code {REQUEUE})\n")
+            self._exit(REQUEUE)
+        elif exits and result.problem:  # else it was skipped, and is tried again at a later batch
+            if self._is_first:
+                sys.stderr.write(f"hpcps: ends without a new checkpoint in {self.config.dir}: {result.problem}\n")
+            self._exit(1)
 
     def _pause(self, path: str, data: bytes | None) -> None:
         """Send this worker's state and residuals, and wait for the servers' snapshots. Collective over the workers.
@@ -381,7 +490,7 @@ class CheckpointClient(LoopHooks):
                 residual = compression.peek_residual(shard)
                 if residual is not None:
                     bodies[shard.server][f"shards/{shard.key}/owed"] = residual
-        bodies[0][f"workers/{self._loop.worker.worker_index}"] = np.frombuffer(data or b"", np.uint8)
+        bodies[0][f"workers/{self.loop.worker.worker_index}"] = np.frombuffer(data or b"", np.uint8)
         for server, arrays in enumerate(bodies):
             message = WorkerPaused(
                 rank=client.rank,
@@ -397,23 +506,15 @@ class CheckpointClient(LoopHooks):
         del self._held[path]
 
     def _wait_written(self, path: str) -> SaveResult:
-        self._client.control.wait("the servers to write a checkpoint", until=lambda: path in self._saved)
-        saved = self._saved[path]
-        self._saved.clear()  # nobody waits for earlier checkpoints
-        return saved
+        self._client.control.wait("the servers to write a checkpoint", until=lambda: path in self._results)
+        result = self._results[path]
+        self._results.clear()  # nobody waits for earlier checkpoints
+        return result
 
-    def _exit_after(self, path: str) -> None:
-        """Exit once the checkpoint is written or has failed. Return if it was cancelled."""
-        saved = self._wait_written(path)
-        if not (saved.path or saved.problem):
-            return
-        if self._is_first and saved.path:
-            text = f"saved to {saved.path}; --checkpoint-dir {shlex.quote(self.config.dir)} resumes from there"
-            sys.stderr.write(f"hpcps: {text} (exit code {REQUEUE})\n")
-        elif self._is_first:
-            sys.stderr.write(f"hpcps: ends without a new checkpoint: {saved.problem}\n")
+    def _exit(self, code: int) -> None:
+        """End the job before its script has finished."""
         interrupts.ignore()
-        self.new_data.cancel()
-        self._saved_steps = self._loop.metrics.num_steps
+        self._mark = None
+        self.loop.is_interrupted = True
         self._close_job()
-        raise SystemExit(REQUEUE if saved.path else 1)
+        raise SystemExit(code)

@@ -18,11 +18,13 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import logging
 import os
 import re
+import stat
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2s
 from pathlib import Path
@@ -35,18 +37,26 @@ from hpcps.checkpoint.lock import DirectoryLock
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.files.hdf5_file import FileInfo, read_file
 from hpcps.kernels import checksum
+from hpcps.protocol.arrays import Array
 
 __all__ = [
     "Checkpoint",
     "CheckpointDirectory",
+    "StopFile",
+    "are_finite",
     "find_checkpoints",
     "find_faults",
     "encode_index",
+    "is_damaged",
+    "mark_closed",
     "mark_damaged",
     "newest_checkpoint",
     "read_checkpoint",
+    "resume_hint",
     "write_index",
 ]
+
+logger = logging.getLogger(__name__)
 
 _FORMAT = 4
 _INDEX = "index.json"
@@ -55,8 +65,10 @@ _DAMAGED = ".damaged"
 _NAME = re.compile(r"step-(\d+)(\.hpcps\d*)?(-\d+\.partial|\.damaged)?")
 _DIGITS = 8
 _OWN_FILE = re.compile(r"(index\.json|server-\d+\.h5)(\.\d+)?")
-"""A numeric suffix marks a file that a server is copying from its host's memory."""
+"""A numeric suffix marks a file that is still being written."""
 _INDEX_HEAD = re.compile(rb'\{"format": \d+, "checksum": \d+, "text": ')
+_CHECKED_ELEMS = 1 << 20
+"""Values that are tested at a time, because a table may be larger than memory."""
 
 
 class _Version(msgspec.Struct):
@@ -82,12 +94,10 @@ class Checkpoint:
     """A complete checkpoint.
 
     Args:
-        path: its directory.
         files: its files.
-        metadata: its metadata as JSON values; see `checkpoint.index`.
+        metadata: its metadata as JSON values; see `JobDescription`.
     """
 
-    path: Path
     files: tuple[FileInfo, ...]
     metadata: dict[str, Any]
 
@@ -143,7 +153,9 @@ class CheckpointDirectory:
         path.mkdir(exist_ok=True)
         return path
 
-    def commit(self, place: Path, number: int, files: Sequence[FileInfo], about: dict[str, Any]) -> Path:
+    def commit(
+        self, place: Path, number: int, files: Sequence[FileInfo], about: dict[str, Any], *, verifies: bool = False
+    ) -> Path:
         """Commit a checkpoint whose files are all written, and prune old ones. Returns its final path.
 
         Args:
@@ -151,10 +163,11 @@ class CheckpointDirectory:
             number: its sequence number; later checkpoints have higher numbers.
             files: all its files.
             about: its metadata.
+            verifies: read all files back, and compare their checksums.
 
         Raises:
             OSError: it cannot be written; the other checkpoints are unchanged.
-            StorageError: one of the files is missing.
+            StorageError: one of the files is missing or damaged.
         """
         self._confirm_lock()
         for facts in files:
@@ -162,17 +175,28 @@ class CheckpointDirectory:
                 raise StorageError(
                     f"cannot commit checkpoint {place}: {facts.name} is missing; use a directory that all servers share"
                 )
+            if verifies:
+                read_file(place, facts)
         write_index(place, encode_index(files, about))
-        for same in filter(_is_own, self.newest_first()):
-            if _number(same) == number:
-                _remove(same)
-        path = _free_name(self.path, number)
-        place.rename(path)
+        path = place.rename(_free_name(self.path, number))
         _sync(self.path)
-        for old in list(filter(_is_own, self.newest_first()))[self._keep :]:
-            _remove(old)
+        self._prune(path)
         self.remove_partial()
+        if (usual := _free_name(self.path, number)).name < path.name:  # it has replaced one of the same step
+            return path.rename(usual)
         return path
+
+    def _prune(self, new: Path) -> None:
+        """Remove the checkpoints that a new one has replaced, except the newest one whose weights are finite."""
+        others = [path for path in self.newest_first() if _is_own(path) and path != new]
+        kept = [path for path in others if _number(path) != _number(new)][: self._keep - 1]
+        finite = next(filter(_is_finite, [new, *others]), None)
+        if finite != new:
+            last = f"keeping {finite}, the last one without" if finite else "no earlier checkpoint is without them"
+            logger.warning("the checkpoint after step %d has NaN or infinite weights; %s", _number(new), last)
+        for path in others:
+            if path not in (*kept, finite):
+                _remove(path)
 
     def memory_dir(self) -> str:
         """The name of the job's directory in shared memory. It changes if the checkpoint directory is recreated."""
@@ -209,6 +233,76 @@ class CheckpointDirectory:
         return [path for path in _listing(self.path) if path.suffix not in (_PARTIAL, _DAMAGED)]
 
 
+class StopFile:
+    """The file ``stop`` in a checkpoint directory, by which a user asks the job to save and exit.
+
+    An empty stop file is deleted once it is seen. One with content is kept, and counts again when it is touched.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / "stop"
+        self._seen_ns: int | None = None
+        self.poll()  # an existing one was meant for an earlier attempt
+
+    def poll(self) -> bool:
+        """True if the file was created or touched since the last call."""
+        try:
+            found = self.path.stat()
+        except OSError:
+            return False
+        if not stat.S_ISREG(found.st_mode) or found.st_mtime_ns == self._seen_ns:
+            return False
+        self._seen_ns = found.st_mtime_ns
+        if not found.st_size:
+            with contextlib.suppress(OSError):
+                self.path.unlink()
+                self._seen_ns = None
+        return True
+
+
+def resume_hint(folder: str, *, who: str = "the same command", copied: bool = False) -> str:
+    """A sentence that tells the user what a failed job can resume from.
+
+    Args:
+        folder: the checkpoint directory; empty: there is none.
+        who: the subject of "resumes".
+        copied: the hosts may have newer in-memory checkpoints.
+    """
+    if not folder:
+        return "it has no checkpoint, so its training progress is lost; see --checkpoint-dir"
+    with contextlib.suppress(OSError):  # the directory may be lost as well
+        for path in CheckpointDirectory(Path(folder)).newest_first():
+            if not find_faults(path, reads=False):
+                return f"{who} resumes from {path}{', or from a newer in-memory checkpoint on its hosts' * copied}"
+    if copied:
+        return f"there is no checkpoint in {folder} yet; {who} resumes from the in-memory checkpoint on its hosts"
+    return f"there is no checkpoint in {folder} yet, so its training progress is lost"
+
+
+def are_finite(arrays: Mapping[str, Array]) -> bool:
+    """Whether all parameters and embedding rows among the arrays of a server's file are finite."""
+    flat = [array.reshape(-1) for name, array in arrays.items() if re.fullmatch(r"(shards|tables)/\d+/values", name)]
+    parts = (each[at : at + _CHECKED_ELEMS] for each in flat for at in range(0, each.size, _CHECKED_ELEMS))
+    return all(np.isfinite(part).all() for part in parts)
+
+
+def is_damaged(path: Path) -> bool:
+    """True if a file of a checkpoint is missing or altered; False if it is intact, or this host cannot read it."""
+    try:
+        for facts in read_checkpoint(path).files:
+            read_file(path, facts)
+    except StorageError as error:
+        return not isinstance(error.__cause__, OSError) or isinstance(error.__cause__, FileNotFoundError)
+    return False
+
+
+def mark_closed(path: Path) -> None:
+    """Note in the index of a final checkpoint that its script has run to its end."""
+    checkpoint = read_checkpoint(path)
+    if _is_own(path) and not checkpoint.metadata.get("is_closed", True):
+        write_index(path, encode_index(checkpoint.files, checkpoint.metadata | {"is_closed": True}))
+
+
 def mark_damaged(path: Path) -> None:
     """Move a checkpoint's files to a directory that no job resumes from. A user's link or renamed copy stays."""
     if not _is_own(path):
@@ -228,11 +322,12 @@ def encode_index(files: Sequence[FileInfo], about: dict[str, Any]) -> str:
 
 
 def write_index(place: Path, index: str) -> None:
-    """Write an index file and flush it to disk."""
-    with open(place / _INDEX, "w") as file:
+    """Write or replace an index file atomically, and flush it to disk."""
+    with open(part := place / f"{_INDEX}.{os.getpid()}", "w") as file:
         file.write(index)
         file.flush()
         os.fsync(file.fileno())
+    part.replace(place / _INDEX)
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
@@ -253,7 +348,7 @@ def read_checkpoint(path: Path) -> Checkpoint:
         if _checksum(envelope.text) != envelope.checksum:
             raise StorageError(f"cannot use {path}: the checksum of its index does not match")
         index = msgspec.json.decode(envelope.text, type=_Index)
-        return Checkpoint(path=path, files=tuple(FileInfo(**facts) for facts in index.files), metadata=index.about)
+        return Checkpoint(files=tuple(FileInfo(**facts) for facts in index.files), metadata=index.about)
     except OSError as error:
         raise StorageError(f"cannot read {path / _INDEX}: {error.strerror or error}") from error
     except (msgspec.DecodeError, ValueError, TypeError, RecursionError) as error:
@@ -325,6 +420,17 @@ def _is_checkpoint(path: Path) -> bool:
         return False
     except OSError:
         return _is_own(path)  # it may be a checkpoint, and a job must not silently start from scratch
+
+
+def _is_finite(path: Path) -> bool:
+    """Whether a checkpoint is readable and has finite weights. Only its files tell if its index does not."""
+    try:
+        checkpoint = read_checkpoint(path)
+        if "is_finite" in checkpoint.metadata:
+            return bool(checkpoint.metadata["is_finite"])
+        return all(are_finite(read_file(path, facts)) for facts in checkpoint.files)
+    except HpcpsError:
+        return False
 
 
 def _is_own(path: Path) -> bool:

@@ -95,7 +95,7 @@ def read_states(saved: CheckpointReader) -> tuple[States, States]:
     """
     pairs = list(saved.per_tensor())
     return join_states(
-        saved.arrays(0)["workers/0"].tobytes(),
+        saved.script_state(),
         tensors=[tensor for tensor, _ in pairs],
         values=[state.values for _, state in pairs],
         states_by_key={tensor.key: state.optimizer_state for tensor, state in pairs},
@@ -104,7 +104,7 @@ def read_states(saved: CheckpointReader) -> tuple[States, States]:
 
 def seeded_tables(saved: CheckpointReader) -> list[bool]:
     """`SavedTable.is_seeded` of each table; empty for a checkpoint that does not say."""
-    return list(unpack_tree(saved.arrays(0)["workers/0"].tobytes()).get("seeded", ()))
+    return list(unpack_tree(saved.script_state()).get("seeded", ()))
 
 
 def table_prefixes(models: States, sizes: Sequence[tuple[str, int, int]]) -> list[list[str]]:

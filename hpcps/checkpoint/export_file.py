@@ -25,7 +25,7 @@ from hpcps.comm.channel import Array
 from hpcps.core.names import plain_name
 from hpcps.errors import StorageError
 
-__all__ = ["Export", "export_id", "flatten", "read_export", "replacing", "write_tensors"]
+__all__ = ["Export", "as_bytes", "export_id", "flatten", "read_export", "replacing", "write_tensors"]
 
 _Value = TypeVar("_Value")
 
@@ -75,7 +75,7 @@ def export_id(state: Mapping[str, Any]) -> str:
     digest = hashlib.sha256()
     for name, tensor in sorted(_tensors(state).items()):
         digest.update(f"{name} {tensor.dtype} {list(tensor.shape)}".encode())
-        digest.update(_as_bytes(tensor).data)
+        digest.update(as_bytes(tensor).data)
     return digest.hexdigest()[:16]
 
 
@@ -122,7 +122,7 @@ def write_tensors(path: Path, state: Mapping[str, Any], *, model_id: str, parent
     text += b" " * (-len(text) % _LENGTH.size)
     with replacing(path) as part, open(part, "wb") as file:
         file.write(_LENGTH.pack(len(text)) + text)
-        file.writelines(_as_bytes(tensor).data for _, tensor in tensors)
+        file.writelines(as_bytes(tensor).data for _, tensor in tensors)
 
 
 @contextmanager
@@ -163,7 +163,8 @@ def _tensors(state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     return {name: value for name, value in state.items() if isinstance(value, torch.Tensor)}
 
 
-def _as_bytes(tensor: torch.Tensor) -> Array:
+def as_bytes(tensor: torch.Tensor) -> Array:
+    """The contents of a tensor; a view if it is contiguous and on the host."""
     if not tensor.numel():
         return np.empty(0, np.uint8)
     return tensor.detach().cpu().contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()

@@ -1,26 +1,25 @@
-"""Checkpoints as a server feature: registers their message handlers, and polls the writer and the replica store."""
+"""Checkpoints as a server feature: handles their messages, and runs the procedures that resume and save."""
 
 from __future__ import annotations
 
-import dataclasses
 import math
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from hpcps.checkpoint.coordinator import CheckpointCoordinator
 from hpcps.checkpoint.hooks import SnapshotHook
-from hpcps.checkpoint.index import JobDescription
 from hpcps.checkpoint.messages import (
     CommitReplica,
-    FileWritten,
-    GatherReplicas,
     LoadCheckpoint,
     LoadResult,
+    OpenDirectory,
     StartRequest,
     StopRequest,
     WorkerPaused,
 )
 from hpcps.checkpoint.replicas import ReplicaStore, find_holders
+from hpcps.checkpoint.resume import JobDescription, Resumer
+from hpcps.checkpoint.save import Saver
 from hpcps.checkpoint.signals import interrupts
 from hpcps.checkpoint.start_source import answer_start
 from hpcps.checkpoint.writer import CheckpointWriter
@@ -46,19 +45,17 @@ class CheckpointFeature(Feature):
     def __init__(self, context: ServerContext, hooks: Sequence[SnapshotHook]) -> None:
         self._context = context
         self._hooks = hooks
-        config = context.config
-        hosts = context.hosts
+        config = context.config.checkpoint
         handlers = context.handlers
-        holders = [find_holders(server, hosts, config.checkpoint.replicas) for server in range(len(hosts))]
+        holders = [find_holders(server, context.hosts, config.replicas) for server in range(len(context.hosts))]
         self._replicas = ReplicaStore(context.channel, server=context.index, holders=holders[context.index])
         self._writer: CheckpointWriter | None = None
-        self._coordinator: CheckpointCoordinator | None = None
+        self._job = JobDescription(config=context.config, num_workers=len(context.roles.workers), hooks=hooks)
+        self._saver: Saver | None = None
+        self._resumer: Resumer | None = None
         if context.coordinator is not None:
-            job = JobDescription(config=config, num_workers=len(context.roles.workers), hooks=hooks)
-            self._coordinator = CheckpointCoordinator(context.coordinator, job, num_replicas=sum(map(len, holders)))
-            self._coordinator.register(handlers)
-            context.coordinator.state.checkpoint_hook = self._coordinator
-        handlers.on_control(GatherReplicas, lambda message: self._send_load_result(self._replicas.gather(message)))
+            self._saver = Saver(context.coordinator, self._job, handlers, num_replicas=sum(map(len, holders)))
+            self._resumer = Resumer(context.coordinator, self._job, handlers, then=self._saver.start)
         handlers.on_control(CommitReplica, self._replicas.commit)
         handlers.on_control(StartRequest, self._on_start)
         handlers.on_bulk(BulkKind.FILE, self._replicas.receive)
@@ -66,37 +63,32 @@ class CheckpointFeature(Feature):
     def open(self, parts: ServerParts) -> None:
         """Create the writer for the server's shards."""
         context = self._context
-        writer = self._writer = CheckpointWriter(
-            context.channel,
-            server=context.index,
-            workers=context.roles.workers,
-            parts=parts,
-            replicas=self._replicas,
-            hooks=self._hooks,
-        )
-        context.handlers.on_control(WorkerPaused, lambda message: self._send_written(writer.on_paused(message)))
+        writer = self._writer = CheckpointWriter(context, parts, replicas=self._replicas, hooks=self._hooks)
+        context.handlers.on_control(WorkerPaused, writer.on_paused)
         context.handlers.on_bulk(BulkKind.SAVED_STATE, writer.on_upload)
-        context.handlers.on_control(LoadCheckpoint, lambda message: self._on_load(writer, message))
-        if self._coordinator is not None:
-            job = self._coordinator.job
-            self._coordinator.job = dataclasses.replace(job, tensors=parts.tensors, rules=parts.registration.rules)
+        context.handlers.on_control(OpenDirectory, lambda message: self._respond(self._open_directory(writer, message)))
+        context.handlers.on_control(LoadCheckpoint, lambda message: self._respond(self._load(writer, message)))
+        self._job.tensors = parts.tensors
+        self._job.rules = parts.registration.rules
 
     @property
     def busy(self) -> bool:
         """True while a checkpoint is being written."""
-        coordinating = self._coordinator is not None and self._coordinator.saving
+        coordinating = self._saver is not None and self._saver.saving
         return coordinating or (self._writer is not None and self._writer.busy) or self._replicas.busy
 
     @property
     def state_dir(self) -> str:
         """The checkpoint directory. Only the first server knows one that was set by the script."""
-        return self._context.config.checkpoint.dir if self._coordinator is None else self._coordinator.directory
+        directory = self._resumer and self._resumer.directory
+        return str(directory.path) if directory else self._context.config.checkpoint.dir
 
     def poll(self) -> None:
         """Advance the snapshot, and report finished files."""
         if self._writer is not None:
-            for written in (self._writer.poll(), *self._replicas.poll()):
-                self._send_written(written)
+            self._writer.poll()
+        for written in self._replicas.poll():
+            self._context.send_to_coordinator(written)
 
     def before_sleep(self) -> float:
         """Forward a signal to the coordinator; a server that is saving sleeps little or not at all."""
@@ -117,26 +109,32 @@ class CheckpointFeature(Feature):
 
     def release(self) -> None:
         """Unlock the checkpoint directory."""
-        if self._coordinator is not None:
-            self._coordinator.close()
+        if self._saver is not None and self._resumer is not None:
+            self._saver.close()
+            self._resumer.unlock()
 
-    def _on_load(self, writer: CheckpointWriter, message: LoadCheckpoint) -> None:
+    def _open_directory(self, writer: CheckpointWriter, message: OpenDirectory) -> str:
+        """Prepare this server for saving. Returns why it cannot write to the directory; empty: it can."""
+        try:
+            with tempfile.TemporaryFile(dir=message.directory, buffering=0) as file:
+                file.write(bytes(1))
+        except OSError as error:
+            return f"{error.strerror} on server {self._context.index}"
         interrupts.install()
         writer.expect_saves()
-        if message.apply:
-            writer.apply()
-            self._send_load_result("")
-        elif message.path:
-            reader = self._coordinator.reader if self._coordinator is not None else None
-            self._send_load_result(writer.read(Path(message.path), reader))
+        if message.memory_dir:
+            self._replicas.gather(message)
+        return ""
+
+    def _load(self, writer: CheckpointWriter, message: LoadCheckpoint) -> str:
+        if not message.apply:
+            return writer.read(Path(message.path), self._resumer.reader if self._resumer is not None else None)
+        writer.apply()
+        return ""
 
     def _on_start(self, request: StartRequest) -> None:
         for response in answer_start(request, server=self._context.index, hooks=self._hooks):
             self._context.channel.send(request.rank, encode_control(response))
 
-    def _send_load_result(self, problem: str) -> None:
+    def _respond(self, problem: str) -> None:
         self._context.send_to_coordinator(LoadResult(server=self._context.index, problem=problem))
-
-    def _send_written(self, message: FileWritten | None) -> None:
-        if message is not None:
-            self._context.send_to_coordinator(message)

@@ -1,4 +1,4 @@
-"""Control messages of checkpoints and resume. `state_machine` and `writer` draw their sequence."""
+"""Control messages of checkpoints and resume. ``resume.py``, ``save.py`` and ``writer.py`` have their sequence."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ __all__ = [
     "SaveQuery",
     "CommitReplica",
     "FileWritten",
-    "GatherReplicas",
+    "JobClosed",
+    "OpenDirectory",
     "SnapshotStarted",
     "LoadCheckpoint",
     "LoadResult",
@@ -50,29 +51,27 @@ class ResumeResponse(ControlMessage, frozen=True, kw_only=True):
     Args:
         path: the checkpoint; empty: there is none.
         refusal: why the job cannot resume; empty: it can.
-        epochs: the next epoch of each loader.
-        num_repeated: for each loader, the finished epochs that the script will enter again.
+        loaders: the position of each loader; see `LoaderPositions`.
         first_loader: index of the first loader that the script creates in the epoch that it restarts.
-        script_state: the worker's saved script state; that of the first worker if the number of workers has changed.
-        cursors: for each loader, the positions of its next epoch that are already used.
+        script_state: the worker's saved script state.
+        is_closed: if it is a final checkpoint, its script has run to its end.
     """
 
     sender = Sender.COORDINATOR
 
-    path: str
-    refusal: str
-    epochs: list[Natural]
-    num_repeated: list[Natural]
-    first_loader: Natural
-    script_state: bytes
-    cursors: list[Natural] = field(default_factory=list)
+    path: str = ""
+    refusal: str = ""
+    loaders: list[tuple[Natural, Natural, Natural, Natural]] = field(default_factory=list)
+    first_loader: Natural = 0
+    script_state: bytes = b""
+    is_closed: bool = False
 
 
 class LoadCheckpoint(ControlMessage, frozen=True, kw_only=True):
     """Coordinator to every server: read your shards from a checkpoint, or apply what you have read.
 
     Args:
-        path: the checkpoint; empty: there is none, and the job only starts saving.
+        path: the checkpoint.
         apply: all servers have read it without error.
     """
 
@@ -83,7 +82,7 @@ class LoadCheckpoint(ControlMessage, frozen=True, kw_only=True):
 
 
 class LoadResult(ControlMessage, frozen=True, kw_only=True):
-    """Server to coordinator: the response to `LoadCheckpoint` or `GatherReplicas`.
+    """Server to coordinator: the response to `LoadCheckpoint` or `OpenDirectory`.
 
     Args:
         server: index of the server.
@@ -96,11 +95,11 @@ class LoadResult(ControlMessage, frozen=True, kw_only=True):
     problem: str
 
 
-class GatherReplicas(ControlMessage, frozen=True, kw_only=True):
-    """Coordinator to every server: copy the in-memory checkpoints of earlier attempts to the checkpoint directory.
+class OpenDirectory(ControlMessage, frozen=True, kw_only=True):
+    """Coordinator to every server: check that you can write here, and copy earlier checkpoints from memory.
 
     Args:
-        memory_dir: name of the job's directory in shared memory.
+        memory_dir: name of the job's directory in shared memory; empty: it has no in-memory checkpoints.
         directory: the checkpoint directory.
     """
 
@@ -144,12 +143,20 @@ class SaveQuery(ControlMessage, frozen=True, kw_only=True):
         index: number of earlier queries from this worker; all workers make the same sequence of queries.
         num_steps: optimizer steps that the script has made.
         is_final: training has ended, and the worker has all its pull responses.
+        in_epoch: it has ended within an epoch of the script.
     """
 
     rank: Natural
     index: Natural
     num_steps: Natural
     is_final: bool = False
+    in_epoch: bool = False
+
+
+class JobClosed(ControlMessage, frozen=True, kw_only=True):
+    """First worker to coordinator: the script has ended, and the newest checkpoint holds its model."""
+
+    rank: Natural
 
 
 class SaveDecision(ControlMessage, frozen=True, kw_only=True):
@@ -228,6 +235,7 @@ class FileWritten(ControlMessage, frozen=True, kw_only=True):
         name: name of the file; empty: the checkpoint was skipped, or the write failed.
         num_bytes: size of the file.
         checksum: checksum of the file.
+        is_finite: all parameters and embedding rows in it are finite.
     """
 
     sender = Sender.SERVER
@@ -239,6 +247,7 @@ class FileWritten(ControlMessage, frozen=True, kw_only=True):
     name: str = ""
     num_bytes: Natural = 0
     checksum: str = ""
+    is_finite: bool = True
 
 
 class StartRequest(ControlMessage, frozen=True, kw_only=True):

@@ -15,17 +15,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 
-from hpcps.checkpoint.directory import Checkpoint
-from hpcps.core.layout import Piece, Route, Shard, TensorSpec
+from hpcps.checkpoint.directory import read_checkpoint
+from hpcps.core.layout import Piece, Shard, TensorSpec
 from hpcps.core.names import plain_name
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import read_file
 from hpcps.protocol.arrays import Array
+from hpcps.protocol.layout_wire import route_from_json, tensors_from_json
 from hpcps.protocol.shard_upload import PUSH_RESIDUAL
 
 __all__ = ["CheckpointReader", "Parts", "SavedShard", "copy_shard", "file_layout", "tensor_mismatches"]
@@ -54,28 +56,35 @@ class SavedShard:
 class CheckpointReader:
     """Reads a checkpoint. Each file is read whole, and at most once.
 
-    Args:
-        checkpoint: the checkpoint.
-        route: the sharding when it was saved.
-        tensors: the model when it was saved.
+    Attributes:
+        path: its directory.
+        metadata: the metadata in its index.
+
+    Raises:
+        StorageError: its index is damaged.
+        ConfigError: it has the format of another hpcps version.
     """
 
-    def __init__(self, checkpoint: Checkpoint, *, route: Route, tensors: Sequence[TensorSpec]) -> None:
-        self._checkpoint = checkpoint
-        self._route = route
-        self._tensors = tensors
+    def __init__(self, path: Path) -> None:
+        self._checkpoint = read_checkpoint(path)
+        self.path = path
+        self.metadata = self._checkpoint.metadata
+        self._route = route_from_json(self.metadata["route"])
+        self._tensors = tensors_from_json(self.metadata["tensors"])
         self._files: dict[str, dict[str, Array]] = {}
         self._shards: dict[int, dict[str, Array]] = {}
         self._pieces: dict[tuple[int, str], list[tuple[Shard, int, Piece]]] = {}
-        for shard in route.shards:
+        for shard in self._route.shards:
             for index, piece in enumerate(shard.pieces):
-                spec = tensors[piece.tensor]
-                self._pieces.setdefault(_key(spec), []).append((shard, index, piece))
+                self._pieces.setdefault(_key(self._tensors[piece.tensor]), []).append((shard, index, piece))
 
-    @property
-    def metadata(self) -> dict[str, Any]:
-        """The metadata in the index."""
-        return self._checkpoint.metadata
+    def script_state(self, worker: int = 0) -> bytes:
+        """What a worker's `ScriptState` has saved.
+
+        Raises:
+            StorageError: the first server's file is damaged.
+        """
+        return self.arrays(0)[f"workers/{worker}"].tobytes()
 
     def arrays(self, server: int) -> dict[str, Array]:
         """All arrays in one server's file.
@@ -87,8 +96,8 @@ class CheckpointReader:
         if name not in self._files:
             facts = next((facts for facts in self._checkpoint.files if facts.name == name), None)
             if facts is None:
-                raise StorageError(f"cannot use {self._checkpoint.path}: it has no {name}")
-            self._files[name] = read_file(self._checkpoint.path, facts)
+                raise StorageError(f"cannot use {self.path}: it has no {name}")
+            self._files[name] = read_file(self.path, facts)
         return self._files[name]
 
     def tables(self) -> list[dict[str, Array]]:

@@ -2,12 +2,13 @@
 
 each server     writes its file to its host's memory, sends replicas to other hosts ── FileWritten ──▶ coordinator
 coordinator     all files and replicas are written ── CommitReplica ──▶ each server deletes the older ones
-next attempt    ── GatherReplicas ──▶ each server copies its host's files to the checkpoint directory
+next attempt    ── OpenDirectory ──▶ each server copies its host's files to the checkpoint directory
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import shutil
 from collections.abc import Sequence
@@ -20,13 +21,15 @@ import msgspec
 import numpy as np
 
 from hpcps.checkpoint.directory import write_index
-from hpcps.checkpoint.messages import CommitReplica, FileWritten, GatherReplicas
+from hpcps.checkpoint.messages import CommitReplica, FileWritten, OpenDirectory
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
 from hpcps.files.hdf5_file import FileInfo
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.bulk_messages import unreadable_header
 
 __all__ = ["ReplicaStore", "find_holders", "last_written_s", "shortfall", "write_problem"]
+
+logger = logging.getLogger(__name__)
 
 _MEMORY = Path("/dev/shm")
 
@@ -148,8 +151,8 @@ class ReplicaStore:
         """The directory that this server writes to. A location on disk is an absolute path; one in memory is a name."""
         return Path(place) if self._root is None else self._root / f"server-{self._server}" / place
 
-    def gather(self, message: GatherReplicas) -> str:
-        """Copy this host's in-memory checkpoints to the checkpoint directory. Returns the problem; empty: success."""
+    def gather(self, message: OpenDirectory) -> None:
+        """Copy this host's in-memory checkpoints to the checkpoint directory. Without them, those on disk remain."""
         root = self._root = _MEMORY / message.memory_dir
         try:
             for other in _MEMORY.glob(f"{message.memory_dir.rpartition('-')[0]}-*"):
@@ -157,7 +160,7 @@ class ReplicaStore:
                     shutil.rmtree(other, ignore_errors=True)
             root.mkdir(mode=0o700, exist_ok=True)
             if root.lstat().st_uid != os.getuid():
-                return f"{root} belongs to another user"
+                raise PermissionError(f"{root} belongs to another user")
             self._old = list(root.glob("server-*/*"))
             for file in (file for place in self._old for file in place.iterdir()):
                 target = Path(message.directory, file.parent.name, file.name)
@@ -167,8 +170,7 @@ class ReplicaStore:
                     shutil.copyfile(file, part)
                     part.rename(target)
         except OSError as error:
-            return str(error)
-        return ""
+            logger.warning("cannot use a host's in-memory checkpoints: %s; using the newest one on disk", error)
 
     def replicate(self, place: str, facts: FileInfo) -> None:
         """Send this server's written file to the replica holders, unless it belongs to a checkpoint on disk."""

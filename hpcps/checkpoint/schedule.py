@@ -19,22 +19,28 @@ _LONG_STEPS = 3
 
 
 class Schedule:
-    """The timers of `CheckpointStateMachine`. Reads no clock.
+    """The timers of `Saver`. Reads no clock.
 
     Args:
         time_limit_s: time that the job may run from ``now_s``; 0: unlimited.
         replicates: the job keeps in-memory checkpoints.
         now_s: monotonic time.
+
+    Attributes:
+        is_outdated: the newest checkpoint says that training has ended within an epoch. If the script goes on, the next
+            one is due at once.
     """
 
     def __init__(self, *, time_limit_s: float, replicates: bool, now_s: float) -> None:
         margin_s = min(_MARGIN_S, _MARGIN_FRAC * time_limit_s)
         self._deadline_s = now_s + time_limit_s - margin_s if time_limit_s else math.inf
+        self.is_outdated = False
         self._every_steps = 0
         self._every_s = 0.0
         self._due_batches = 0
         self._due_s = 0.0
         self._replica_due_s = now_s + _REPLICA_INTERVAL_S if replicates else math.inf
+        self._replica_batches = 0
         self._longest_save_s = 0.0
         self._last_point_s, self._longest_gap_s = math.inf, 0.0
         """Time of the last safe point, and the longest time between two."""
@@ -55,19 +61,21 @@ class Schedule:
 
     def disk_is_due(self, num_batches: int, now_s: float) -> bool:
         """True once the interval has passed."""
-        return num_batches >= self._due_batches if self._every_steps else now_s >= self._due_s
+        return self.is_outdated or (num_batches >= self._due_batches if self._every_steps else now_s >= self._due_s)
 
-    def replica_is_due(self, now_s: float) -> bool:
+    def replica_is_due(self, num_batches: int, now_s: float) -> bool:
         """True if it is time for an in-memory checkpoint."""
-        return now_s >= self._replica_due_s
+        return now_s >= self._replica_due_s and num_batches != self._replica_batches
 
     def note_save(self, duration_s: float) -> None:
         """Record the duration of a checkpoint on disk."""
         self._longest_save_s = max(self._longest_save_s, duration_s)
 
-    def note_replica(self, duration_s: float, now_s: float, *, failed: bool) -> None:
+    def note_replica(self, num_batches: int, began_s: float, now_s: float, *, failed: bool) -> None:
         """Schedule the next in-memory checkpoint; after a failure there are no more."""
-        self._replica_due_s = math.inf if failed else now_s + max(_REPLICA_INTERVAL_S, _REPLICA_BACKOFF * duration_s)
+        self._replica_batches = num_batches
+        pause_s = max(_REPLICA_INTERVAL_S, _REPLICA_BACKOFF * (now_s - began_s))
+        self._replica_due_s = math.inf if failed else now_s + pause_s
 
     def note_safe_point(self, now_s: float) -> None:
         """Record the time of a safe point, to estimate the duration of a step."""
@@ -75,13 +83,11 @@ class Schedule:
         self._last_point_s = now_s
         self._first_point_s, self._num_points = min(self._first_point_s, now_s), self._num_points + 1
 
-    def stop_check_is_due(self, now_s: float) -> bool:
-        """True if it is time to check the time limit and the stop file."""
-        return now_s >= self._polled_s + _STOP_POLL_S
-
-    def note_stop_poll(self, now_s: float) -> None:
-        """Record that the stop file is polled."""
-        self._polled_s = now_s
+    def take_stop_check(self, now_s: float) -> bool:
+        """True, once per interval, if it is time to check the time limit and the stop file."""
+        if is_due := now_s >= self._polled_s + _STOP_POLL_S:
+            self._polled_s = now_s
+        return is_due
 
     def take_deadline(self, steps_ahead: int, now_s: float) -> bool:
         """True, once, if the time left barely fits ``steps_ahead`` + 1 steps and two checkpoints."""

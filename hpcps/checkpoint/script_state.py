@@ -6,7 +6,7 @@ that lack it. Parameters and optimizer state are in ``update_state.py``, the res
 
 from __future__ import annotations
 
-import logging
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -15,16 +15,18 @@ import torch
 
 from hpcps.checkpoint.client import CheckpointClient
 from hpcps.checkpoint.export import describe_modules
+from hpcps.checkpoint.export_file import as_bytes
 from hpcps.checkpoint.hooks import SnapshotHooks
-from hpcps.checkpoint.hyperparameters import NOT_RESTORED, describe_changes, list_hyperparameters
+from hpcps.checkpoint.hyperparameters import NOT_RESTORED, check_hyperparameters, check_schedulers, list_hyperparameters
 from hpcps.checkpoint.model_state import ModelState
 from hpcps.checkpoint.replay import RANDOM, Values
 from hpcps.checkpoint.staging import ShardStage
-from hpcps.checkpoint.update_state import restore_update, save_update, staged_shards
+from hpcps.checkpoint.update_state import publish_edits, restore_update, save_update, staged_shards
 from hpcps.checkpoint.warm_start import WarmStart
 from hpcps.core.layout import Shard
 from hpcps.core.names import plain_name
 from hpcps.errors import ConfigError
+from hpcps.kernels import checksum
 from hpcps.torch.device.rng import WorkerRng, read_random, write_random
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.trained_model import State, TrainedModel
@@ -47,8 +49,6 @@ from hpcps.torch.step.steps import Steps
 from hpcps.worker.path_trials import restore_reductions
 
 __all__ = ["RngState", "ScriptState", "SnapshotHooks"]
-
-logger = logging.getLogger(__name__)
 
 _TOO_LARGE = b""
 """In `Values`, a value that exists but is not rewound."""
@@ -165,15 +165,30 @@ class ScriptState(StepHooks):
             check_stateful(name, each)
         self._rng.track(objects)
         self._model_state = ModelState(self._steps)
-        with self._without_features():
-            self._initial = list_hyperparameters(self._groups, plain_states(objects))
+        self._initial = list_hyperparameters(self._groups, objects)
 
     def check_savable(self) -> None:
         """Serialize the state once, so that an object that cannot be saved fails now, not at the first checkpoint."""
-        self._warn_of_scheduler()
         if self._steps.gradients.is_between_steps:
             self._steps.site.update.settle()
             self._pack(between_epochs=True, on_workers={}, loop={})
+
+    def check_schedulers(self) -> None:
+        """Raise `ConfigError` if an optimizer has a scheduler that checkpoints would lack."""
+        check_schedulers([model.param_groups for model in self._models], self._checkpoints.objects)
+
+    def digest(self) -> tuple[int, int]:
+        """Hash the trained parameters, and all else of the models except the rows of tables."""
+        with self._without_features():
+            rest = pack_tree(self._model_state.save())
+        return self._digest_weights(), zlib.crc32(rest)
+
+    def _digest_weights(self) -> int:
+        return hash(tuple(checksum(as_bytes(param)) for model in self._models for param in model.params))
+
+    def publish_edits(self, *, has_stepped: bool) -> None:
+        """Make the script's last changes to the weights count, wherever the optimizer runs. Collective."""
+        publish_edits(self._steps, self._checkpoints.loop, self._digest_weights, has_stepped=has_stepped)
 
     def staged_shards(self) -> list[Shard]:
         """Return the shard of each large array that `save` would stage now, apart from residuals."""
@@ -318,6 +333,9 @@ class ScriptState(StepHooks):
             for model in (each for each in self._models if each.module is module and each not in held):
                 held[model] = site.update.state_of(model)
 
+    def check_step(self, optimizer_index: int) -> None:
+        self._checkpoints.before_step()
+
     def before_fetch(self) -> None:
         if self._checkpoints.config.dir:
             self._rng.record()
@@ -395,11 +413,9 @@ class ScriptState(StepHooks):
                         param.data.copy_(late[number]["values"])
 
     def _restore_script(self, saved: dict[str, Any]) -> None:
-        self._warn_of_scheduler()
         steps = self._steps
         metrics = self._worker.metrics
         metrics.epoch, metrics.num_steps, metrics.num_samples, steps.num_steps = saved["counts"]
-        self._warn_of_changes(saved)
         self._model_state.restore(saved)
         for model, groups in zip(self._models, saved["groups"], strict=True):
             for group, old in zip(model.param_groups, groups, strict=False):
@@ -411,14 +427,9 @@ class ScriptState(StepHooks):
                 restore_state(each, saved["kept"][name])
         self._rng.restore(saved["random"], saved["kept"])
         steps.precision.resume_from(saved["scale"])
-
-    def _warn_of_changes(self, saved: dict[str, Any]) -> None:
-        groups = [group for groups in saved["groups"] for group in groups]
         script = self._initial
-        self._initial = saved.get("initial") or list_hyperparameters(groups, {})
-        changes = describe_changes(script, initial=self._initial, saved=list_hyperparameters(groups, saved["kept"]))
-        for text in changes if self._worker.worker_index == 0 else ():
-            logger.warning("%s", text)
+        self._initial = saved.get("initial", {})
+        check_hyperparameters(script, self._initial, self._groups, self._checkpoints.objects)
 
     def _is_covered(self, kept: object) -> bool:
         """Whether an object of the script is one of the job's own models or optimizers, or a generator."""
@@ -429,17 +440,6 @@ class ScriptState(StepHooks):
         """Return the optimizers' parameters that belong to no model."""
         inside = {id(param) for model in self._models for param in model.module.parameters()}
         return [param for model in self._models for param in model.all_params if id(param) not in inside]
-
-    def _warn_of_scheduler(self) -> None:
-        scheduled = any("initial_lr" in group for model in self._models for group in model.param_groups)
-        objects = self._checkpoints.objects.values()
-        is_saved = any(isinstance(each, torch.optim.lr_scheduler.LRScheduler) for each in objects)
-        if scheduled and not is_saved and self._worker.worker_index == 0:
-            logger.warning(
-                "checkpoints lack the learning-rate schedule, which restarts when the job resumes; call"
-                " job.checkpoint(schedule=schedule) after creating it, and pass the script's other state too, such as"
-                " weight averages or its best result"
-            )
 
     @contextmanager
     def _without_features(self) -> Iterator[None]:

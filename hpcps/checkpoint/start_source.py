@@ -20,7 +20,7 @@ from hpcps.checkpoint.export_file import flatten, read_export
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, as_floats
 from hpcps.checkpoint.messages import StartEntry, StartRequest, StartResult
-from hpcps.checkpoint.restore import open_checkpoint
+from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.saved_table import Chunk, SavedTable, chunk_rows, saved_tables
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.protocol.table_spec import ANY_ID
@@ -101,9 +101,9 @@ def _open(path: Path) -> _Source:
 
 
 def _open_checkpoint(path: Path) -> _Source:
-    reader = open_checkpoint(path)
+    reader = CheckpointReader(path)
     about = reader.metadata
-    script = unpack_tree(reader.arrays(0)["workers/0"].tobytes())
+    script = unpack_tree(reader.script_state())
     models, optimizers = read_states(reader)
     source = _Source(
         path=path,

@@ -9,13 +9,16 @@ shard, and that of every other group with its first member.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
+
+import msgspec
 
 from hpcps.checkpoint.reader import file_layout
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.layout import Shard
 from hpcps.protocol.shard_upload import PUSH_RESIDUAL, RESIDUAL, VALUES
+from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.reduce.chunk_reducer import Residuals
 from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.step.steps import Steps
@@ -24,9 +27,10 @@ from hpcps.torch.update.on_servers import ServerUpdate
 from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.torch.update.state_transfer import StateTransfer, shard_range
 from hpcps.worker.client import Array
-from hpcps.worker.server_state import download_shard
+from hpcps.worker.server_state import download_shard, upload_shards
+from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = ["restore_update", "save_update", "staged_shards"]
+__all__ = ["publish_edits", "publish_values", "restore_update", "save_update", "staged_shards"]
 
 _RESPONSE = f"{RESIDUAL}reply"
 
@@ -116,6 +120,36 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             rest = saved["optimizers"][index]["state"] if steps.worker.worker_index == 0 else {}
             held = update.state_of(model) if rest else {}
             update.prepare_load(model, {number: {**held.get(number, {}), **each} for number, each in rest.items()})()
+
+
+def publish_edits(steps: Steps, loop: TrainingLoop, digest: Callable[[], int], *, has_stepped: bool) -> None:
+    """If the servers run the optimizer and the script has changed weights, give all the first worker's. Collective.
+
+    Args:
+        steps: this worker's optimizer steps.
+        loop: its training loop, which is about to end training.
+        digest: hashes its weights. A worker watches only some shards, so that shows the edits of the others.
+        has_stepped: it has trained since all workers had the same weights.
+    """
+    update = steps.site.update
+    if not isinstance(update, ServerUpdate) or steps.worker.roles.is_single_process:
+        return
+    own = msgspec.json.encode([update.has_edits(), has_stepped, digest()])
+    edited, stepped, digests = zip(*map(msgspec.json.decode, loop.gather_bytes(own, "ends training")), strict=True)
+    were_equal = len(loop.client.grouping.groups) == 1 or not any(stepped)
+    if any(edited) or (were_equal and len(set(digests)) > 1):
+        loop.client.wait_responses()
+        loop.client.wait_for_workers("the other workers' last pushes")
+        publish_values(steps)
+
+
+def publish_values(steps: Steps) -> None:
+    """Replace the weights of servers that run the optimizer, and of all workers, by the first worker's. Collective."""
+    client = steps.worker.client
+    if steps.worker.worker_index == 0:
+        values = ShardParameters([param for model in steps.models for param in model.params])
+        upload_shards(client, ((shard, {VALUES: values.read(shard)}) for shard in client.route.shards))
+    steps.site.update.finish()
 
 
 def _stage_residuals(steps: Steps, stage: ShardStage, residuals: Residuals) -> dict[str, Mapping[int, Array]]:

@@ -20,15 +20,13 @@ from hpcps.checkpoint.export_file import flatten
 from hpcps.checkpoint.hooks import SnapshotHooks
 from hpcps.checkpoint.messages import StartEntry, StartRequest, StartResult
 from hpcps.checkpoint.start_source import state_kind
+from hpcps.checkpoint.update_state import publish_values
 from hpcps.core.units import counted
 from hpcps.errors import ConfigError
-from hpcps.protocol.shard_upload import VALUES
-from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.state.extra_state import read_extra_state, write_extra_state
 from hpcps.torch.state.serialization import unpack_tree
 from hpcps.torch.step.steps import Steps
 from hpcps.torch.update.local_steps import LocalUpdate
-from hpcps.worker.server_state import upload_shards
 
 __all__ = ["WarmStart"]
 
@@ -128,15 +126,11 @@ class WarmStart:
     def _publish_values(self) -> None:
         """Give the servers the values. Groups exist already if the script has fetched a batch."""
         site = self._steps.site
-        client = self._client
         if isinstance(site.update, LocalUpdate):
             site.update.merger.restart()
             site.enter_group(self._steps.gradients)
-        elif site.on_servers and len(client.grouping.groups) > 1:
-            values = ShardParameters([param for model in self._steps.models for param in model.params])
-            if self._is_first:
-                upload_shards(client, ((shard, {VALUES: values.read(shard)}) for shard in client.route.shards))
-            site.update.finish()
+        elif site.on_servers and len(self._client.grouping.groups) > 1:
+            publish_values(self._steps)
         else:
             site.update.settle()
 

@@ -13,26 +13,27 @@ import os
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import KW_ONLY, asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from hpcps.checkpoint.directory import are_finite
 from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.messages import FileWritten, SnapshotStarted, WorkerPaused
 from hpcps.checkpoint.reader import CheckpointReader, SavedShard, copy_shard
 from hpcps.checkpoint.replicas import ReplicaStore, write_problem
-from hpcps.checkpoint.restore import open_checkpoint
-from hpcps.comm.channel import Array, BulkMessage, Channel
+from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.layout import Shard
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import FileInfo, hdf5_version, write_file
 from hpcps.protocol.arrays import read_arrays
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.shard_upload import unpack_upload
+from hpcps.server.feature import ServerContext
 from hpcps.server.parts import ServerParts
 from hpcps.server.shard_store import ShardStore
 
-__all__ = ["NICE", "CheckpointWriter", "Snapshot", "Uploads"]
+__all__ = ["NICE", "CheckpointWriter", "Snapshot"]
 
 _NUM_RECENT = 8
 """Checkpoints for which a late worker still gets an immediate response."""
@@ -118,48 +119,18 @@ class Snapshot:
         return store.shard(key), values, {**inner, **store.outer_state(key)}
 
 
-class Uploads:
-    """What workers that run the optimizer have uploaded for one checkpoint; see ``staging.py``.
-
-    ``arrays``, by their names in the file, are views of the messages until `release`. They never enter the server's
-    shards, which may have been updated by then.
-    """
-
-    def __init__(self) -> None:
-        self.arrays: dict[str, Array] = {}
-        self._messages: list[BulkMessage] = []
-
-    def __len__(self) -> int:
-        return len(self._messages)
-
-    def add(self, key: int, arrays: Mapping[str, Array], message: BulkMessage) -> None:
-        """Keep a shard's arrays, which are views of the message."""
-        self.arrays |= {f"shards/{key}/{name}": array for name, array in arrays.items()}
-        self._messages.append(message)
-
-    def release(self) -> None:
-        """Give the buffers back to their owners."""
-        for message in self._messages:
-            message.release()
-        self.arrays = {}
-        self._messages = []
-
-
 class _PendingFile(NamedTuple):
     location: str
     worker_arrays: dict[str, Array]
     num_uploads: int
 
 
-@dataclass(eq=False, repr=False)
 class CheckpointWriter:
-    """Writes and reads the checkpoint files of one server.
+    """Writes and reads the checkpoint files of one server, and reports each file to the coordinator.
 
     Args:
-        channel: the server's channel.
-        server: index of this server.
-        workers: world ranks of the workers.
-        parts: the server's shards and their state machine.
+        context: the server.
+        parts: its shards and their state machine.
         replicas: its in-memory checkpoints.
         hooks: other features whose state belongs in a checkpoint.
 
@@ -167,29 +138,31 @@ class CheckpointWriter:
         failed: the last file could not be written.
     """
 
-    channel: Channel
-    _: KW_ONLY
-    server: int
-    workers: Sequence[int]
-    parts: ServerParts
-    replicas: ReplicaStore
-    hooks: Sequence[SnapshotHook]
-
-    def __post_init__(self) -> None:
-        self._store = self.parts.store
+    def __init__(
+        self, context: ServerContext, parts: ServerParts, *, replicas: ReplicaStore, hooks: Sequence[SnapshotHook]
+    ) -> None:
+        self._context = context
+        self._channel = context.channel
+        self._parts = parts
+        self._replicas = replicas
+        self._hooks = hooks
+        self._store = parts.store
         self._paused: dict[str, dict[int, WorkerPaused]] = {}
         """The workers that have paused, by checkpoint location."""
         self._recent: deque[str] = deque(maxlen=_NUM_RECENT)
         """Locations of the last checkpoints for which all workers were accounted for."""
         self._loaded: dict[int, SavedShard] = {}
-        self._snapshot = Snapshot(self.parts.store, self.hooks)
+        self._snapshot = Snapshot(self._parts.store, self._hooks)
         self._preallocates = False
         self._pending: _PendingFile | None = None
         """The file that waits for the snapshot and the uploads."""
-        self._uploads: defaultdict[str, Uploads] = defaultdict(Uploads)
-        """By checkpoint location."""
+        self._uploads: defaultdict[str, list[tuple[dict[str, Array], BulkMessage]]] = defaultdict(list)
+        """By location, what workers that run the optimizer have staged: arrays, and the message that they are views of.
+
+        They never enter the server's shards, which may have been updated by then.
+        """
         self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (NICE,))  # affects only that thread
-        self._writing: tuple[str, Future[FileInfo]] | None = None
+        self._writing: tuple[str, Future[tuple[FileInfo, bool]]] | None = None
         self.failed = False
 
     @property
@@ -204,7 +177,7 @@ class CheckpointWriter:
 
     def expect_saves(self) -> None:
         """The job will save checkpoints: load h5py, and allocate the snapshot's buffers ahead of the first one."""
-        self._preallocates = not self.channel.shares_memory
+        self._preallocates = not self._channel.shares_memory
         if self._preallocates:
             self._executor.submit(hdf5_version)
         else:
@@ -213,25 +186,28 @@ class CheckpointWriter:
     def close(self) -> None:
         """Wait for the file that is being written."""
         self._executor.shutdown(cancel_futures=True)
-        while self._uploads:
-            self._uploads.popitem()[1].release()
+        for location in list(self._uploads):
+            self._release(location)
 
-    def on_paused(self, message: WorkerPaused) -> FileWritten | None:
-        """Begin the snapshot once all workers have paused. Returns the report of a skipped or failed checkpoint."""
-        response = encode_control(SnapshotStarted(server=self.server, location=message.location))
-        if message.location in self._recent:
-            self.channel.send(message.rank, response)
-            return None
-        paused = self._paused.setdefault(message.location, {})
+    def on_paused(self, message: WorkerPaused) -> None:
+        """Begin the snapshot once all workers have paused, unless one of them skips the checkpoint."""
+        location = message.location
+        workers = self._context.roles.workers
+        response = encode_control(SnapshotStarted(server=self._context.index, location=location))
+        if location in self._recent:
+            self._channel.send(message.rank, response)
+            return
+        paused = self._paused.setdefault(location, {})
         paused.setdefault(message.rank, message)
-        if len(paused) < len(self.workers):
-            return None
-        del self._paused[message.location]
-        self._recent.append(message.location)
-        for rank in self.workers:
-            self.channel.send(rank, response)
+        if len(paused) < len(workers):
+            return
+        del self._paused[location]
+        self._recent.append(location)
+        for rank in workers:
+            self._channel.send(rank, response)
         if any(each.skips for each in paused.values()):
-            return self._report(message.location)
+            self._report(location)
+            return
         self._preallocates = False
         try:
             self._snapshot.begin(
@@ -239,28 +215,27 @@ class CheckpointWriter:
                 with_optimizer=not any(each.has_optimizer for each in paused.values()),
             )
         except OSError as error:
-            self.failed = True
-            return self._report(message.location, problem=error.strerror or str(error))
+            self._report(location, problem=error.strerror or str(error))
+            return
         num_uploads = sum(key in self._store.keys for each in paused.values() for key in each.uploads)
-        self._pending = _PendingFile(message.location, _merge_worker_arrays(paused), num_uploads)
-        while self._snapshot.copying and self.channel.shares_memory:  # the script may modify the shared parameters
+        self._pending = _PendingFile(location, _merge_worker_arrays(paused), num_uploads)
+        while self._snapshot.copying and self._channel.shares_memory:  # the script may modify the shared parameters
             self._snapshot.copy_next()
-        return None
 
     def on_upload(self, head: bytes, bulk: BulkMessage) -> None:
         """Keep a worker's upload for its checkpoint. No shard migrates during a save, but it may have just before."""
         _, key, location, arrays = unpack_upload(head, bulk.body)
         is_awaited = location not in self._recent or (self._pending is not None and self._pending.location == location)
-        target = None if key in self._store.keys else self.parts.migration.target(key)
+        target = None if key in self._store.keys else self._parts.migration.target(key)
         if target is not None:
-            self.channel.bulk(self.channel.servers[target], bulk.head, bulk.body, then=bulk.release)
+            self._channel.bulk(self._channel.servers[target], bulk.head, bulk.body, then=bulk.release)
         elif is_awaited:
-            self._uploads[location].add(key, arrays, bulk)
+            self._uploads[location].append(({f"shards/{key}/{name}": each for name, each in arrays.items()}, bulk))
         else:
             bulk.release()
 
-    def poll(self) -> FileWritten | None:
-        """Advance the snapshot by one piece, then start the write. Returns the report once the write has ended."""
+    def poll(self) -> None:
+        """Advance the snapshot by one piece, then start the write, and report it once it has ended."""
         if self._preallocates and self._store.newest > 1:  # by now the optimizers have created all their state
             self._preallocates = False
             self._executor.submit(self._snapshot.preallocation())
@@ -269,32 +244,30 @@ class CheckpointWriter:
             location, arrays, num_uploads = self._pending
             if len(self._uploads[location]) == num_uploads:
                 self._pending = None
-                arrays |= self._snapshot.take() | self._uploads[location].arrays
-                if missing := [key for key in self._store.keys if f"shards/{key}/values" not in arrays]:
-                    self.failed = True
-                    return self._report(location, problem=f"no worker has sent the parameters of shard {missing[0]}")
-                path = self.replicas.folder(location) / f"server-{self.server}.h5"
-                self._writing = location, self._executor.submit(_write, path, arrays)
+                arrays |= self._snapshot.take()
+                for uploaded, _ in self._uploads[location]:
+                    arrays |= uploaded
+                path = self._replicas.folder(location) / f"server-{self._context.index}.h5"
+                self._writing = location, self._executor.submit(_write, path, arrays, list(self._store.keys))
         if self._writing is None or not self._writing[1].done():
-            return None
-        (location, future) = self._writing
+            return
+        location, future = self._writing
         self._writing = None
-        problem = write_problem(future)
-        self.failed = bool(problem)
-        if problem:
-            return self._report(location, problem=problem)
-        facts = future.result()
-        self.replicas.replicate(location, facts)
-        return self._report(location, facts)
+        if problem := write_problem(future):
+            self._report(location, problem=problem)
+            return
+        facts, is_finite = future.result()
+        self._replicas.replicate(location, facts)
+        self._report(location, **asdict(facts), is_finite=is_finite)
 
     def read(self, path: Path, saved: CheckpointReader | None = None) -> str:
         """Read this server's state from a checkpoint, without applying it. Returns the problem; empty: success."""
         try:
-            saved = saved or open_checkpoint(path)
-            for hook in self.hooks:
+            saved = saved or CheckpointReader(path)
+            for hook in self._hooks:
                 hook.read_checkpoint(saved)
             store = self._store
-            tensors = self.parts.tensors
+            tensors = self._parts.tensors
             self._loaded = {key: saved.shard(store.shard(key), tensors) for key in sorted(store.keys)}
             return ""
         except StorageError as error:
@@ -302,19 +275,24 @@ class CheckpointWriter:
 
     def apply(self) -> None:
         """Replace this server's state by what `read` has read."""
-        for hook in self.hooks:
+        for hook in self._hooks:
             hook.apply_checkpoint()
         loaded = self._loaded
         self._loaded = {}
         for key, shard in loaded.items():
             residuals = {"owed": shard.residual_sum, **shard.residuals}
-            version = self.parts.protocol.renew(key)
+            version = self._parts.protocol.renew(key)
             self._store.resume_from(key, shard.values, shard.optimizer_state, residuals=residuals, version=version)
 
-    def _report(self, location: str, facts: FileInfo | None = None, *, problem: str = "") -> FileWritten:
-        self._uploads.pop(location, Uploads()).release()
-        fields = asdict(facts) if facts is not None else {}
-        return FileWritten(server=self.server, owner=self.server, location=location, problem=problem, **fields)
+    def _report(self, location: str, **fields: Any) -> None:
+        self._release(location)
+        self.failed = "problem" in fields or (self.failed and not fields)
+        server = self._context.index
+        self._context.send_to_coordinator(FileWritten(server=server, owner=server, location=location, **fields))
+
+    def _release(self, location: str) -> None:
+        for _, message in self._uploads.pop(location, ()):
+            message.release()
 
 
 def _merge_worker_arrays(paused: Mapping[int, WorkerPaused]) -> dict[str, Array]:
@@ -326,6 +304,8 @@ def _merge_worker_arrays(paused: Mapping[int, WorkerPaused]) -> dict[str, Array]
     return merged
 
 
-def _write(path: Path, arrays: dict[str, Array]) -> FileInfo:
+def _write(path: Path, arrays: dict[str, Array], keys: Sequence[int]) -> tuple[FileInfo, bool]:
+    if missing := [key for key in keys if f"shards/{key}/values" not in arrays]:
+        raise OSError(f"no worker has sent the parameters of shard {missing[0]}")
     path.parent.mkdir(parents=True, exist_ok=True)
-    return write_file(path, arrays)
+    return write_file(path, arrays), are_finite(arrays)

@@ -127,11 +127,11 @@ def _export(options: argparse.Namespace) -> int:
     from hpcps.checkpoint.directory import newest_checkpoint
     from hpcps.checkpoint.export import insert_tables, read_states, seeded_tables, write_states
     from hpcps.checkpoint.increments import write_increment
-    from hpcps.checkpoint.restore import open_checkpoint
+    from hpcps.checkpoint.reader import CheckpointReader
     from hpcps.checkpoint.saved_table import saved_tables
 
     path = newest_checkpoint(options.path)
-    saved = open_checkpoint(path)
+    saved = CheckpointReader(path)
     whole = not options.trained_rows
     with _writing(out):
         if options.since:
@@ -197,4 +197,5 @@ def _describe(about: dict[str, Any]) -> str:
         about["loaders"], key=lambda loader: (loader[1] > 0, loader[0]), default=(0, 0, 0, 0)
     )
     place = f"in epoch {epoch + 1}, {num_seen} of {num_samples} samples" if num_seen else f"after epoch {epoch}"
-    return f"{counted(about['num_batches'], 'global batch')}, {place}"
+    values = "" if about.get("is_finite", True) else ", with NaN or infinite weights"
+    return f"{counted(about['num_batches'], 'global batch')}, {place}{values}"

@@ -24,7 +24,6 @@ from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_scri
 from hpcps.core.config import RunConfig
 from hpcps.core.endpoints import host_of
 from hpcps.core.host_memory import paused_collector
-from hpcps.core.opened_files import OPENED
 from hpcps.core.settings import SLURM, Layer, nested_layer, parse_assignment, resolve, show
 from hpcps.errors import ConfigError, HpcpsError
 
@@ -174,7 +173,6 @@ def _execute(program: Sequence[str], config: RunConfig) -> None:
         sys.stdout.reconfigure(line_buffering=True)  # under srun and MPICH it is a pipe
     # The job keeps the script's objects alive, and the last garbage collection may close a file before its buffer.
     atexit.register(flush_files, closes_archives=True)
-    OPENED.is_wanted = not config.ddp  # a DDP script has its own checkpoints and loaders
     try:
         with abort_on_error(PROCESS), explain_if_never_joined(PROCESS):
             if config.capacity.purpose.records_gradients:

@@ -19,7 +19,7 @@ import itertools
 import math
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from hpcps.coordinator.batches import Pass
@@ -86,7 +86,7 @@ class _Field:
     def is_related(self, min_score: float) -> bool:
         """Whether it varies, and rises and falls together on both workers."""
         if not (self.differs and self._varies):
-            return self._varies
+            return self._varies and not _counts_samples(self._ours)
         signs = [[(b > a) - (b < a) for a, b in itertools.pairwise(each)] for each in (self._ours, self._theirs)]
         is_defined = all(len(set(each)) > 1 for each in signs)
         score = statistics.correlation(*signs) * math.sqrt(len(self._ours)) if is_defined else 0.0
@@ -97,7 +97,7 @@ class SampleMatch:
     """The comparison of one pass on two workers.
 
     Attributes:
-        is_random: their streams draw different random numbers, and are not known to read different files.
+        is_random: their streams draw different random numbers.
     """
 
     def __init__(self) -> None:
@@ -144,6 +144,13 @@ class SampleMatch:
             is_accepted = any(each.is_related(_MIN_SCORE / self._slack**2) for each in self._fields.values())
         self._slack = 2
         return Match.AUGMENTED if is_accepted else Match.DIFFERENT
+
+
+def _counts_samples(numbers: Iterable[float]) -> bool:
+    """Whether a field mostly grows by one amount, as that of ``enumerate``, which agrees whatever the samples are."""
+    steps = [after - before for before, after in itertools.pairwise(numbers)]
+    usual = statistics.median(steps)
+    return usual != 0 and 2 * sum(math.isclose(step, usual, rel_tol=0.01) for step in steps) > len(steps)
 
 
 def _tells_neighbors_apart(numbers: Sequence[float]) -> bool:
@@ -236,8 +243,7 @@ class SampleChecks:
             return ""
         match = state.matches[other.rank]
         state.latest[other.rank] = first, other
-        has_own_files = first.files and other.files and set(first.files).isdisjoint(other.files)
-        match.is_random |= first.randomness != other.randomness and not has_own_files
+        match.is_random |= first.randomness != other.randomness
         # A dataset leaves out its random fields, whereas a field that a stream lacks is a difference.
         zeros = {name: bytes(len(data)) for name, data in (first.fields | other.fields).items() if first.is_stream}
         verdict = match.add(

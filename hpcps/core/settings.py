@@ -22,7 +22,6 @@ from typing import Any
 import msgspec
 
 from hpcps.core.config import RunConfig
-from hpcps.core.opened_files import OPENED
 from hpcps.core.setting_values import Section, Setting, abbreviate, require, settings_in
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
@@ -182,7 +181,7 @@ def load_toml(path: str | Path) -> Layer:
     """
     where = f"cannot read settings file {str(path)!r}"
     try:
-        with OPENED.capture(), open(os.path.expanduser(path), "rb") as stream:  # it is no training data
+        with open(os.path.expanduser(path), "rb") as stream:
             data = stream.read(MAX_FILE_BYTES + 1)
         if len(data) > MAX_FILE_BYTES:
             raise ConfigError(f"{where}: it exceeds the limit of {MAX_FILE_BYTES // MiB} MiB; correct its path")

@@ -130,6 +130,8 @@ class TableContents(StepHooks, ABC):
 
     def write_all(self, table: int, rows: torch.Tensor | KeyedRows) -> None:
         """Replace all rows with the first worker's, which the servers have on return. Collective over the workers."""
+        if not all(hook.admits_edit() for hook in self._loop.hooks):
+            return
         name = self._tables[table].spec.name
         self._loop.before_collective(f"loads the rows of table {name!r}")
         self._loop.client.end_of_data()

@@ -60,7 +60,6 @@ class SampleSketch(ControlMessage, frozen=True, kw_only=True):
         count: samples that the stream has in that batch.
         fields: by field of a sample, a little-endian float64 for each bucket of samples.
         randomness: a digest of the generators that the stream has drawn from.
-        files: digests of the first files that it has opened.
         is_early: only the count is valid; the fields follow unless the script only peeks at the batch.
         is_last: no samples follow.
         is_stream: False for a map-style dataset, which has one sketch.
@@ -73,7 +72,6 @@ class SampleSketch(ControlMessage, frozen=True, kw_only=True):
     count: Natural = 0
     fields: dict[str, bytes]
     randomness: str = ""
-    files: tuple[str, ...] = ()
     is_early: bool = False
     is_last: bool
     is_stream: bool = True

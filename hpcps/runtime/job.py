@@ -91,6 +91,7 @@ class Job:
     @property
     def num_steps(self) -> int:
         """This worker's optimizer steps so far. The steps of several optimizers on one batch count as one."""
+        self.checkpoints.knows_position = True
         return self.loop.metrics.num_steps
 
     @property
@@ -109,6 +110,7 @@ class Job:
     @property
     def epoch(self) -> int:
         """The current epoch of `epochs`, from 0; after the loop, the next one. Assign it to start at another number."""
+        self.checkpoints.knows_position = True
         return self.loop.metrics.epoch
 
     @epoch.setter
@@ -130,7 +132,8 @@ class Job:
     def epochs(self, count: int) -> Iterator[int]:
         """Yield epoch numbers like ``range(count)``, starting at the saved epoch when the job resumes.
 
-        After the last epoch it calls `finish`, so every worker holds the same final parameters.
+        After the last epoch it calls `finish`, so every worker holds the same final parameters. A loop that the script
+        has left early stays finished when the job resumes.
 
         Args:
             count: the number of epochs, 0 or more.
@@ -141,23 +144,15 @@ class Job:
         if count < 0:
             raise DataError(f"cannot run {count} epochs; need 0 or more; change the argument of job.epochs")
         metrics = self.loop.metrics
-        self.checkpoints.resume()
-        self.checkpoints.new_data.begin_training()
-        self.loop.uses_epochs |= count > 0
         first = self.loop.num_epochs
-        self.loop.num_epochs = self.loop.num_epochs + count
-        if count and metrics.epoch >= self.loop.num_epochs:
-            self.checkpoints.new_data.skip_epochs(are_last=metrics.epoch == self.loop.num_epochs)
-        if metrics.num_steps and metrics.epoch >= self.loop.num_epochs and first == 0 and count and self.is_first:
-            text = f"job.epochs({count}) is already complete; increase the count, or use another checkpoint directory"
-            sys.stderr.write(f"hpcps: {text}\n")
+        self.checkpoints.begin_script_loop(count)
         try:
             for number in range(max(first, metrics.epoch), self.loop.num_epochs):
                 self.checkpoints.before_script_epoch(number)
                 yield number
                 metrics.epoch = number + 1
         except GeneratorExit:  # the script left the loop
-            self.loop.num_epochs = metrics.epoch
+            self.checkpoints.replay.leave_loop()
             raise
         self.finish()
 
@@ -183,9 +178,8 @@ class Job:
             Whether the job resumed from a checkpoint of its own.
 
         Raises:
-            ConfigError: the latest checkpoint belongs to another model, there is no optimizer yet, or the directory or
-                ``start_from`` is not usable.
-            DataError: the checkpoint was saved in the middle of an epoch, and the training data has changed.
+            ConfigError: the latest checkpoint has another model, schedule or hyperparameters, there is no optimizer
+                yet, or the directory or ``start_from`` is not usable.
         """
         if self.loop.stepper is None:
             raise ConfigError(
@@ -292,23 +286,28 @@ class Job:
     # --- shutdown --------------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """Give every worker the final parameters, and save the final checkpoint if enabled. Collective."""
-        self.loop.finish()
-        self.checkpoints.save_final()
+        """End training: give every worker the final parameters, and save a checkpoint if enabled. Collective."""
+        self.checkpoints.finish()
 
     def close(self) -> None:
         """Leave the job. Collective over all ranks; a second call does nothing.
 
+        If the job has a checkpoint directory, it first saves the model as the script has left it, unless the newest
+        checkpoint holds that already.
+
         Raises:
-            DataError: the job has resumed from the end of training, and has skipped new data.
+            StorageError: the model is in no checkpoint.
+            DataError: the job had finished in an earlier run, and its data has changed or cannot be compared.
         """
         if not self._closed:
             self._closed = True
             self._sync_metrics()
-            self.checkpoints.warn_if_unsaved()
+            failure = self.checkpoints.close()
             self.loop.close()
             self._close()
-            self.checkpoints.new_data.close()  # may read a stream, for which no rank should wait
+            if failure is not None:
+                raise failure
+            self.checkpoints.data.check_finished()  # may read a stream, for which no rank should wait
 
     def __enter__(self) -> Job:
         self._sync_metrics()  # the block may run in another thread

@@ -330,7 +330,7 @@ def loss_message(name: str, checkpoint_dir: str, job: JobStart | None) -> str:
 
 
 def _resume_hint(checkpoint_dir: str, job: JobStart | None) -> str:
-    from hpcps.checkpoint.coordinator import resume_hint  # imported late, because it loads numpy
+    from hpcps.checkpoint.directory import resume_hint  # imported late, because it loads numpy
 
     return resume_hint(checkpoint_dir, copied=job is not None and job.has_replicas)
 

@@ -9,7 +9,6 @@ import importlib
 from typing import TYPE_CHECKING
 
 from hpcps import init, run
-from hpcps.core.opened_files import OPENED as _OPENED
 
 if TYPE_CHECKING:
     from hpcps.embedding.convert.model import convert_embeddings
@@ -46,7 +45,6 @@ __all__ = [
     "run",
 ]
 
-_OPENED.install()  # on import, because scripts load their data before they join the job
 
 _MODULES = {
     "BalancedBatchSampler": "hpcps.torch.data.sampler",

@@ -78,6 +78,8 @@ class TrainingLoop:
         self.num_epochs = self.num_loaders = 0
         self.uses_epochs = False
         """The script has called ``job.epochs``."""
+        self.is_interrupted = False
+        """The job ends before the script does, as at its time limit."""
         self.defer_regrouping: Callable[[BatchAssignment], None] | None = None
         self.location = ""
         self._epochs = worker.batch.open_epochs
@@ -349,7 +351,7 @@ class TrainingLoop:
         yield
         self.metrics.resume()
 
-    def finish(self) -> None:
+    def finish(self, *, merges_buffers: bool = True) -> None:
         """Flush all pushes, wait for all workers, and pull the final parameters. Collective over the workers."""
         self.leave_epochs(lambda epoch: epoch.exited or epoch.trains)
         for hook in self.hooks:
@@ -357,7 +359,7 @@ class TrainingLoop:
         self.before_collective("ends training")
         self.client.end_of_data()
         if self.stepper is not None:
-            self.stepper.finish()
+            self.stepper.finish(merges_buffers=merges_buffers)
 
     def close(self) -> None:
         """Leave the job. Collective over the workers."""
@@ -368,7 +370,7 @@ class TrainingLoop:
         self.before_collective("ends the job")
         self.client.end_of_data()
         if self.stepper is not None:
-            self.stepper.before_close()
+            self.stepper.before_close(is_interrupted=self.is_interrupted)
         if self.client.registered:
             self.client.wait_responses()
         self.worker.flow.leave()

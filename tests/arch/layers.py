@@ -73,7 +73,7 @@ MAY_IMPORT = {
 LIBRARIES = {
     "mpi4py": "transport",
     "torch": "checkpoint.keyed_rows checkpoint.export_file checkpoint.increments checkpoint.start_source"
-    " checkpoint.warm_start"
+    " checkpoint.warm_start checkpoint.hyperparameters"
     " torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
     " embedding.lookups embedding.pooling"
     " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
@@ -123,7 +123,7 @@ PURE = (
     *GATED,
     *("core", "protocol", "launch", "telemetry.diagnosis", "exchange.plan", "exchange.planner"),
     *("worker.step_state", "worker.step_agreement", "worker.buckets"),
-    *("checkpoint.state_machine", "checkpoint.schedule", "checkpoint.actions"),
+    "checkpoint.schedule",
 )
 """Modules that load no ``HEAVY`` library, even through other modules."""
 

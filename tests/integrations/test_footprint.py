@@ -27,7 +27,6 @@ def test_a_job_replaces_the_attributes_of_the_table_and_no_others(run_mpi, flags
     assert job.rc == 0, job.output
     found = json.loads(re.search(r"footprint (.*)", job.output)[1])
     assert found["unlisted"] == []
-    assert not found["has_audit_hook"]
     for number in found["loaded"]:
         row = PATCHES[number]
         names = {name for each, name in found["listed"] if each == number}

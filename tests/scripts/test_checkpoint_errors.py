@@ -7,18 +7,15 @@ import logging
 import os
 import shutil
 import subprocess
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
-import torch
 from checkpoint_scripts import NUM_SAMPLES, config_of, made, steps, train
 from ranks import run_ranks
 
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.writer import CheckpointWriter
-from hpcps.errors import ConfigError
+from hpcps.errors import ConfigError, StorageError
 from hpcps.runtime.job import Job
 
 pytestmark = pytest.mark.usefixtures("both_places")
@@ -124,21 +121,19 @@ def test_another_model_optimizer_or_seed_is_refused(tmp_path: Path) -> None:
         run_ranks(worker, config=config_of(tmp_path), num_workers=1)
 
 
-def test_a_failed_final_save_is_not_reported_for_a_later_wait(tmp_path: Path) -> None:
-    """Its result is not awaited, so a later wait must not take it for its own."""
+def test_a_directory_that_is_lost_before_the_end_fails_the_job(tmp_path: Path) -> None:
     folder = tmp_path / "saved"
 
-    def worker(job: Job) -> object:
+    def worker(job: Job) -> None:
         loader, optimizer, model = made(job)
         job.checkpoint(str(folder), every="1h")
         for _ in job.epochs(1):
             steps(job, loader, optimizer, model)
             folder.rename(tmp_path / "moved")
             folder.touch()
-        job.barrier()
-        return job.checkpoints._saved
 
-    assert run_ranks(worker, num_workers=1).results == [{}]
+    with pytest.raises(StorageError, match="cannot save the final model to .*: File exists"):
+        run_ranks(worker, num_workers=1)
 
 
 def test_a_folder_that_cannot_be_made_is_refused() -> None:
@@ -148,43 +143,3 @@ def test_a_folder_that_cannot_be_made_is_refused() -> None:
 
     with pytest.raises(ConfigError, match="cannot write checkpoints to /proc/nowhere: .*; choose a directory"):
         run_ranks(worker, num_workers=1)
-
-
-def test_an_unsaved_schedule_is_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
-
-    def worker(job: Job, **kept: Any) -> None:
-        _, optimizer, _ = made(job)
-        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
-        job.checkpoint(str(tmp_path / str(len(kept))), **dict.fromkeys(kept, schedule))
-
-    run_ranks(partial(worker, schedule=None), num_workers=1)
-    assert "schedule" not in caplog.text
-    run_ranks(worker, num_workers=1)
-    assert "checkpoints lack the learning-rate schedule" in caplog.text
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("habit", "num_reported"), [("counts by itself", 1), ("breaks", 1), ("finishes", 0), ("plain", 0)]
-)
-def test_a_failed_final_save_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, habit: str, num_reported: int
-) -> None:
-    reported: list[str] = []
-    monkeypatch.setattr("hpcps.checkpoint.client.logger.warning", lambda text, *_: reported.append(text))
-
-    def worker(job: Job) -> None:
-        loader, optimizer, model = made(job)
-        for _ in range(1) if habit == "counts by itself" else job.epochs(1):
-            steps(job, loader, optimizer, model)
-            if habit != "plain":
-                break
-        if habit == "finishes":
-            job.finish()
-
-    run_ranks(worker, num_workers=2, config=config_of(tmp_path, every="1h"))
-    assert sum("is in no checkpoint" in text for text in reported) == num_reported
-    assert len(list(tmp_path.glob("step-*"))) == 1 - num_reported

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import random
 import shutil
-import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -114,8 +113,8 @@ def test_only_new_data_is_refused(tmp_path: Path, kind: str) -> None:
     with pytest.raises(DataError, match=REFUSAL):
         run(tmp_path, one_loop, DAYS[kind](1))
     assert not run(tmp_path, one_loop, DAYS[kind](0))
-    assert run(tmp_path, partial(one_loop, count=2), DAYS[kind](1))
-    assert not run(tmp_path, partial(one_loop, count=2), DAYS[kind](1))
+    assert run(tmp_path, partial(one_loop, count=2), DAYS[kind](1), check_samples=False)
+    assert not run(tmp_path, partial(one_loop, count=2), DAYS[kind](1), check_samples=False)
 
 
 @pytest.mark.slow
@@ -167,75 +166,42 @@ def test_files_are_recognized_by_their_content(tmp_path: Path) -> None:
         run(tmp_path, one_loop, files("a.csv", 1))
 
 
-def test_unseen_data_is_refused_if_the_arguments_differ(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def by_torch(job: Any, train: Any, _: Any) -> None:
+    one_loop(job, train, [data.DataLoader(range(80), 40)])
+
+
+@pytest.mark.parametrize("script", [inside, by_torch])
+@pytest.mark.parametrize(
+    ("first", "second", "is_restart"),
+    [
+        ({}, {}, False),
+        ({"HPCPS_LAUNCH_ID": "a"}, {"HPCPS_LAUNCH_ID": "b"}, False),
+        ({"HPCPS_LAUNCH_ID": "a"}, {}, True),
+        ({"SLURM_JOB_ID": "7"}, {}, False),
+        ({"SLURM_JOB_ID": "7"}, {"SLURM_RESTART_COUNT": "1"}, True),
+    ],
+)
+def test_a_finished_job_refuses_data_that_it_cannot_compare_unless_it_was_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: Any, first: Any, second: Any, is_restart: bool
 ) -> None:
-    assert run(tmp_path, inside, DAYS["tensors"](0))
-    assert not run(tmp_path, inside, DAYS["tensors"](0))
-    assert "cannot be compared" in caplog.text
-    monkeypatch.setattr(sys, "argv", ["train.py", "tuesday"])
-    with pytest.raises(DataError, match=REFUSAL):
-        run(tmp_path, inside, DAYS["tensors"](1))
+    def attempt(variables: dict[str, str]) -> int:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        return run(tmp_path, script, DAYS["tensors"](0))
+
+    assert attempt(first)
+    with nullcontext() if is_restart else pytest.raises(DataError, match="cannot be compared .* --start-from"):
+        assert not attempt(second)
+    assert not run(tmp_path, lambda *_: None), "a script may only evaluate"
 
 
-def write_day(path: Path, day: int) -> None:
-    path.parent.mkdir(exist_ok=True)
-    path.write_text("".join(f"{n + day * (n == 7):300}\n" for n in range(80)))
-    os.utime(path, (day, day))
-
-
-def read_days(folder: Path) -> list[int]:
-    return [int(word) for path in sorted(folder.iterdir()) for word in path.read_text().split()]
-
-
-def files_inside(job: Any, train: Any, _: Any) -> None:
-    for _ in job.epochs(1):
-        train(ht.DistributedLoader(read_days(Path(sys.argv[1])), 40, job))
-
-
-def files_by_torch(job: Any, train: Any, _: Any) -> None:
-    one_loop(job, train, [data.DataLoader(read_days(Path(sys.argv[1])), 40)])
-
-
-def files_sampled(job: Any, train: Any, _: Any) -> None:
-    one_loop(job, train, [ht.DistributedLoader(Noisy(read_days(Path(sys.argv[1]))), 40, job)])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("script", [files_inside, files_by_torch, files_sampled])
-@pytest.mark.parametrize("new", ["mon/0.txt", "mon/1.txt", "tue/0.txt"])
-def test_the_files_decide_where_the_samples_cannot(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: Any, new: str
-) -> None:
-    def attempt(*arguments: str) -> int:
-        monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
-        return run(tmp_path / "saved", script)
-
-    monkeypatch.chdir(tmp_path)
-    write_day(Path("mon/0.txt"), 0)
-    assert attempt("mon")
-    Path("mon/0.txt").touch()
-    assert not attempt("mon", "--out", "model.pt")
-    write_day(Path(new), 1)
-    with pytest.raises(DataError, match=REFUSAL):
-        attempt(new[:3])
-
-
-def test_a_spot_check_is_called_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for kind in ("noisy", "stream"):
-        assert [run(tmp_path / kind, one_loop, DAYS[kind](0)) for _ in range(2)] == [2, 0]
-        assert ("only in a spot check" in capsys.readouterr().err) == (kind == "noisy")
-
-
-def test_a_blocked_stream_does_not_hold_up_a_finished_job(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_blocked_stream_does_not_hold_up_a_finished_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream_probe, "_DEADLINE_S", 0.05)
     released = threading.Event()
     assert run(tmp_path, one_loop, DAYS["stream"](0))
-    assert not run(tmp_path, one_loop, Stream(lambda: iter(released.wait, True)))
+    with pytest.raises(DataError, match="cannot be compared"):
+        run(tmp_path, one_loop, Stream(lambda: iter(released.wait, True)))
     released.set()
-    assert "cannot be compared" in caplog.text
 
 
 two_epochs = partial(one_loop, count=2)
@@ -269,18 +235,22 @@ def test_a_resume_does_not_skip_new_data(
     assert "other samples" not in caplog.text and "cannot be compared" not in caplog.text
 
 
-@pytest.mark.parametrize("kind", ["class", "one sample"])
-def test_new_data_for_the_remaining_epochs_is_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
-) -> None:
-    assert run(tmp_path, one_loop, LONG_DAYS[kind](0)) == run(tmp_path, two_epochs, LONG_DAYS[kind](1))
-    assert "gets only the remaining epochs" in caplog.text
+def test_new_data_for_the_remaining_epochs_is_refused(tmp_path: Path) -> None:
+    assert run(tmp_path, one_loop, LONG_DAYS["class"](0))
+    with pytest.raises(DataError, match="cannot resume with loader 0: it has other samples .* --start-from"):
+        run(tmp_path, two_epochs, LONG_DAYS["class"](1))
+
+
+def test_a_stream_may_change_between_epochs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    assert run(tmp_path, one_loop, LONG_DAYS["one sample"](0)) == run(tmp_path, two_epochs, LONG_DAYS["one sample"](1))
+    assert "loader 0 has other samples than before" in caplog.text
 
 
 @pytest.mark.slow
-def test_a_random_stream_resumes_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    stream = Stream(lambda: ((n, random.Random().random()) for n in range(400)))
+def test_a_random_stream_resumes_in_mid_epoch_only_if_told(tmp_path: Path) -> None:
+    stream = Stream(lambda: ((n * n % 401, random.Random().random()) for n in range(400)))
     interrupt(tmp_path, stream, 18, num_workers=2)
-    assert run(tmp_path, two_epochs, stream, num_workers=3) in range(1, 10)
-    assert "perhaps by chance" in caplog.text
-    assert not run(tmp_path, two_epochs, stream)
+    with pytest.raises(DataError, match="middle of an epoch of loader 0: .* check_samples=False"):
+        run(tmp_path, two_epochs, stream)
+    assert run(tmp_path, two_epochs, stream, num_workers=3, check_samples=False) in range(1, 10)
+    assert not run(tmp_path, two_epochs, stream, check_samples=False)

@@ -96,7 +96,6 @@ def test_the_top_of_an_epoch_acts_once_and_batches_keep_their_numbers(
         assert got["optimizer"]["param_groups"][0]["lr"] == 0.025
         assert got["batches"] == [(1, index) for index in range(4, 10)]
     assert caplog.text.count("after 4 batches: enumerate(loader) counts from 0 again") == 1
-    assert "as it was saved" not in caplog.text, "a decayed rate is no changed one"
     assert "other samples" not in caplog.text
 
 
@@ -161,17 +160,15 @@ def test_a_peek_before_a_skipped_pass_draws_the_order_of_that_pass(tmp_path: Pat
     check_case(case, tmp_path, lambda worker: run_ranks(worker, num_workers=1).results)
 
 
-def test_steps_before_the_position_of_the_checkpoint_are_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_steps_before_the_position_of_the_checkpoint_are_refused(tmp_path: Path) -> None:
     def warm_up(optimizer: Any) -> None:
         sum(param.sum() for param in optimizer.param_groups[0]["params"]).backward()
         optimizer.step()
 
     interrupt(tmp_path, in_setup=warm_up)
-    assert "before it reached" not in caplog.text
-    assert run(tmp_path, in_setup=warm_up)[0]["batches"][-1] == (1, 9)
-    assert caplog.text.count("made optimizer steps before it reached the place of the checkpoint") == 1
+    with pytest.raises(DataError, match="before it reaches the place of the checkpoint.* skip it if job.checkpoint"):
+        run(tmp_path, in_setup=warm_up)
+    assert run(tmp_path)[0]["batches"][-1] == (1, 9)
 
 
 # --- hyperparameters and data --------------------------------------------------------------------------
@@ -185,20 +182,22 @@ def with_schedule(optimizer: Any, steps: int = 100) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"make_optimizer": partial(sgd, lr=0.01)}, "the learning rate is 0.1, as it was saved; the script has 0.01"),
-        ({"make_optimizer": partial(sgd, weight_decay=0.5)}, "weight_decay is 0, as it was saved; the script has 0.5"),
-        ({"make_kept": partial(with_schedule, steps=7)}, "step_size of schedule is 100, as it was saved; the script"),
-        ({"make_loader": partial(ht.DistributedLoader, POINTS, 16)}, "a global batch of 16, had 8"),
-        ({"make_loader": partial(ht.DistributedLoader, POINTS, 8, shuffle=False)}, "other samples or another order"),
+        ({"make_optimizer": partial(sgd, lr=0.01)}, "the learning rate was 0.1, now 0.01; restore that"),
+        ({"make_optimizer": partial(sgd, weight_decay=0.5)}, "weight_decay was 0, now 0.5; restore that"),
+        ({"make_kept": partial(with_schedule, steps=7)}, "step_size of schedule was 100, now 7; restore that"),
+        ({"make_loader": partial(ht.DistributedLoader, POINTS, 8, shuffle=False)}, "another order than when"),
     ],
 )
-def test_a_change_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture, changes: Any, text: str) -> None:
-    interrupt(tmp_path, 2, make_kept=with_schedule)
-    got = run(tmp_path, 2, **{"make_kept": with_schedule, **changes})[0]
-    reported = [line for line in caplog.messages if "was saved" in line]
-    assert len(reported) == 1
-    assert text in reported[0]
-    assert got["optimizer"]["param_groups"][0]["lr"] == 0.1
+def test_a_change_is_refused(tmp_path: Path, changes: Any, text: str) -> None:
+    interrupt(tmp_path, make_kept=with_schedule)
+    with pytest.raises((ConfigError, DataError), match=text):
+        run(tmp_path, **{"make_kept": with_schedule, **changes})
+
+
+def test_another_global_batch_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    interrupt(tmp_path, 2)
+    run(tmp_path, 2, make_loader=partial(ht.DistributedLoader, POINTS, 16))
+    assert caplog.text.count("a global batch of 16, had 8") == 1
 
 
 def test_a_rate_that_is_set_after_the_checkpoint_call_holds(tmp_path: Path) -> None:
@@ -217,7 +216,7 @@ def split_loader(kind: str, seed: int, job: Job) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["subset", "sampler", "values"])
-def test_other_samples_are_refused_in_mid_epoch_and_reported_between_epochs(
+def test_other_samples_are_refused_in_mid_epoch_and_between_epochs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     interrupt(tmp_path, make_loader=partial(split_loader, kind, 0))
@@ -227,8 +226,8 @@ def test_other_samples_are_refused_in_mid_epoch_and_reported_between_epochs(
         run(tmp_path, make_loader=partial(split_loader, kind, 1))
     run(tmp_path, 2, make_loader=partial(split_loader, kind, 0))
     assert "other samples" not in caplog.text
-    run(tmp_path, make_loader=partial(split_loader, kind, 1), num_epochs=3)
-    assert caplog.text.count("loader 0 has other samples than when the job was saved") == 1
+    with pytest.raises(DataError, match="cannot resume with loader 0: it has other samples .* --start-from"):
+        run(tmp_path, make_loader=partial(split_loader, kind, 1), num_epochs=3)
 
 
 # --- what is saved -------------------------------------------------------------------------------------

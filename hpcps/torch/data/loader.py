@@ -165,6 +165,8 @@ class DistributedLoader(DataLoader[Any]):
             self._open_stream(job)
         else:
             order |= self._open_indexed(job, shuffle=bool(shuffle), cost=cost, **order)
+        if train and not check_samples:
+            job.checkpoints.data.trust(job.loop.num_loaders - 1)
         self._add_attributes(options, **order, _dataset_kind=int(self._splitter is None))
 
     def _open_files(self, dataset: FileDataset, *, shuffle: bool, cost: Cost | None) -> None:
@@ -186,7 +188,7 @@ class DistributedLoader(DataLoader[Any]):
         self._runner = EpochRunner(job.loop, self._index, global_batch=size, train=self._train)
         self._stream_probe = StreamProbe(cast(Iterable[Any], self.dataset))
         if self._train and self._check_samples:
-            job.checkpoints.new_data.add_probe(self._index, self._stream_probe)
+            job.checkpoints.data.add_probe(self._index, self._stream_probe)
 
     def _open_indexed(
         self,
@@ -222,7 +224,7 @@ class DistributedLoader(DataLoader[Any]):
         self._runner = self._splitter.runner
         self._probe = DatasetProbe(dataset)
         if self._check_samples and self._train:
-            job.checkpoints.new_data.add_probe(job.loop.num_loaders - 1, self._probe)
+            job.checkpoints.data.add_probe(job.loop.num_loaders - 1, self._probe)
         if self._check_samples and job.num_workers > 1 and not is_built_in(dataset):
             self._probe.report(job.loop.client, loader=job.loop.num_loaders - 1)
         self._balanced = BalancedBatchSampler(batch_sampler, self._splitter)

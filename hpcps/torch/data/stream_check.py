@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-from hpcps.core.opened_files import digest_file
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.order_messages import SampleSketch
@@ -27,7 +26,6 @@ class StreamCheck:
         self._epoch = epoch
         self._size = global_batch
         self._watched = watched
-        self._files: tuple[str, ...] = ()
         self._unsent: list[SampleSketch] = []
         self.batch = range(0)
 
@@ -56,9 +54,8 @@ class StreamCheck:
             is_last=position < self.batch.stop,
         )
         if (watched := self._watched) is not None and watched.buckets is not None:
-            self._files = self._files or tuple(filter(None, map(digest_file, watched.files)))
             sketch = msgspec.structs.replace(
-                sketch, fields=watched.buckets.pack(), randomness=watched.digest_randomness(), files=self._files
+                sketch, fields=watched.buckets.pack(), randomness=watched.digest_randomness()
             )
         self._unsent.append(sketch)
         if self._epoch.num_done:

@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, TypeAlias
 
-from hpcps.core.opened_files import OPENED
 from hpcps.torch.data.randomness import OwnGenerators, digest_state
 from hpcps.torch.data.sketches import Buckets, Digest, sketch_of
 from hpcps.torch.device.rng import read_random
@@ -18,7 +17,6 @@ Mark: TypeAlias = dict[str, Any]
 
 _CHUNK_SAMPLES = 256
 """Samples that are held, and summarized together."""
-_MAX_FILES = 4
 
 
 class WatchedStream:
@@ -34,7 +32,6 @@ class WatchedStream:
         stops: further positions for that.
         buckets: gets all samples, unless it is None.
         states: those of the global generators before the pass.
-        files: the first files that it has opened for its first sample.
     """
 
     def __init__(self, stream: Iterable[Any], *, size: int, start: int = 0) -> None:
@@ -45,7 +42,6 @@ class WatchedStream:
         self.stops: Collection[int] = ()
         self.buckets: Buckets | None = None
         self.states = read_random()
-        self.files: list[str] = []
         self._generators = OwnGenerators(stream)
         self._seeds = ""
         self._digest = Digest()
@@ -60,11 +56,8 @@ class WatchedStream:
         return self._seeds + self._generators.digest()
 
     def _observe(self, call: Callable[[], Any]) -> Any:
-        with OPENED.capture() as paths, self._generators.watching_calls():
-            result = call()
-        self.files += paths[:_MAX_FILES]
-        OPENED.read.update(paths)
-        return result
+        with self._generators.watching_calls():
+            return call()
 
     def _read(self, samples: Iterator[Any]) -> Iterator[Any]:
         count = 0

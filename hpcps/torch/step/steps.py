@@ -324,14 +324,14 @@ class Steps:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
         self.site.flush()
 
-    def before_close(self) -> None:
+    def before_close(self, *, is_interrupted: bool) -> None:
         """Run before the worker leaves the job. Collective over the workers."""
-        self.site.before_close()
+        self.site.before_close(is_interrupted=is_interrupted)
         self._overwrites.before_close()
         for hook in self.hooks:
             hook.before_close()
 
-    def finish(self) -> None:
+    def finish(self, *, merges_buffers: bool) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""
         self.assigned.clear_discarded()
         self._drop_gradients()
@@ -342,7 +342,8 @@ class Steps:
             hook.invalidate()
         self.site.update.finish()
         self._overwrites.check_last_step()
-        self.buffers.finish()
+        if merges_buffers:
+            self.buffers.finish()
         self._client.barrier()
 
     def close(self) -> None:

@@ -133,10 +133,10 @@ class LocalUpdate(WorkerUpdate):
         self.may_be_behind = False
         self._derived.merge(self._batch_frac, merged_later=self._untrained.persistent.values())
 
-    def close(self) -> None:
-        """Stop pushing, and warn if the script's model is not the merged one."""
+    def close(self, *, is_interrupted: bool) -> None:
+        """Stop pushing, and warn if a script that has run to its end lacks the merged model."""
         self.merger.end_pushes()
-        if self.merger.has_stepped and self._worker.worker_index == 0:
+        if self.merger.has_stepped and not is_interrupted and self._worker.worker_index == 0:
             logger.warning(
                 "the job ends without a merge, so each group keeps its own parameters; call job.finish() on all workers"
                 " after the last step (job.epochs calls it after the last epoch)"

@@ -209,6 +209,11 @@ class ServerUpdate:
         for state in self.states:
             state.detach()
 
+    def has_edits(self) -> bool:
+        """Return whether the script has changed weights since the last pull responses, as far as this worker sees."""
+        self.complete_pull()
+        return bool(self._flat.collect() or self._edits.find())
+
     def settle(self) -> None:
         self.complete_pull()
         self._client.overwrite_and_wait(self._find_edits(), self._values, self._options())

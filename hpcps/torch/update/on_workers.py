@@ -159,6 +159,7 @@ class WorkerUpdate:
             self._client.wait_for_workers("the other workers to end training")
         if not self._is_alone and self._replicas.differ():
             self._replicas.copy_from(self.source or 0)
+        self.source = None  # from here on, the first worker's edits count
 
     def hand_over(self) -> None:
         """Move parameters, optimizer state and residuals to the servers. Collective over the workers."""

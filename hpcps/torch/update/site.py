@@ -252,11 +252,11 @@ class UpdateSite:
         if isinstance(self.update, LocalUpdate):
             self.update.before_collective()
 
-    def before_close(self) -> None:
+    def before_close(self, *, is_interrupted: bool) -> None:
         """Run before the worker leaves the job."""
         self.complete_pull()
         if isinstance(self.update, LocalUpdate):
-            self.update.close()
+            self.update.close(is_interrupted=is_interrupted)
 
     # --- internals -------------------------------------------------------------------------------------
 

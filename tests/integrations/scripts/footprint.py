@@ -10,7 +10,6 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import hpcps
-from hpcps.core.opened_files import OPENED
 from hpcps.core.patch_table import PATCHES
 from hpcps.core.patching import loaded_owner
 
@@ -52,6 +51,6 @@ listed = {
 unlisted = [f"{owner} {name}" for owner, name, value in found if not any(value is each for each in listed.values())]
 loaded = [number for number, row in enumerate(PATCHES) if loaded_owner(row) is not None]
 if dist.get_rank() == 0:
-    report = {"listed": list(listed), "unlisted": unlisted, "loaded": loaded, "has_audit_hook": OPENED.is_installed}
+    report = {"listed": list(listed), "unlisted": unlisted, "loaded": loaded}
     print("footprint", json.dumps(report), flush=True)
 dist.destroy_process_group()

@@ -10,8 +10,7 @@ import numpy as np
 import pytest
 from made_runs import recorded
 
-from hpcps.checkpoint.coordinator import StopFile
-from hpcps.checkpoint.directory import CheckpointDirectory, find_checkpoints, mark_damaged, read_checkpoint
+from hpcps.checkpoint.directory import CheckpointDirectory, StopFile, find_checkpoints, mark_damaged, read_checkpoint
 from hpcps.cli.main import main
 from hpcps.files.hdf5_file import write_file
 from hpcps.telemetry.logs import archive_previous_run

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from hpcps.checkpoint import replicas
-from hpcps.checkpoint.messages import CommitReplica, GatherReplicas
+from hpcps.checkpoint.messages import CommitReplica, OpenDirectory
 from hpcps.checkpoint.replicas import ReplicaStore, find_holders, last_written_s, shortfall
 
 
@@ -54,7 +54,7 @@ def test_the_new_checkpoint_is_complete_before_the_old_one_is_removed(
 ) -> None:
     monkeypatch.setattr(replicas, "_MEMORY", tmp_path)
     store = ReplicaStore(Mock(), server=0, holders=())
-    assert not store.gather(GatherReplicas(memory_dir="hpcps-0-a-b", directory=str(tmp_path)))
+    store.gather(OpenDirectory(memory_dir="hpcps-0-a-b", directory=str(tmp_path)))
     for name in ("old", "new"):
         store.folder(name).mkdir(parents=True)
     monkeypatch.setattr(shutil, "rmtree", Mock(side_effect=SystemExit))

@@ -174,7 +174,9 @@ AUGMENTED: dict[str, Callable[[Any, int], Iterable[Any]]] = {
     "noise": lambda _, worker: POINTS[:300] + 0.1 * noise(worker),
     "crops": lambda rng, _: ((rng.random(5), label) for label in LABELS[:300]),
     "sorted by label": lambda rng, _: ((POINTS[n] + rng.normal(0, 0.6, 5), n // 200) for n in range(300)),
-    "negatives": lambda rng, _: enumerate(rng.integers(1000, size=300)),
+    "negatives": lambda rng, _: zip(
+        np.random.default_rng(0).permutation(300), rng.integers(1000, size=300), strict=True
+    ),
     "rounding": lambda _, worker: POINTS[:300] + 1e-7 * noise(worker),
     "rare": lambda rng, _: (x + rng.normal() if n == 280 else x for n, x in enumerate(POINTS[:300])),
     "heavy": lambda rng, _: (rng.permutation(x) + rng.normal(0, 0.6, 5) for x in POINTS[:300]),
