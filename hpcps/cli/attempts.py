@@ -54,6 +54,7 @@ class Outcome:
     Args:
         code: the last exit code.
         is_intended: that exit was a success, or was asked for.
+        is_lost: a process has died or a host has failed, as opposed to an error of the script.
         has_progressed: some attempt has made progress; see `progress_of`.
         has_lost_host: a host of the last attempt has stopped responding.
         reported_dir: the checkpoint directory that the ranks have named last; the script may have chosen it.
@@ -61,15 +62,10 @@ class Outcome:
 
     code: int
     is_intended: bool
+    is_lost: bool
     has_progressed: bool
     has_lost_host: bool
     reported_dir: str
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether a process was killed or a host has failed, as opposed to an error of the script."""
-        is_killed = (self.code > 128 or self.code == _PEER_DIED) and self.code != OUT_OF_MEMORY
-        return (is_killed or self.has_lost_host) and not self.is_intended
 
 
 def saves_itself(request: Request) -> bool:
@@ -195,9 +191,14 @@ def _run_once(
     may_have_lost = not is_intended or not (code or supervisor.jobs)
     has_lost_host = hosts.check(supervisor) if hosts is not None and may_have_lost else False
     reported_dir = supervisor.checkpoint_dir or reported_dir
+    is_intended &= not has_lost_host
+    # A code that a rank has reported is its script's, such as that of sys.exit(-1), unless it stands for a signal.
+    is_own_code = code == supervisor.code and code - 128 not in signal.valid_signals()
+    has_died = supervisor.code == LOST or ((code > 128 or code == _PEER_DIED) and not is_own_code)
     return Outcome(
         code=code or (LOST if has_lost_host else 0),
-        is_intended=is_intended and not has_lost_host,
+        is_intended=is_intended,
+        is_lost=not is_intended and (has_lost_host or (has_died and code != OUT_OF_MEMORY)),
         has_progressed=(saves_itself(request) and supervisor.has_trained) or _newest(request, reported_dir) != before,
         reported_dir=reported_dir,
         has_lost_host=has_lost_host,

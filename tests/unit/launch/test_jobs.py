@@ -463,6 +463,17 @@ def test_a_ddp_script_is_restarted_while_it_trains(slurm, monkeypatch, capsys, t
     assert capsys.readouterr().err.count("hpcps run") == num_attempts
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("status", "code", "is_lost"), [("code=255", 255, False), ("role='worker'", 1, True)])
+def test_the_reports_of_the_ranks_tell_a_loss_from_an_error(slurm, monkeypatch, status, code, is_lost):
+    job = REPORTING_JOB.replace("num_steps={trains}", status).format(code=code)
+    (slurm / "srun").write_text(f"#!{sys.executable}\n{job}")
+    for name, value in PART.items():
+        monkeypatch.setenv(name, value)
+    assert main(["launch", "--requeue", "train.py"]) == code
+    assert (slurm / "scontrol.log").exists() == is_lost
+
+
 REPORTING_JOB = """
 import os, sys
 if "--mpi=list" not in sys.argv:
