@@ -9,18 +9,14 @@ from collections.abc import Generator, Iterator
 
 import pytest
 from pairs import cover_pairs, option_values
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--all-combinations", action="store_true", help="of the options of slow tests, not only pairs")
+from soak import SOAK
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if config.getoption("all_combinations"):
+    if SOAK:
         return
     functions = defaultdict(list)
     for item in items:
-        # a case that is named on the command line is the only one of its function, and stays
         if item.get_closest_marker("slow") and hasattr(item, "callspec"):
             functions[item.nodeid.partition("[")[0]].append(item)
     dropped = set()
