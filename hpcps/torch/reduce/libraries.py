@@ -78,18 +78,16 @@ class _MpiStore(dist.Store):  # type: ignore[name-defined, misc]
 class GlooGroup:
     """The gloo connections of one member; see `open_gloo`."""
 
-    def __init__(self, client: WorkerClient, name: str) -> None:
+    def __init__(self, client: WorkerClient, name: str, timeout: timedelta) -> None:
         self._client = client
         members = client.group.workers
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
-        options._timeout = timedelta(seconds=_CONNECT_S)
+        options._timeout = timeout
         options._devices = [gloo.create_device(interface=each) for each in _interfaces(client)]
         options._devices = options._devices or [gloo.create_default_device()]
         self._store = _MpiStore(client, name)
         self._group = gloo(self._store, members.index(client.rank), len(members), options)
-        self._options = dist.AllreduceOptions()
-        self._options.timeout = _FOREVER
         self._started: queue.SimpleQueue[tuple[Any, Callable[[], None]] | None] = queue.SimpleQueue()
         self._num_open = 0
         self._thread = threading.Thread(target=self._watch, name="hpcps-gloo", daemon=True)
@@ -98,7 +96,7 @@ class GlooGroup:
     def all_reduce(self, buffer: Array, done: Callable[[], None]) -> None:
         """See `AllReduce`. Progress thread only; all members must use the same order."""
         self._num_open += 1
-        self._started.put((self._group.allreduce([torch.from_numpy(buffer)], self._options), done))
+        self._started.put((self._group.allreduce([torch.from_numpy(buffer)]), done))
 
     def trial(self, num_bytes: int, *, bucket_bytes: int) -> Callable[[], None]:
         """See `TorchTrial`. It sums in buckets as training does, because each has a cost that grows with the group."""
@@ -139,11 +137,20 @@ class GlooGroup:
 
 def open_gloo(client: WorkerClient) -> GlooGroup | None:
     """Connect the members of this worker's group; None on all of them if any fails. Collective over the group."""
+    # Before torch 2.9 a group has one timeout for connecting and for its sums, so a short-lived group tries first.
+    trial = _connect(client, timedelta(seconds=_CONNECT_S))
+    if trial is None:
+        return None
+    trial.close()
+    return _connect(client, _FOREVER)
+
+
+def _connect(client: WorkerClient, timeout: timedelta) -> GlooGroup | None:
     what = "the group to set up gloo"
     name = f"{client.gather_group([time.monotonic()], what)[0, 0]}/"  # differs from that of every earlier group
     group = None
     try:
-        group = GlooGroup(client, name)
+        group = GlooGroup(client, name, timeout)
     except (RuntimeError, AttributeError) as error:  # a build of torch may lack gloo
         logger.warning("gloo is not used: %s; set GLOO_SOCKET_IFNAME, or skip gloo with comm.reduce=servers", error)
     if client.gather_group([group is not None], what).all():

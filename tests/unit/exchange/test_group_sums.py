@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
+import time
 
 import pytest
 import torch
@@ -46,6 +47,21 @@ def test_a_group_falls_back_to_two_hops_if_gloo_fails_on_a_member(monkeypatch, c
     outcome, expected = run(monkeypatch, [[[1, 2]]], reduce="torch")
     torch.testing.assert_close(outcome.results[0][0], expected, rtol=1e-5, atol=0)
     assert "gloo is not used" in caplog.text
+
+
+def test_a_gloo_sum_waits_longer_than_the_connection_may_take(monkeypatch):
+    monkeypatch.setattr(libraries, "_CONNECT_S", 1.0)
+    monkeypatch.delattr(torch.distributed, "AllreduceOptions")  # before 2.9, torch ignores the timeout of one sum
+    all_reduce, late = libraries.GlooGroup.all_reduce, [1.5]
+
+    def after_a_while(group, buffer, done):
+        time.sleep(late.pop() if group._client.rank == 2 and late else 0)
+        all_reduce(group, buffer, done)
+
+    monkeypatch.setattr(libraries.GlooGroup, "all_reduce", after_a_while)
+    outcome, expected = run(monkeypatch, [[[1, 2]]], reduce="torch")
+    torch.testing.assert_close(outcome.results[0][0], expected, rtol=1e-5, atol=0)
+    assert not late
 
 
 @pytest.mark.parametrize("gradients", ["replicated", "sharded"])
