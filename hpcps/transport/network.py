@@ -7,13 +7,15 @@ host sends to the first server, or in a large job to a neighbor, and checks whic
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 from mpi4py import MPI
 
 from hpcps.core.cluster import HostLink
+from hpcps.core.paths import read_kernel_file
 from hpcps.core.units import KiB, MiB
 from hpcps.transport.probe import PROBE_S, Bandwidth, LinkProbe, flood
 from hpcps.transport.requests import Requests
@@ -22,7 +24,7 @@ from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.world import World, gather_values
 
-__all__ = ["measure_links", "probe_pairs", "receive_probe", "send_probe"]
+__all__ = ["carrier", "measure_links", "probe_pairs", "receive_probe", "send_probe"]
 
 _PRECISE_S = 0.25
 """Duration of the probes of ``hpcps probe``."""
@@ -37,6 +39,7 @@ MAX_IN_TURN = 8
 """Hosts that take turns at the first server; an even number."""
 _MIN_CARRIED_FRAC = 0.25
 """An interface that counted a smaller fraction of the bytes did not carry them."""
+_ROUTES = Path("/proc/net/route")
 
 
 def measure_links(world: World, server: int, *, shares_memory: bool, is_precise: bool = False) -> tuple[HostLink, ...]:
@@ -86,8 +89,17 @@ def send_probe(world: World, receiver: int, *, seconds: float = PROBE_S) -> tupl
     found = _flood(world, receiver, _choose_piece_bytes(world, receiver), seconds)
     world.data.Send([np.zeros(2), MPI.DOUBLE], dest=receiver, tag=Tag.PROBE)
     counted = {name: sent - before.get(name, 0) for name, sent in _sent_bytes().items()}
-    name = max(counted, key=lambda each: counted[each], default="")
-    return name if counted.get(name, 0) > _MIN_CARRIED_FRAC * found.bytes_per_s * seconds else "", found
+    return carrier(counted, _MIN_CARRIED_FRAC * found.bytes_per_s * seconds, read_kernel_file(_ROUTES)), found
+
+
+def carrier(counted: Mapping[str, int], min_bytes: float, routes: str) -> str:
+    """Return the interface that has carried a probe, or an empty name, given the kernel's table of routes.
+
+    A bond's member and a VLAN's parent count the bytes too, but have no address, and so no route.
+    """
+    routed = re.findall(r"(?m)^\S+", routes)
+    names = [name for name in counted if counted[name] > min_bytes]
+    return max(names, key=lambda name: (name in routed, counted[name]), default="")
 
 
 def receive_probe(world: World, sender: int) -> None:

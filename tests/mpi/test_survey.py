@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from mpi_ranks import Ranks, free_world
 
-from hpcps.transport.network import probe_pairs
+from hpcps.transport.network import carrier, probe_pairs
 from hpcps.transport.survey import HostSurvey, survey_hosts
 from hpcps.transport.world import open_world
 
@@ -42,3 +42,11 @@ def test_every_host_is_probed_once_and_few_take_turns(num_hosts: int) -> None:
     turns = Counter(rank for pair in pairs for rank in pair)
     assert turns.pop(0, 0) <= 8
     assert all(count <= 2 for count in turns.values())
+
+
+@pytest.mark.mpi(min_size=1)
+def test_the_interface_of_a_link_is_one_with_an_address() -> None:
+    routes = "Iface\tDestination\neth9\t00000000\nbond0.7\t0002000A\n"
+    assert carrier({"eth0": 1010, "bond0": 1005, "bond0.7": 1000, "eth9": 3}, 250, routes) == "bond0.7"
+    assert carrier({"ib0": 1000, "eth9": 3}, 250, routes) == "ib0"
+    assert carrier({"eth9": 3}, 250, routes) == ""
