@@ -241,6 +241,8 @@ def mpi_defaults(
         wanted["OMPI_MCA_pml"] = "ob1"
         wanted["OMPI_MCA_btl"] = "^ofi,uct,openib"
         wanted["OMPI_MCA_osc"] = "^ucx"  # over TCP its windows hang when freed, and it prints errors when unused
+    elif _needs_serialized_calls(environ, installed or is_installed):
+        wanted["MPI4PY_RC_THREAD_LEVEL"] = "serialized"
     if ranks_exceed_cores:
         wanted["OMPI_MCA_mpi_yield_when_idle"] = "1"
     hint = launcher_hint(environ)
@@ -249,6 +251,13 @@ def mpi_defaults(
     if hint is not None and hint.launcher == "srun" and "PMI_FD" in environ and _is_mpich_wheel(environ, installed):
         wanted["MPIR_CVAR_CH4_NETMOD"] = "ofi"  # a site's build may lack this module, and would not start
     return {name: value for name, value in wanted.items() if name not in environ}
+
+
+def _needs_serialized_calls(environ: Mapping[str, str], installed: Callable[[str], bool]) -> bool:
+    """True if a site's Open MPI would fall back to TCP under ``MPI_THREAD_MULTIPLE``, because its UCX lacks threads."""
+    is_sites = "MPI4PY_LIBMPI" in environ or not any(map(installed, _WHEELS))  # a wheel brings its own UCX
+    may_use_ucx = is_sites and mpi_family(environ, installed) != "mpich"
+    return may_use_ucx and re.search(r"\bENABLE_MT\s+0", output_of(["ucx_info", "-b"])) is not None
 
 
 def _is_mpich_wheel(environ: Mapping[str, str], installed: Callable[[str], bool] | None) -> bool:

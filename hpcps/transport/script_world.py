@@ -36,8 +36,8 @@ logger = logging.getLogger(__name__)
 
 _NAME = "mpi4py.MPI"
 _LOW_LEVEL = (
-    "hpcps's progress thread calls MPI too, so the script needs MPI_THREAD_MULTIPLE; unset MPI4PY_RC_THREAD_LEVEL and"
-    " mpi4py.rc.thread_level, or use an MPI library that has this level"
+    "hpcps's progress thread calls MPI too, so the script needs MPI_THREAD_MULTIPLE; set"
+    " MPI4PY_RC_THREAD_LEVEL=multiple and unset mpi4py.rc.thread_level, with an MPI library and a UCX that have it"
 )
 
 

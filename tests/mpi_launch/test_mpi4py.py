@@ -111,4 +111,4 @@ def test_an_abort_of_the_script_ends_all_ranks(run_mpi: RunMpi) -> None:
 def test_a_thread_level_that_is_too_low_for_the_script_is_refused(run_mpi: RunMpi) -> None:
     words = [sys.executable, "-m", "hpcps", "launch", "-n", "3", "--ddp", run_mpi.script("from mpi4py import MPI")]
     job = run_mpi.finish(*run_mpi.start(words, {"MPI4PY_RC_THREAD_LEVEL": "serialized"}))
-    assert job.rc == 1 and "the script needs MPI_THREAD_MULTIPLE; unset MPI4PY_RC" in job.output, job.output
+    assert job.rc == 1 and "the script needs MPI_THREAD_MULTIPLE; set MPI4PY_RC" in job.output, job.output
