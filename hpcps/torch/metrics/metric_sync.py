@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 _EPOCH = "_hpcps_epoch"
 """An attribute of a metric, so that copies have it: the loader and the epoch that last updated it since its reset."""
+_WINDOW_EPOCH = "_hpcps_window_epoch"
+"""The same for the base metric of a ``Running``, which resets it after each update and refills it in ``compute``."""
 
 
 class _Current(threading.local):
@@ -81,6 +83,8 @@ def _noting_updates(original: Callable[[Any, str, Any], None]) -> Callable[[Any,
             vars(metric).pop(_EPOCH, None)
         elif name == "_update_count" and value != vars(metric).get(name) and (epochs := _open_epochs()):
             vars(metric)[_EPOCH] = epochs[-1]
+        elif name == "_num_vals_seen" and hasattr(metric, "base_metric"):
+            vars(metric.base_metric)[_WINDOW_EPOCH] = epochs[-1] if value and (epochs := _open_epochs()) else None
         elif name == "_computed" and value is not None and vars(metric).get(_EPOCH) in _open_epochs():
             value = None  # compute() after the loop would return this worker's cached value
         original(metric, name, value)
@@ -101,7 +105,7 @@ def _syncing(original: Callable[..., None]) -> Callable[..., None]:
         if not should_sync or metric._is_synced or not metric._reductions:  # synced: by the script's own process group
             return
         loop = _running_loop()
-        epoch = vars(metric).get(_EPOCH)
+        epoch = vars(metric).get(_WINDOW_EPOCH, vars(metric).get(_EPOCH))
         had_no_batch = not metric._update_count
         if loop is not None and (had_no_batch or (epoch is not None and epoch not in _open_epochs())):
             _combine(metric, loop)

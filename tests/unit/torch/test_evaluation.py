@@ -180,3 +180,20 @@ def test_a_running_value_in_the_loop_does_not_become_the_result(tm):
         return metrics.compute()
 
     torch.testing.assert_close(run_ranks(worker, num_workers=2).results, 2 * [collection(tm)(SCORES, LABELS)])
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The ``compute`` method")
+@pytest.mark.parametrize(("size", "mean"), [(8, 3.5), (1, 0.0)], ids=["all have samples", "one is idle"])
+@pytest.mark.parametrize("method", ["update", "forward"])
+def test_a_running_metric_covers_the_windows_of_all_workers(tm, size, mean, method):
+    def worker(job):
+        metric, found = tm.aggregation.RunningMean(window=5), []
+        for offset in (0, 10):
+            metric.reset()
+            for x in ht.DistributedLoader(torch.arange(float(size)), 4, job, train=False):
+                getattr(metric, method)(x + offset)
+            found.append(float(metric.compute()))
+        return found
+
+    assert run_ranks(worker, num_workers=2).results == [[mean, mean + 10]] * 2
