@@ -10,6 +10,8 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from hpcps.errors import DataError
+
 __all__ = ["MISFIT_FRAC", "WARNINGS", "Finding", "LossChecks", "LossReport", "is_misfit"]
 
 MISFIT_FRAC = 1e-4
@@ -29,6 +31,7 @@ class Finding(enum.IntFlag):
     DISAGREEMENT = enum.auto()
     GLOBAL_COUNT = enum.auto()
     COUPLED = enum.auto()
+    BY_SIZE = enum.auto()
 
 
 _REMEDY = (
@@ -100,14 +103,28 @@ class LossChecks:
         self._found = Finding(0)
         self._num_equal_counts = 0
         self._has_local_counts = False
+        self._divisors: set[float] = set()
+        """The local batch sizes by which sums were divided. Two of them show that the divisor is no constant."""
 
     def decide(self, reports: Sequence[LossReport]) -> list[Finding]:
-        """Return the findings of a step that no earlier step had, given the reports of all members."""
+        """Return the findings of a step that no earlier step had, given the reports of all members.
+
+        Raises:
+            DataError: the loss may be a mean or a scaled sum, which need different weights.
+        """
         reports = [each for each in reports if each.kind]
         own = [Finding(int(each.findings)) for each in reports]
         found = Finding(0)
         for each in own:
-            found |= each
+            found |= each & ~Finding.BY_SIZE
+        if own and all(Finding.BY_SIZE in each for each in own):
+            self._divisors |= {each.samples for each in reports}
+        if len(self._divisors) == 1:
+            raise DataError(
+                "cannot weight the loss: it divides a sum by a number that fits the local batch of"
+                f' {min(self._divisors):.0f}, and may be len(x) or a constant; pass loss="mean" to DistributedOptimizer'
+                ' if it follows the batch, as in reduction="batchmean", or loss="sum" if it is a constant'
+            )
         if not all(Finding.TIMES_SAMPLES in each for each in own):  # a constant may equal one member's batch size
             found &= ~Finding.TIMES_SAMPLES
         if len({each.kind for each in reports}) > 1 and any(each.is_weighted for each in reports):

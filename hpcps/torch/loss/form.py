@@ -1,7 +1,8 @@
 """Classifies a loss by its terms: a mean, a mean over counted targets, a sum, or unknown. It reads no device value.
 
 The kind depends on the structure of the graph, so that all workers find the same one. The exception is a sum that is
-divided by a number: it is a mean if that number is the local batch size, and both outcomes give the same weight.
+divided by a number: it is a mean if that number is the local batch size, and both outcomes give the same weight. A
+constant may equal that size too, which only other sizes can rule out (``worker/loss_checks.py``).
 """
 
 from __future__ import annotations
@@ -41,12 +42,14 @@ class BatchTerm:
         count: what its sum is divided by, if that is a tensor.
         num_elems: the value of ``count`` if nothing is ignored or weighted.
         divisor: the Python numbers by which the script may have normalized it.
+        is_by_size: it is a mean only because a number of the script equals a size of the batch.
     """
 
     term: LossTerm
     count: torch.Tensor | None = None
     num_elems: int = 1
     divisor: float = 1.0
+    is_by_size: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -137,10 +140,11 @@ def _as_mean(term: LossTerm, samples: int | None, factors: Sequence[float]) -> B
         return BatchTerm(term=term, count=counts[0], num_elems=num_elems, divisor=divisor) if is_innermost else None
     sizes = {samples or num_elems, num_elems, *itertools.accumulate(term.shape, operator.mul)}
     if not sizes.isdisjoint(divisors):
-        return BatchTerm(term=term, divisor=divisor)
+        is_by_torch = any(each in sizes for each in term.divisors if not isinstance(each, torch.Tensor))
+        return BatchTerm(term=term, divisor=divisor, is_by_size=not is_by_torch)
     for factor in _script_numbers(term.multipliers):
         if any(math.isclose(factor * size, 1.0) for size in sizes):
-            return BatchTerm(term=term, divisor=divisor if factor in factors else divisor / factor)
+            return BatchTerm(term=term, divisor=divisor if factor in factors else divisor / factor, is_by_size=True)
     return None
 
 

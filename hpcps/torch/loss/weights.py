@@ -334,6 +334,8 @@ class LossWeights:
             findings |= Finding.UNKNOWN
         if form.is_times_samples:
             findings |= Finding.TIMES_SAMPLES
+        if batch.batch_id and not self._only_micro and any(each.is_by_size for each in form.terms):
+            findings |= Finding.BY_SIZE
         if batch.num_members == 1 and any(  # there is no other member to compare with
             count != term.num_elems and not math.isclose(_density(term, count, batch), density)
             for term, count in zip(form.terms, counts, strict=True)

@@ -17,6 +17,7 @@ from torch.nn.functional import cross_entropy, kl_div, mse_loss
 
 import hpcps.torch as ht
 from hpcps.core.config import CapacityConfig, RunConfig, StalenessConfig, WindowConfig
+from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.worker.loss_checks import WARNINGS, Finding
@@ -144,6 +145,26 @@ EXACT: dict[str, Loss] = {
 def test_a_known_loss_is_exact_and_silent(name: str, caplog: pytest.LogCaptureFixture) -> None:
     assert_exact(EXACT[name])
     assert findings(caplog) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("config", [RunConfig(), RunConfig(sync_mode="async")], ids=["sync", "async"])
+@pytest.mark.parametrize("scaled", [lambda total: total / 4, lambda total: 0.25 * total, lambda total: total / 40])
+def test_a_constant_that_may_be_the_local_batch_size_is_refused(config: RunConfig, scaled: Callable) -> None:
+    with pytest.raises(DataError, match='fits the local batch of .*loss="mean".*loss="sum" if it is a constant'):
+        distributed(lambda m, x, y: scaled(m(x).square().sum()), config)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["soft labels", "label smoothing", "divided by a constant", "two means"])
+def test_a_mean_inside_a_loss_function_needs_no_declaration_with_equal_batches(name: str) -> None:
+    assert_exact(EXACT[name], RunConfig())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "divisor"), [("sum", lambda x: 4), ("mean", len)])
+def test_the_declarations_that_this_refusal_names_are_exact(kind: str, divisor: Callable) -> None:
+    assert_exact(lambda m, x, y: summed(m, x, y) / divisor(x), RunConfig(), options={"loss": kind})
 
 
 WARNED: dict[str, tuple[Loss, Finding]] = {
