@@ -320,6 +320,8 @@ class SampleFlow:
         is_guess = all(each.label.is_guess for each in operands if each.label.kind is not Kind.SHARED)
         is_routed = False
         if self._depth and op.name != "index" and any(each.label.kind is Kind.ROWS for each in operands):
+            if op.is_pointwise and output.dtype.is_floating_point and any(map(self._is_statistic, operands)):
+                return mixed(Cause.STATISTIC)._replace(is_certain=True)
             is_routed = any(_may_route(each) and _is_of_samples(each.label) for each in operands)
             operands = [_as_shared(each) if _may_route(each) else each for each in operands]
         labels = [each.label for each in operands]
@@ -339,6 +341,12 @@ class SampleFlow:
         is_real = not is_guess and all(each.view.dtype.is_floating_point for each in operands)
         is_certain = (is_statistic and is_real) or (op.node >= 0 and label.cause is Cause.PAIRS)
         return label._replace(is_certain=is_certain, is_guess=is_guess and op.node < 0, is_routed=is_routed)
+
+    def _is_statistic(self, operand: Operand) -> bool:
+        """Whether an operand is a total of the batch or a function of one. In arithmetic even a count is no route."""
+        label = operand.label
+        is_derived = label.cause is Cause.STATISTIC and self._by_shape(operand.view).kind is not Kind.ROWS
+        return _is_of_samples(label) and (is_derived or label.kind not in (Kind.ROWS, Kind.MIXED))
 
     def _from_pooled(self, op: Op) -> Label:
         """Label a function of a sum over all ranks, which scripts divide by ``len(x) * world_size``."""

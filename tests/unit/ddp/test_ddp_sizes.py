@@ -214,6 +214,30 @@ def test_a_statistic_before_the_forward_pass_is_still_found():
     assert not run.is_uneven and f"maximum (at {__file__}:" in run.warnings
 
 
+COUNTS = {
+    "a count": lambda x: (x > 0).sum(),
+    "a clamped count": lambda x: (x > 0).sum().clamp(min=1),
+    "a count plus one": lambda x: (x > 0).sum() + 1,
+    "its root": lambda x: (x > 0).sum().sqrt(),
+    "a count by column": lambda x: (x > -9).sum(0),
+    "count_nonzero": torch.count_nonzero,
+    "the largest count": lambda x: (x > 0).sum(1).max(),
+    "a count by sample": lambda x: (x > -9).sum(1, keepdim=True),
+}
+
+
+@pytest.mark.parametrize("name", COUNTS)
+@pytest.mark.parametrize("has_layer_after", [False, True])
+def test_a_model_that_divides_by_a_count_of_the_batch_keeps_equal_batches(name, has_layer_after):
+    class Model(nn.Linear):
+        def forward(self, x):
+            hidden = super().forward(x) / COUNTS[name](x)
+            return super().forward(hidden) if has_layer_after else hidden
+
+    trial, _ = try_loss(Model(5, 5), F.cross_entropy, lambda: (torch.randn(6, 5), torch.randint(5, (6,))))
+    assert trial.has_passed == (name == "a count by sample")
+
+
 def test_samples_stay_apart_in_the_real_view_of_a_spectrum():
     def before(x, context):
         return torch.view_as_real(torch.fft.fft(x)).square().sum(-1)
