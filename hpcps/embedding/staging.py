@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from hpcps.embedding.client import Ids
-from hpcps.torch.device.devices import accelerator, pin
+from hpcps.torch.device.devices import accelerator, pin, pinnable_zeros
 from hpcps.worker.client import Array
 
 __all__ = ["RowStaging", "RowGradient"]
@@ -122,7 +122,7 @@ class RowStaging:
             if slot.memory.nbytes >= num_bytes:
                 return slot
         self._slots = [slot for slot in self._slots if slot not in free]  # the free ones are too small
-        memory = torch.empty(num_bytes * 5 // 4, dtype=torch.uint8, device="cpu")
+        memory = pinnable_zeros(num_bytes * 5 // 4, torch.uint8)
         pin(memory, self._device)
         self._slots.append(_Slot(memory))
         return self._slots[-1]

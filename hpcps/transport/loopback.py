@@ -5,6 +5,7 @@ There is no progress thread: the callbacks of all ranks run one at a time, on wh
 
 from __future__ import annotations
 
+import mmap
 import threading
 import time
 from collections import Counter, defaultdict, deque
@@ -204,7 +205,7 @@ class LoopbackTransport(Transport):
         self._join("regroup", self.fabric.workers, np.empty(0), done)
 
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:
-        shared = np.zeros(num_bytes, np.uint8)
+        shared = np.frombuffer(mmap.mmap(-1, max(1, num_bytes)), np.uint8, num_bytes)  # a device may pin it
         self.fabric.shared[id(shared)] = shared
         return shared, Place(0, id(shared), 0)
 

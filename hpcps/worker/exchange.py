@@ -7,6 +7,7 @@ The gradient's memory outlives a regrouping; plans and residuals do not.
 from __future__ import annotations
 
 import logging
+import mmap
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -260,9 +261,11 @@ class GroupExchange:
         """Allocate shared memory if the host has another rank that may read it, in this group or a later one."""
         client = self._client
         readers = client.roles.workers + (client.roles.servers if rule.shards else ())
+        num_bytes = rule.numel * np.dtype(rule.dtype).itemsize
         if all(client.spans_hosts((client.rank, rank)) for rank in readers if rank != client.rank):
-            return np.zeros(rule.numel, rule.dtype), _NOWHERE
-        shared, place = self._transport.share(rule.numel * np.dtype(rule.dtype).itemsize)
+            # A device may pin it, so a fork must not make it copy-on-write.
+            return np.frombuffer(mmap.mmap(-1, max(1, num_bytes)), rule.dtype, rule.numel), _NOWHERE
+        shared, place = self._transport.share(num_bytes)
         return shared.view(rule.dtype), place
 
     def _attach(self) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
 import pytest
+import standin
 import torch
 from ranks import run_ranks
 from test_training import KIND, ROUNDING, counts
@@ -109,3 +112,20 @@ def test_reading_a_gradient_waits_for_it() -> None:
     for number in range(3):
         crossing = staging.to_host(torch.full((500,), float(number), device=place))
         assert crossing().tolist() == [number] * 500
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("mock_device")
+@pytest.mark.parametrize("place", ["workers", "servers"])
+def test_pinned_memory_is_never_copied_on_write_after_a_fork(monkeypatch: pytest.MonkeyPatch, place: str) -> None:
+    register, kinds = standin.Runtime.cudaHostRegister, []
+
+    def note(runtime: standin.Runtime, start: int, num_bytes: int, flags: int) -> int:
+        mappings = re.findall(r"(?m)^(\w+)-(\w+) ...(.)", Path("/proc/self/maps").read_text())
+        kinds.extend(kind for begin, end, kind in mappings if int(begin, 16) <= start < int(end, 16))
+        return register(runtime, start, num_bytes, flags)
+
+    monkeypatch.setattr(standin.Runtime, "cudaHostRegister", note)
+    config = RunConfig(optimizer_on=place)
+    run_ranks(lambda job: train(job, KIND, ids_on="cpu"), num_workers=2, config=config, hosts={0: 0, 1: 1, 2: 2})
+    assert set(kinds) == {"s"}

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import mmap
 import os
 import threading
 import weakref
@@ -36,6 +37,7 @@ __all__ = [
     "oom_counter",
     "own_peaks",
     "pin",
+    "pinnable_zeros",
     "record_event",
     "use_threads",
 ]
@@ -115,8 +117,17 @@ def gpu_identities() -> tuple[str, ...]:
     return tuple(str(getattr(describe(index), "uuid", number)) for index, number in enumerate(numbers))
 
 
+def pinnable_zeros(numel: int, dtype: torch.dtype) -> torch.Tensor:
+    """Return a flat host tensor in a shared mapping, for `pin`."""
+    return torch.frombuffer(mmap.mmap(-1, max(1, numel) * dtype.itemsize), dtype=dtype)[:numel]
+
+
 def pin(flat: torch.Tensor, device: torch.device) -> None:
-    """Page-lock a host tensor for its lifetime, so that copies to and from the device are asynchronous."""
+    """Page-lock a host tensor for its lifetime, so that copies to and from the device are asynchronous.
+
+    It must be in a shared mapping. Before Linux 5.9, a process that writes to private memory after a fork, as for
+    DataLoader workers, gets new pages while the device keeps using the old ones.
+    """
     module = accelerator(device)
     if not hasattr(module, "cudart") or not flat.numel():
         return

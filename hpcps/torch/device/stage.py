@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from hpcps.torch.device.devices import accelerator, pin, record_event
+from hpcps.torch.device.devices import accelerator, pin, pinnable_zeros, record_event
 
 __all__ = ["DeviceStage", "GradientBuffer", "copy_trial"]
 
@@ -74,7 +74,7 @@ class DeviceStage:
 
 def copy_trial(device: torch.device, num_bytes: int) -> Callable[[], None]:
     """Return a function that copies so many bytes from a device to the host and back, and waits for it."""
-    buffer = GradientBuffer(torch.zeros(num_bytes // 4, dtype=torch.float32, device="cpu"), device)
+    buffer = GradientBuffer(pinnable_zeros(num_bytes // 4, torch.float32), device)
 
     def copy_both_ways() -> None:
         buffer.download()

@@ -18,6 +18,7 @@ from torch.utils import dlpack
 from hpcps.core.layout import Route, Space, TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import as_array
+from hpcps.torch.device.devices import pinnable_zeros
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.intercept.addresses import address_of, is_exposed, mark_exposed
@@ -136,12 +137,16 @@ class FlatTensors:
             for space, size in sizes.items()
             if size
         }
-        self.values = {space: torch.zeros_like(flat) for space, flat in grads.items()}
         first_device = next(iter(space_devices.values()), None)  # the reducer copies from one device
+        bridged = {space: each for space, each in space_devices.items() if host_gradients and each == first_device}
+        self.values = {
+            space: pinnable_zeros(len(flat), flat.dtype) if space in bridged else torch.zeros_like(flat)
+            for space, flat in grads.items()
+        }
         self._bridges = {
             space: Bridge(device, self.values[space], grads[space], starts=starts[space])
-            for space, device in space_devices.items()
-            if host_gradients and space in self.values and device == first_device
+            for space, device in bridged.items()
+            if space in self.values
         }
         self.gradients = {
             space: self._bridges[space].gradient if space in self._bridges else GradientBuffer(flat)
