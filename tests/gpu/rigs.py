@@ -9,11 +9,25 @@ import numpy as np
 from host_module import HostModule, build_library, compiler
 from native_arrays import NativeArrays
 
+from hpcps.core.codecs import Codec
 from hpcps.errors import NotBuiltError
-from hpcps.kernels.gpu import BuiltModule, DeviceCodecs, load_module, probe
 from hpcps.kernels.gpu.arrays import to_host
+from hpcps.kernels.gpu.codecs import DeviceCodecs
+from hpcps.kernels.gpu.module import BuiltModule, load_module
+from hpcps.kernels.reference.codecs import payload_bytes
 
 NAMES = ("shim", "cupy", "built")
+
+
+class WaitingCodecs(DeviceCodecs):
+    """The device's codecs with the signatures of the CPU's, with which the tests compare them."""
+
+    def encode(self, codec: int, x: Any, out: Any, **options: Any) -> tuple[int, int]:
+        num_bytes, num_not_finite = to_host(self.begin(codec, x, out, **options)[:2]).tolist()
+        return num_bytes if codec == Codec.TOPK else payload_bytes(codec, x.size, 4), num_not_finite
+
+    def decode(self, codec: int, payload: Any, out: Any) -> None:
+        self.decode_accumulate(out, [payload], [codec], [1.0], assign=True)
 
 
 class Rig:
@@ -23,7 +37,7 @@ class Rig:
         self.name = name
         self.xp = xp
         self.module = module
-        self.codecs = DeviceCodecs(xp, module)
+        self.codecs = WaitingCodecs(xp, module)
 
     def to_device(self, host: np.ndarray) -> Any:
         """A copy on the device; a host array's offset from an aligned address is kept."""
@@ -46,11 +60,9 @@ def why_not(name: str) -> str:
     """Why a backend cannot be used, empty where it can."""
     if name == "shim":
         return "" if compiler() else "no C++ compiler to build the kernels for the CPU"
-    if name == "cupy":
-        return probe()
     try:
-        BuiltModule()
-    except NotBuiltError as error:
+        importlib.import_module("cupy").zeros(1) if name == "cupy" else BuiltModule()
+    except (ImportError, RuntimeError, NotBuiltError) as error:
         return str(error)
     return ""
 

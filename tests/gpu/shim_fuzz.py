@@ -13,8 +13,7 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from host_module import HostModule
-
-from hpcps.kernels.gpu import DeviceCodecs
+from rigs import WaitingCodecs
 
 TOPK = 6
 
@@ -44,7 +43,7 @@ def main() -> None:
     rounds, seed = int(sys.argv[2]), int(sys.argv[3])
     module.set_seed(seed)
     rng = np.random.default_rng(seed)
-    codecs = DeviceCodecs(np, module)
+    codecs = WaitingCodecs(np, module)
     refused = 0
     for _ in range(rounds):
         codec, numel = int(rng.choice([*range(TOPK), *[TOPK] * TOPK])), int(rng.integers(1, 3000))

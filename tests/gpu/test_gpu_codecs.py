@@ -224,7 +224,7 @@ def test_random_bytes_are_refused_or_decoded_as_on_the_cpu(rig, codec):
             kernels.decode_accumulate(expected, [payload], [codec], [0.5])
         except ValueError:
             refused += 1
-            with pytest.raises(ValueError, match=r"cannot decode_accumulate payloads\[0\]: topk payload of "):
+            with pytest.raises(ValueError, match=r"cannot decode payloads\[0\]: topk payload of "):
                 rig.codecs.decode_accumulate(acc, [rig.to_device(payload)], [codec], [0.5])
         else:
             decoded += 1
@@ -264,7 +264,7 @@ def test_damaged_topk_payloads_are_refused_before_any_effect(rig, payload, messa
     sound = rig.to_device(np.ones(10, np.float32).view(np.uint8))
     with pytest.raises(ValueError) as error:
         rig.codecs.decode_accumulate(acc, [sound, rig.to_device(damaged)], [Codec.FP32, Codec.TOPK], [1.0, 1.0])
-    assert str(error.value).startswith("cannot decode_accumulate payloads[1]: topk payload")
+    assert str(error.value).startswith("cannot decode payloads[1]: topk payload")
     assert message in str(error.value)
     assert np.array_equal(rig.to_host(acc), start)
 
@@ -283,11 +283,13 @@ def test_wrong_arguments_are_refused(rig):
         codecs.encode(Codec.INT8, x, out[:301])
     with pytest.raises(ValueError, match=r"^cannot encode x as topk: keep is 301, need 1 to 300; correct it$"):
         codecs.encode(Codec.TOPK, x, out, keep=301)
-    with pytest.raises(ValueError, match=r"^cannot decode payload: fp16 payload of 9 bytes, need 600 for 300 elements"):
+    with pytest.raises(
+        ValueError, match=r"^cannot decode payloads\[0\]: fp16 payload of 9 bytes, need 600 for 300 elements"
+    ):
         codecs.decode(Codec.FP16, out[:9], x)
-    with pytest.raises(ValueError, match=r"^cannot decode_accumulate payloads: 1 payloads, 2 codecs and 1 weights"):
+    with pytest.raises(ValueError, match=r"^cannot decode payloads: 1 payloads, 2 codecs and 1 weights"):
         codecs.decode_accumulate(x, [out[:600]], [2, 2], [1.0])
-    with pytest.raises(TypeError, match=r"^cannot decode_accumulate payloads\[0\]: dtype float32, need uint8"):
+    with pytest.raises(TypeError, match=r"^cannot decode payloads\[0\]: dtype float32, need uint8"):
         codecs.decode_accumulate(x, [x], [Codec.FP32], [1.0])
 
 
@@ -300,7 +302,7 @@ def test_an_encoding_can_be_waited_for_later(rig):
         rig.codecs.begin(Codec.TOPK, device, out[1], keep=30),
     ]
     expected = np.zeros(20000, np.uint8)
-    assert under_way[0].wait() == (6000, 0)
-    assert under_way[1].wait() == kernels.encode(Codec.TOPK, x, expected, keep=30)
-    num_bytes = under_way[1].wait()[0]
+    assert rig.to_host(under_way[0])[1] == 0
+    num_bytes, num_not_finite = rig.to_host(under_way[1])[:2].tolist()
+    assert (num_bytes, num_not_finite) == kernels.encode(Codec.TOPK, x, expected, keep=30)
     assert np.array_equal(rig.to_host(out[1])[:num_bytes], expected[:num_bytes])

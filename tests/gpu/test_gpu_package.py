@@ -1,4 +1,4 @@
-"""`hpcps.kernels.gpu` without running kernels: device detection, kernel loading, and the source that CuPy compiles."""
+"""`hpcps.kernels.gpu` without running kernels: kernel loading, and the source that CuPy compiles."""
 
 from __future__ import annotations
 
@@ -13,57 +13,16 @@ import pytest
 
 from hpcps.core.codecs import Codec
 from hpcps.errors import NotBuiltError
-from hpcps.kernels.gpu import (
-    BuiltModule,
-    codecs,
-    find_module,
-    kernel_source,
-    load_module,
-    probe,
-    topk,
-)
+from hpcps.kernels.gpu import codecs, topk
 from hpcps.kernels.gpu.arrays import address_of
+from hpcps.kernels.gpu.module import BuiltModule, find_module, kernel_source, load_module
 from hpcps.kernels.gpu.nccl import Communicator, load_nccl, new_unique_id
-
-# --- is there a device ------------------------------------------------------------------------------------------------
-
-
-def fail(message: str):
-    def call(*args: object, **options: object) -> None:
-        raise RuntimeError(message)
-
-    return call
-
-
-def fake_cupy(*, count=int, nvrtc=int, zeros=np.zeros) -> ModuleType:
-    """As much of CuPy as the probe asks; each step can be made to fail."""
-    cupy = ModuleType("cupy")
-    runtime, compiler = SimpleNamespace(getDeviceCount=count), SimpleNamespace(getVersion=nvrtc)
-    cupy.cuda, cupy.zeros = SimpleNamespace(runtime=runtime, nvrtc=compiler), zeros
-    return cupy
-
-
-PROBES = [
-    (None, r"^cannot use a GPU: .*; pip install 'hpcps\[gpu\]' with a torch"),
-    (fake_cupy(count=fail("no driver")), r"^cannot use a GPU: no driver; install or update the NVIDIA driver, or ask"),
-    (
-        fake_cupy(nvrtc=fail("no libnvrtc")),
-        r"^cannot use a GPU: no libnvrtc; .* the same CUDA: .*gpu-cuda12",
-    ),
-    (fake_cupy(zeros=fail("out of memory")), r"^cannot use a GPU: out of memory; see whether another process holds it"),
-    (fake_cupy(), "^$"),
-]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("cupy", "message"), PROBES)
-def test_probe_names_the_first_cause_and_the_remedy(monkeypatch, cupy, message):
-    monkeypatch.setitem(sys.modules, "cupy", cupy)  # None: importing it fails
-    assert re.search(message, probe())
 
 
 def test_the_package_loads_without_cupy(monkeypatch):
-    code = "import sys; sys.modules['cupy'] = None; import hpcps.kernels.gpu; print(bool(hpcps.kernels.gpu.probe()))"
+    code = (
+        "import sys; sys.modules['cupy'] = None; import hpcps.kernels.gpu.codecs, hpcps.kernels.gpu.nccl; print(True)"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "True"
 
@@ -167,7 +126,7 @@ def test_kernels_by_cupy_run_on_the_stream_of_others(monkeypatch, version):
         Stream=SimpleNamespace(),
     )
     if version == 14:
-        cupy.cuda.ExternalStream = fail("deprecated")
+        cupy.cuda.ExternalStream = None  # deprecated
         cupy.cuda.Stream.from_external = lambda stream: enter("stream", *stream.__cuda_stream__())
     cupy.RawModule = lambda **_: SimpleNamespace(get_function=lambda name: kernel)
     monkeypatch.setitem(sys.modules, "cupy", cupy)

@@ -1,4 +1,4 @@
-"""The built-in codecs on float32 device arrays, with the signatures of ``hpcps.kernels``.
+"""The built-in codecs on float32 device arrays.
 
 The whole payload is built on the device, so nothing else is copied to the host. Results are bit-identical to the CPU's,
 except for NaN payload bits. A wrong array type raises ``TypeError`` and a wrong size ``ValueError``, before any effect.
@@ -7,40 +7,21 @@ except for NaN payload bits. A wrong array type raises ``TypeError`` and a wrong
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
 import numpy as np
 
-from hpcps.kernels.gpu.arrays import ArrayModule, DeviceArray, address_of, to_host
+from hpcps.kernels.gpu.arrays import ArrayModule, DeviceArray, address_of
 from hpcps.kernels.gpu.module import KernelModule, Launcher, num_tiles
 from hpcps.kernels.gpu.topk import DeviceTopk
 from hpcps.kernels.reference.codecs import NAMES, TOPK_MAX_ELEMS, payload_bytes
 
-__all__ = ["DeviceCodecs", "Encoding"]
+__all__ = ["DeviceCodecs"]
 
 _FP32 = 1
 _TOPK = 6
 _STATE_WORDS = 11
-
-
-@dataclass(frozen=True, slots=True)
-class Encoding:
-    """An encoding that is queued on the device.
-
-    Args:
-        num_bytes: the payload size; -1 if the device computes it.
-        state: written by the kernels; word 0 is the payload size, word 1 the non-finite count.
-    """
-
-    num_bytes: int
-    state: Any
-
-    def wait(self) -> tuple[int, int]:
-        """Wait for the device; return the payload size and the non-finite count."""
-        num_bytes, num_not_finite = to_host(self.state[:2]).tolist()
-        return (num_bytes if self.num_bytes < 0 else self.num_bytes), num_not_finite
 
 
 class DeviceCodecs:
@@ -56,10 +37,10 @@ class DeviceCodecs:
         self._kernels = Launcher(module)
         self._topk = DeviceTopk(xp, self._kernels)
 
-    def encode(
+    def begin(
         self, codec: int, x: DeviceArray, out: DeviceArray, *, residual: DeviceArray | None = None, keep: int = 0
-    ) -> tuple[int, int]:
-        """Encode x + residual, update the residual, and wait for the device.
+    ) -> Any:
+        """Queue the encoding of x + residual and the update of the residual on the current stream.
 
         Args:
             codec: wire number.
@@ -68,27 +49,17 @@ class DeviceCodecs:
             residual: float32, same length as x; None for no error feedback.
             keep: elements that top-k sends, 1 to x.size.
 
-        Returns: the payload size in bytes, and the number of non-finite elements.
+        Returns: uint64 words that the kernels write: the size of a top-k payload, and the non-finite count.
         """
-        return self.begin(codec, x, out, residual=residual, keep=keep).wait()
-
-    def begin(
-        self, codec: int, x: DeviceArray, out: DeviceArray, *, residual: DeviceArray | None = None, keep: int = 0
-    ) -> Encoding:
-        """Queue `encode` on the current stream without waiting."""
         _check_encode(codec, x, out, residual, keep)
         state = self._xp.zeros(_STATE_WORDS, np.uint64)
         residual_arg = np.uint64(0) if residual is None else residual
         if codec == _TOPK:
             self._topk.encode(x, out, residual_arg, keep, state)
-            return Encoding(-1, state)
+            return state
         kernel = f"encode_{NAMES[max(codec, _FP32)]}"  # for float32, none equals fp32
         self._kernels.launch(kernel, num_tiles(x.size), x, residual_arg, out, np.int64(x.size), state)
-        return Encoding(payload_bytes(codec, x.size, 4), state)
-
-    def decode(self, codec: int, payload: DeviceArray, out: DeviceArray) -> None:
-        """Decode a uint8 payload into the float32 array ``out``; raises like `decode_accumulate`."""
-        self._accumulate("decode", out, [payload], [codec], [1.0], assign=True)
+        return state
 
     def decode_accumulate(
         self,
@@ -113,19 +84,7 @@ class DeviceCodecs:
         Raises:
             ValueError: a payload is not a valid encoding of acc.size elements; acc is unchanged.
         """
-        self._accumulate("decode_accumulate", acc, payloads, codecs, weights, assign=assign)
-
-    def _accumulate(
-        self,
-        op: str,
-        acc: DeviceArray,
-        payloads: Sequence[DeviceArray],
-        codecs: Sequence[int],
-        weights: Sequence[float],
-        *,
-        assign: bool,
-    ) -> None:
-        _check_terms(op, acc, payloads, codecs, weights)
+        _check_terms(acc, payloads, codecs, weights)
         scans = {
             index: self._topk.scan(payload, acc.size)
             for index, (payload, codec) in enumerate(zip(payloads, codecs, strict=True))
@@ -134,7 +93,7 @@ class DeviceCodecs:
         for index, scan in scans.items():
             problem = scan.problem()
             if problem:
-                raise ValueError(f"cannot {op} {_which(op, index)}: {problem}; the payload or its codec is wrong")
+                raise ValueError(f"cannot decode payloads[{index}]: {problem}; the payload or its codec is wrong")
         with np.errstate(over="ignore"):
             factors = [np.float32(weight) for weight in weights]
         for sparse, group in groupby(range(len(payloads)), lambda index: index in scans):
@@ -189,27 +148,23 @@ def _check_encode(codec: int, x: DeviceArray, out: DeviceArray, residual: Device
         raise ValueError(f"cannot encode out: {out.size} bytes, need {need} for {NAMES[codec]}; make it larger")
 
 
-def _which(op: str, index: int) -> str:
-    return "payload" if op == "decode" else f"payloads[{index}]"
-
-
 def _check_terms(
-    op: str, acc: DeviceArray, payloads: Sequence[DeviceArray], codecs: Sequence[int], weights: Sequence[float]
+    acc: DeviceArray, payloads: Sequence[DeviceArray], codecs: Sequence[int], weights: Sequence[float]
 ) -> None:
-    _check_array(f"{op} {'out' if op == 'decode' else 'acc'}", acc, np.float32)
+    _check_array("decode acc", acc, np.float32)
     if not payloads or not len(payloads) == len(codecs) == len(weights):
         raise ValueError(
-            f"cannot {op} payloads: {len(payloads)} payloads, {len(codecs)} codecs and {len(weights)} weights, need as"
-            " many of each and at least 1; correct the lists"
+            f"cannot decode payloads: {len(payloads)} payloads, {len(codecs)} codecs and {len(weights)} weights, need"
+            " as many of each and at least 1; correct the lists"
         )
     for index, (payload, codec) in enumerate(zip(payloads, codecs, strict=True)):
-        _check_codec(f"{op} {_which(op, index)}", codec)
-        _check_array(f"{op} {_which(op, index)}", payload, np.uint8)
+        _check_codec(f"decode payloads[{index}]", codec)
+        _check_array(f"decode payloads[{index}]", payload, np.uint8)
         if codec == _TOPK:
             continue
         need = payload_bytes(codec, acc.size, 4)
         if payload.size != need:
             raise ValueError(
-                f"cannot {op} {_which(op, index)}: {NAMES[codec]} payload of {payload.size} bytes, need {need} for"
+                f"cannot decode payloads[{index}]: {NAMES[codec]} payload of {payload.size} bytes, need {need} for"
                 f" {acc.size} elements; the payload or its codec is wrong"
             )

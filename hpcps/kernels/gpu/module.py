@@ -17,10 +17,10 @@ import numpy as np
 
 from hpcps.errors import NotBuiltError
 from hpcps.kernels.gpu.arrays import address_of
-from hpcps.kernels.gpu.probe import INSTALL_CUPY
 
 __all__ = [
     "COMPILE_OPTIONS",
+    "INSTALL_CUPY",
     "BuiltModule",
     "Kernel",
     "KernelModule",
@@ -32,6 +32,8 @@ __all__ = [
     "num_tiles",
 ]
 
+INSTALL_CUPY = "pip install 'hpcps[gpu]' with a torch for CUDA 13, or 'hpcps[gpu-cuda12]' with one for CUDA 12"
+"""CuPy takes NVRTC and NCCL from torch's dependencies, so both must be built for the same CUDA."""
 SOURCES = ("elements.h", "kernels.cuh", "topk.cuh")
 """Each file includes the previous one."""
 COMPILE_OPTIONS = ("--std=c++17", "--fmad=false", "--prec-div=true")

@@ -11,7 +11,7 @@ from typing import Any
 
 from hpcps.errors import NotBuiltError
 from hpcps.kernels.gpu.arrays import DeviceArray, address_of
-from hpcps.kernels.gpu.probe import INSTALL_CUPY
+from hpcps.kernels.gpu.module import INSTALL_CUPY
 
 __all__ = ["UNIQUE_ID_BYTES", "Communicator", "load_nccl", "new_unique_id"]
 

@@ -21,7 +21,8 @@ from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS, Task
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.errors import ConfigError
-from hpcps.kernels.gpu import DeviceCodecs, KernelModule, find_module
+from hpcps.kernels.gpu.codecs import DeviceCodecs
+from hpcps.kernels.gpu.module import KernelModule, find_module
 from hpcps.torch.device.arrays import AS_TORCH, TensorArray
 from hpcps.torch.device.devices import accelerator
 from hpcps.worker.client import Array, Bytes
@@ -116,10 +117,10 @@ class DeviceEncoder:
         spec = task.spec
         numel = task.gradient.size
         whole = self._memory.empty(_HEAD_BYTES + spec.wire_bytes(numel), np.uint8)
-        encoding = self._codecs.begin(
+        state = self._codecs.begin(
             spec.codec, task.gradient, whole[_HEAD_BYTES:], residual=task.residual, keep=spec.keep(numel)
         )
-        whole.tensor[:_HEAD_BYTES].copy_(encoding.state[:2].tensor.view(torch.uint8))
+        whole.tensor[:_HEAD_BYTES].copy_(state[:2].tensor.view(torch.uint8))
         return whole.tensor
 
     def _slot(self, key: int, num_bytes: int) -> torch.Tensor:

@@ -23,7 +23,7 @@ from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.errors import ConfigError
 from hpcps.exchange.devices import PendingResponse, ResponseShape
 from hpcps.kernels import Bytes, RealArray
-from hpcps.kernels.gpu import DeviceCodecs
+from hpcps.kernels.gpu.codecs import DeviceCodecs
 from hpcps.torch.device.arrays import AS_TORCH, TensorArray
 from hpcps.torch.device.devices import accelerator, available_memory, is_event_done
 from hpcps.torch.device.encoder import DeviceEncoder, DeviceMemory, kernels_of

@@ -21,7 +21,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.layout import Shard, TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.kernels import Bytes, RealArray
-from hpcps.kernels.gpu import DeviceCodecs
+from hpcps.kernels.gpu.codecs import DeviceCodecs
 from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.torch.device.arrays import TensorArray
 from hpcps.torch.device.devices import accelerator
