@@ -22,6 +22,7 @@ from hpcps.runtime.failures import intercept_os_exit
 from hpcps.runtime.interpreter import unbuffer_output
 from hpcps.runtime.process import ProcessState
 from hpcps.runtime.process_groups import ScriptConnections
+from hpcps.torch.intercept.imports import when_imported
 
 if TYPE_CHECKING:
     from hpcps.ddp.session import Session
@@ -31,6 +32,8 @@ __all__ = ["join", "reserve_port"]
 logger = logging.getLogger(__name__)
 
 _LOOPBACK = "127.0.0.1"
+_FABRICS = ("lightning.fabric", "lightning_fabric")
+_PACKAGES = (*_FABRICS, "lightning.pytorch", "pytorch_lightning")
 
 
 def join(process: ProcessState) -> Session:
@@ -38,7 +41,6 @@ def join(process: ProcessState) -> Session:
     if process.ddp_session is None:
         from hpcps.ddp.checks.tensor_slots import process_objects
         from hpcps.ddp.session import Session
-        from hpcps.ddp.startup.lightning_hosts import allow_unequal_hosts
         from hpcps.torch.device.devices import gpu_identities
 
         job = hpcps.init(ddp=True)
@@ -66,7 +68,7 @@ def join(process: ProcessState) -> Session:
         rendezvous = sys.modules["torch.distributed.rendezvous"]  # the package's attribute of that name is a function
         patch(rendezvous, "_create_c10d_store", lambda original: partial(_create_store, original, hosts))
         if len(set(Counter(hosts).values())) > 1:
-            allow_unequal_hosts(hosts.count(hosts[index]))
+            _allow_unequal_hosts(hosts.count(hosts[index]))
         session = Session(job)
         session.checks.compare_state(process_objects)
         process.ddp_session = session
@@ -125,3 +127,33 @@ def reserve_port() -> int:
     port = int(holder.getsockname()[1])
     holder.detach()
     return port
+
+
+def _allow_unequal_hosts(local_world_size: int) -> None:
+    """Patch Lightning if the script imports it. Call it once, with the number of workers on this host.
+
+    Lightning takes ``devices`` times ``num_nodes`` for the world size in a check, and when it divides a dataset. No
+    product fits hosts with four and two GPUs, so both use the real world size then.
+    """
+
+    def validate_settings(_environment: object, num_devices: int, num_nodes: int) -> None:
+        if num_devices < local_world_size:
+            raise ValueError(
+                f"cannot train with devices={num_devices}: this host has {local_world_size} workers, and other hosts"
+                ' have other numbers; write devices="auto"'
+            )
+
+    def patch_environment(module: Any) -> None:
+        patch(module.TorchElasticEnvironment, "validate_settings", lambda _: validate_settings)
+
+    for package in _FABRICS:
+        when_imported(f"{package}.plugins.environments.torchelastic", patch_environment)
+    for package in _PACKAGES:
+        when_imported(f"{package}.strategies.ddp", lambda module: _patch_sampler(module.DDPStrategy))
+        when_imported(f"{package}.strategies.fsdp", lambda module: _patch_sampler(module.FSDPStrategy))
+
+
+def _patch_sampler(strategy: Any) -> None:
+    original = strategy.distributed_sampler_kwargs.fget
+    replacement = property(lambda self: {**original(self), "num_replicas": self.world_size})
+    patch(strategy, "distributed_sampler_kwargs", lambda _: replacement)

@@ -20,6 +20,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -27,10 +28,10 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.torch.device.devices import record_event
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.intercept.patches import watch_backward
-from hpcps.torch.loss.audit import LossAudit
 from hpcps.torch.loss.counts import Count, classify, is_clamped
 from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
-from hpcps.torch.loss.graph import activation_shapes, reaches, read_terms
+from hpcps.torch.loss.graph import LossTerm, activation_shapes, reaches, read_terms
+from hpcps.torch.loss.initial_check import LossCheck
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.loss_checks import MISFIT_FRAC, WARNINGS, Finding, LossChecks, LossReport
@@ -94,7 +95,7 @@ class LossWeights:
         self._is_started = self._only_micro = False
         self._checks = LossChecks()
         self._counts = _CountReader()
-        self._audit = LossAudit(worker)
+        self._audit = _LossAudit(worker)
         self._is_coupled = False
         self.is_misweighted = False
         """`LoaderUse.is_misweighted` of the last reduced gradient, or of one that it adds to."""
@@ -357,6 +358,51 @@ class LossWeights:
         return _Reading(
             report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro
         )
+
+
+class _Batch(NamedTuple):
+    size: int
+    is_new: bool = True
+    is_uneven: bool = False
+    size_ratio: float = 1.0
+
+
+class _LossAudit:
+    """One worker's `LossCheck`. It records only from the delivery of a batch to its first backward pass.
+
+    A native script is compared with one process, from which a loss that couples samples differs with equal batches too,
+    so the result is a warning. The model has no hooks here, so the check takes all code up to the loss for the model's,
+    and reports only what has clearly mixed the samples.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        # The estimate of speeds allows for slow first batches, and a deduction would drop their reports.
+        self._check = LossCheck(worker.num_workers, checks_terms=True, discount=lambda _: None, sees_splits=False)
+        self._batch: _Batch | None = None
+
+    def begin_batch(self, batch: object, *, size: int) -> None:
+        """Run when the script gets one of its first batches."""
+        if size > 1:
+            self._batch = _Batch(size)
+            self._check.begin_forward(batch, self._batch)
+
+    def pause(self) -> None:
+        """Stop recording."""
+        self._check.pause()
+
+    def end_batch(self) -> None:
+        """Run when the script has left the batch, possibly without a backward pass."""
+        self._batch = None
+        self._check.pause()
+
+    def mixes_samples(self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm]) -> bool:
+        """Return whether a loss is shown to couple the samples of the local batch."""
+        batch = self._batch
+        if batch is None:
+            return False
+        self._batch = None
+        self._check.rules(losses, terms, batch)
+        return self._check.mixes_samples
 
 
 class _CountReader:
