@@ -115,6 +115,8 @@ class CheckpointClient(LoopHooks):
         """The state at the start, or in the last final checkpoint; None: this worker does not save."""
         self._is_closed = False
         """The job has resumed from the result of a closed run, and has not trained since."""
+        self._final_weights: int | None = None
+        """`_Mark.weights` of the last final checkpoint. A resume restores its values, but not a dtype that they got."""
         self._would_repeat = False
         """It has resumed where only ``job.epochs`` or `knows_position` keeps the script from training again."""
         self._warm_state: WorkerState | None = None
@@ -204,6 +206,7 @@ class CheckpointClient(LoopHooks):
             is_final = saved.get("replay", {}).get("place") == "end"
             self.data.resume(saved, is_finished=is_final)
             self._is_closed = is_final and found.is_closed
+            self._final_weights = saved.get("final_weights")
             self.knows_position = not is_final and saved.get("knows_position", True)
             self._would_repeat = self._is_closed or (is_final and not self.replay.is_waiting)
         else:
@@ -269,8 +272,9 @@ class CheckpointClient(LoopHooks):
         loop = self.loop
         loop.leave_epochs(lambda epoch: True)
         mark = self._take_mark()
+        is_edited = mark.weights not in (self._mark.weights, self._final_weights)
         is_changed, is_edited, is_replaying = self._any(
-            mark != self._mark, mark.weights != self._mark.weights, self.replay.is_replaying, what="ends the job"
+            mark != self._mark, is_edited, self.replay.is_replaying, what="ends the job"
         )
         problem = ""
         if is_edited and (is_replaying or self._is_closed):
@@ -438,12 +442,14 @@ class CheckpointClient(LoopHooks):
     def _save_final(self) -> str:
         """Save the end of training, and wait for the result. Returns why it has failed; empty: it has not."""
         self._results.clear()
+        mark = self._take_mark()
+        self._final_weights = mark.weights
         location = self._query(is_final=True).path
         self._save(location, "end", exits=False)
         result = self._wait_written(location)
         if not (location and result.path):
             return result.problem or "a worker is in the middle of a step"
-        self._mark = self._take_mark()
+        self._mark = mark
         return ""
 
     def _save(self, path: str, place: str, *, exits: bool) -> None:
@@ -456,6 +462,7 @@ class CheckpointClient(LoopHooks):
             loop = {
                 "replay": self.replay.describe(place),
                 "knows_position": self.knows_position,
+                "final_weights": self._final_weights,
                 **self.data.describe(),
             }
             is_early = self.replay.is_replaying or (place == "batch" and not self.state.num_steps)

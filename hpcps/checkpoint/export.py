@@ -16,18 +16,16 @@ from hpcps.checkpoint.keyed_rows import KeyedRows, initial_rows
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.saved_table import SavedTable, saved_tables
 from hpcps.checkpoint.sorted_rows import merge_keyed, merge_matrix, sorted_runs
-from hpcps.core.layout import Shard
 from hpcps.core.names import plain_name
 from hpcps.core.units import format_bytes
 from hpcps.errors import StorageError
 from hpcps.protocol.table_spec import ANY_ID
-from hpcps.torch.state.optimizer_state import OptimizerStates, join_optimizer_state
+from hpcps.torch.state.optimizer_state import join_optimizer_state
 from hpcps.torch.state.serialization import unpack_tree
 from hpcps.worker.client import Array
 
 __all__ = [
     "describe_modules",
-    "join_states",
     "insert_tables",
     "read_states",
     "seeded_tables",
@@ -53,18 +51,15 @@ def describe_modules(modules: Iterable[torch.nn.Module], saved: Sequence[torch.T
     ]
 
 
-def join_states(
-    script_state: bytes, *, tensors: Sequence[Shard], values: Sequence[Array], states_by_key: OptimizerStates
-) -> tuple[States, States]:
-    """The state dicts of a job's models and optimizers, in the order of their creation.
+def read_states(reader: CheckpointReader) -> tuple[States, States]:
+    """The state dicts of a checkpoint's models and optimizers, in the order of their creation.
 
-    Args:
-        script_state: a worker's saved script state.
-        tensors: all trained tensors, each as a shard of its own.
-        values: the values of each tensor.
-        states_by_key: the optimizer state of each tensor.
+    Raises:
+        StorageError: a file is damaged.
     """
-    found = unpack_tree(script_state)
+    found = unpack_tree(reader.script_state())
+    pairs = list(reader.per_tensor())
+    values = [state.values for _, state in pairs]
     shapes = found["shapes"]
     saved = [*map(_shape, values, shapes), *found["buffers"]]
     models = [
@@ -73,7 +68,8 @@ def join_states(
     ]
     for model, extra in zip(models, found.get("extra", ()), strict=False):
         model.update(extra)
-    moments = join_optimizer_state(states_by_key, tensors, dict(enumerate(shapes)))
+    states = {tensor.key: state.optimizer_state for tensor, state in pairs}
+    moments = join_optimizer_state(states, [tensor for tensor, _ in pairs], dict(enumerate(shapes)))
     optimizers: States = []
     first = 0
     rests = found.get("on_workers", {}).get("optimizers")
@@ -85,21 +81,6 @@ def join_states(
         optimizers.append({"state": state, "param_groups": groups, **rest})
         first += len(numbers)
     return models, optimizers
-
-
-def read_states(saved: CheckpointReader) -> tuple[States, States]:
-    """The result of `join_states` for a checkpoint.
-
-    Raises:
-        StorageError: a file is damaged.
-    """
-    pairs = list(saved.per_tensor())
-    return join_states(
-        saved.script_state(),
-        tensors=[tensor for tensor, _ in pairs],
-        values=[state.values for _, state in pairs],
-        states_by_key={tensor.key: state.optimizer_state for tensor, state in pairs},
-    )
 
 
 def seeded_tables(saved: CheckpointReader) -> list[bool]:

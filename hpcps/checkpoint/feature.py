@@ -100,12 +100,11 @@ class CheckpointFeature(Feature):
             return math.inf
         return 0.0 if self._writer is not None and self._writer.copying else _SAVING_SLEEP_S
 
-    def stop(self, *, job_ended: bool) -> None:
-        """Wait for running writes. In-memory checkpoints are kept if the job or its last checkpoint failed."""
+    def stop(self) -> None:
+        """Wait for running writes. In-memory checkpoints are kept if the last checkpoint has failed."""
         if self._writer is not None:
             self._writer.close()
-            job_ended &= not self._writer.failed
-        self._replicas.close(delete=job_ended)
+        self._replicas.close(delete=self._writer is None or not self._writer.failed)
 
     def release(self) -> None:
         """Unlock the checkpoint directory."""

@@ -6,7 +6,6 @@ that lack it. Parameters and optimizer state are in ``update_state.py``, the res
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -178,13 +177,16 @@ class ScriptState(StepHooks):
         check_schedulers([model.param_groups for model in self._models], self._checkpoints.objects)
 
     def digest(self) -> tuple[int, int]:
-        """Hash the trained parameters, and all else of the models except the rows of tables."""
+        """Hash the models' parameters, and all else in their state dicts except the rows of tables."""
         with self._without_features():
-            rest = pack_tree(self._model_state.save())
-        return self._digest_weights(), zlib.crc32(rest)
+            state = self._model_state.save()
+        buffers = [checksum(as_bytes(each)) for each in state["buffers"] if not each.is_meta]
+        return self._digest_weights(), hash((*buffers, *state["buffer_names"], pack_tree(state["extra"])))
 
     def _digest_weights(self) -> int:
-        return hash(tuple(checksum(as_bytes(param)) for model in self._models for param in model.params))
+        """The script may have replaced parameters, as by ``load_state_dict(assign=True)``."""
+        params = {id(each): each for model in self._models for each in (*model.params, *model.module.parameters())}
+        return hash(tuple(checksum(as_bytes(each)) for each in params.values() if not each.is_meta))
 
     def publish_edits(self, *, has_stepped: bool) -> None:
         """Make the script's last changes to the weights count, wherever the optimizer runs. Collective."""

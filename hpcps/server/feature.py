@@ -100,8 +100,8 @@ class Feature:
         """Called between two turns of a dedicated server. Returns the longest allowed sleep in seconds."""
         return math.inf
 
-    def stop(self, *, job_ended: bool) -> None:
-        """Finish background work. ``job_ended`` is False if a rank was lost, and the job may resume."""
+    def stop(self) -> None:
+        """Finish background work."""
 
     def release(self) -> None:
         """Release what other jobs may wait for. Also called after an error, and possibly more than once."""

@@ -148,10 +148,10 @@ class ServerLoop:
                 self.channel.wait_events(wait_s)
         self.close()
 
-    def stop(self, *, job_ended: bool = True) -> None:
+    def stop(self) -> None:
         """Finish the features' background work and release their resources; see `Feature.stop`."""
         for feature in self._features:
-            feature.stop(job_ended=job_ended)
+            feature.stop()
         self.release()
 
     def release(self) -> None:

@@ -84,6 +84,7 @@ import hpcps.torch as ht
 with ht.init() as job:
     model = torch.nn.Linear(8, 1)
     optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+    job.checkpoint()
     for epoch in {epochs}:
         model(torch.randn(4, 8)).sum().backward()
         optimizer.step()

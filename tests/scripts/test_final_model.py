@@ -14,6 +14,7 @@ import pytest
 import torch
 from ranks import run_ranks, seeded
 from torch import nn
+from torch.nn.utils import prune
 from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
@@ -132,6 +133,29 @@ def test_the_checkpoint_has_the_model_as_the_script_left_it(tmp_path: Path, mode
     assert_equal(exported(tmp_path), script.state())
     if ending != "breaks" or mode in ("workers", "servers"):  # else closing the job merges the groups' last steps
         assert_equal(script.state(), left)
+
+
+EDITS: dict[str, Callable[[Any], object]] = {
+    "assigns": lambda model: model.load_state_dict({k: 2 * v for k, v in model.state_dict().items()}, assign=True),
+    "replaces a layer": lambda model: model.__setitem__(2, nn.Linear(16, 3)),
+    "prunes": lambda model: prune.l1_unstructured(model[2], "weight", 0.5),
+    "renews statistics": lambda model: model[1].reset_running_stats(),
+    "halves": lambda model: model.half(),
+}
+
+
+@pytest.mark.parametrize("mode", ["workers", pytest.param("async", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("edit", EDITS)
+def test_other_edits_after_the_loop_are_saved(tmp_path: Path, mode: str, edit: str) -> None:
+    def body(script: Script) -> Any:
+        plain(script, 1)
+        EDITS[edit](script.model)
+        return script.state()
+
+    left = run(tmp_path, body, num_workers=2, **MODES[mode])
+    assert_equal(exported(tmp_path), left)
+    if edit not in ("assigns", "replaces a layer"):  # these give other weights each time
+        assert_equal([run(tmp_path, body, num_workers=2, **MODES[mode]), exported(tmp_path)], [left, left])
 
 
 def test_rows_that_are_loaded_after_the_loop_are_saved(tmp_path: Path) -> None:
