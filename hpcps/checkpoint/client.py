@@ -20,7 +20,6 @@ import msgspec
 import numpy as np
 
 from hpcps.checkpoint.data_check import DataCheck
-from hpcps.checkpoint.loader_signals import IgnoreFirstTerm
 from hpcps.checkpoint.location import choose_directory, write_record
 from hpcps.checkpoint.messages import (
     JobClosed,
@@ -34,10 +33,9 @@ from hpcps.checkpoint.messages import (
     WorkerPaused,
 )
 from hpcps.checkpoint.replay import Replay, Script
-from hpcps.checkpoint.signals import interrupts
+from hpcps.checkpoint.signals import IgnoreFirstTerm, interrupts
 from hpcps.checkpoint.staging import ShardStage
 from hpcps.core.config import REQUEUE, CheckpointConfig
-from hpcps.core.layout import Shard
 from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError, DataError, StorageError
 from hpcps.protocol.arrays import write_arrays
@@ -63,7 +61,6 @@ class WorkerState(Script, Protocol):
     def start(self) -> None: ...
     def check_savable(self) -> None: ...
     def check_schedulers(self) -> None: ...
-    def staged_shards(self) -> list[Shard]: ...
     def digest(self) -> tuple[int, int]: ...
     def publish_edits(self, *, has_stepped: bool) -> None: ...
     def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None: ...
@@ -96,6 +93,7 @@ class CheckpointClient(LoopHooks):
         replay: leads a resumed script back to the place of the checkpoint.
         data: refuses data that differs from the checkpoint's.
         knows_position: the script has asked for its step or epoch, so it may count on from there after a resume.
+        has_skipped: it has computed no gradient for its latest batch.
     """
 
     def __init__(self, loop: TrainingLoop, *, close_job: Callable[[], None]) -> None:
@@ -105,6 +103,7 @@ class CheckpointClient(LoopHooks):
         self.replay = Replay(loop, lambda: self._state)
         self.data = DataCheck(loop, self.replay, lambda: self._state.num_steps)
         self.knows_position = False
+        self.has_skipped = False
         self.loop = loop
         self._client = loop.client
         self._close_job = close_job
@@ -125,6 +124,8 @@ class CheckpointClient(LoopHooks):
         """The first step of the current loop over ``job.epochs`` has passed `before_step`."""
         self._has_finished = False
         """The script has called ``job.finish`` within that loop."""
+        self._reads_ahead = False
+        """The script took a second batch before it trained on the first, so it may hold batches that count as used."""
         self._num_table_edits = 0
         self._stage = ShardStage(loop.client)
         self._num_queries = 0
@@ -396,9 +397,10 @@ class CheckpointClient(LoopHooks):
 
     def before_batch(self, assignment: BatchAssignment) -> None:
         self.replay.before_batch(assignment.index)
+        if assignment.index == 1:
+            self._reads_ahead = self.has_skipped
+        self.has_skipped = False
         self._save(assignment.checkpoint_location, "batch", exits=assignment.exits)
-        if self._mark is not None and self._state.num_steps > 1 and not self._stage.is_prepared:
-            self._stage.prepare(self._state.staged_shards())  # the optimizers have created their state by now
 
     def _on_no_loader(self) -> None:
         """Without a loader a job can be saved only between the epochs of ``job.epochs``, and at its end."""
@@ -465,7 +467,9 @@ class CheckpointClient(LoopHooks):
                 "final_weights": self._final_weights,
                 **self.data.describe(),
             }
-            is_early = self.replay.is_replaying or (place == "batch" and not self.state.num_steps)
+            is_early = self.replay.is_replaying or (
+                place == "batch" and (self._reads_ahead or not self.state.num_steps)
+            )
             self._stage.begin(path)
             data = None if is_early else self.state.save(self._stage, between_epochs=place != "batch", loop=loop)
             self._client.end_of_data()

@@ -3,7 +3,7 @@
 The lock is a lease: a file that names its holder, which increments a counter in it every second.
 
     the holder is                   its lease is taken over
-    on this host                    as soon as the kernel has dropped its ``flock`` on the directory
+    on this host                    as soon as its process is gone
     a lost rank of this launch      immediately
     on another host                 once the counter has not changed for ``EXPIRY_S``
 
@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import json
 import logging
 import os
@@ -50,7 +49,7 @@ class _Lease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         token: unique to the holder.
         host: the holder's host name.
         pid: the holder's process id.
-        flock_scope: the kernel and file system in which the holder has a ``flock`` on the directory; empty: none.
+        process: the result of `_identify` for that process.
         mpi_job: the name of the holder's launch or MPI job; empty: there is none.
         num_renewals: a counter of which only changes matter.
     """
@@ -58,7 +57,7 @@ class _Lease(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     token: str = ""
     host: str = ""
     pid: int = 0
-    flock_scope: str = ""
+    process: str = ""
     mpi_job: str = ""
     num_renewals: int = 0
 
@@ -93,31 +92,26 @@ class DirectoryLock:
             token=uuid.uuid4().hex,
             host=socket.gethostname(),
             pid=os.getpid(),
+            process=_identify(os.getpid()),
             mpi_job=os.environ.get(LAUNCH_VARIABLE) or os.environ.get("PMIX_NAMESPACE", ""),
         )
         self._thread = threading.current_thread()
-        self._directory: int | None = None
-        """The file descriptor that carries the ``flock``."""
         self._mutex = threading.Lock()
         self._released = threading.Event()
         self._renewed_s = 0.0
         self._lost_to = ""
 
     def acquire(self) -> None:
-        """Take the lock. A job can resume from a full or read-only directory, and locks it once it is writable.
+        """Take the lock.
 
         Raises:
             ConfigError: another running job holds it.
+            OSError: the directory cannot be written.
         """
         for other in list(_held):  # a job that was never closed, as when a notebook cell runs again
             if other._thread is self._thread and other._folder.resolve() == self._folder.resolve():
                 other.release()
-        try:
-            with contextlib.suppress(OSError):
-                self._wait_for_lease()
-        except BaseException:
-            self._unlock_directory()
-            raise
+        self._wait_for_lease()
         self._renewed_s = time.monotonic()
         _held.add(self)
         threading.Thread(target=self._keep_renewing, name="hpcps-lock", daemon=True).start()
@@ -144,7 +138,6 @@ class DirectoryLock:
             with contextlib.suppress(OSError):
                 if _Lease.decode(self._path.read_bytes()).token == self._lease.token:
                     self._path.unlink()
-            self._unlock_directory()
 
     def _wait_for_lease(self) -> None:
         began_s = renewed_s = time.monotonic()
@@ -154,8 +147,8 @@ class DirectoryLock:
             now_s = time.monotonic()
             lease = self._read_other()
             is_own = bool(lease.mpi_job) and lease.mpi_job == self._lease.mpi_job and lease.host != self._lease.host
-            if not is_own and lease.flock_scope and lease.flock_scope == _flock_scope(self._folder):
-                is_alive = not self._lock_directory()
+            if not is_own and lease.process and lease.process.split()[:-1] == self._lease.process.split()[:-1]:
+                is_alive = lease.process == _identify(lease.pid)
                 is_dead = not is_alive
             else:
                 is_alive = before not in (None, lease)  # an earlier renewal may have been a dying holder's last
@@ -191,8 +184,6 @@ class DirectoryLock:
         except FileExistsError:
             return False
         try:
-            scope = _flock_scope(self._folder) if self._lock_directory() else ""
-            self._lease = msgspec.structs.replace(self._lease, flock_scope=scope)
             os.write(file, self._lease.encode())
         except OSError:
             self._path.unlink()
@@ -223,43 +214,18 @@ class DirectoryLock:
                         self._lost_to = f"another job ({found.holder})"
             except FileNotFoundError:
                 # Either the user removed the file, or a job took the expired lease and has finished since.
-                self._unlock_directory()  # the directory may have been recreated too
                 if self._renewed_s - before_s >= EXPIRY_S or not self._create():
                     self._lost_to = "another job"
-            if self._lost_to:
-                self._unlock_directory()
-
-    def _lock_directory(self) -> bool:
-        """Try to ``flock`` the directory. Unlike a lock on a file, this leaves no state on an NFS server."""
-        if self._directory is not None:
-            return True
-        try:
-            self._directory = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
-            fcntl.flock(self._directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            self._unlock_directory()
-        return self._directory is not None
-
-    def _unlock_directory(self) -> None:
-        if self._directory is not None:
-            directory = self._directory
-            self._directory = None
-            os.close(directory)
 
 
-def _flock_scope(folder: Path) -> str:
-    """A string that two processes share only if each sees the other's ``flock`` on the directory; empty: unknown."""
+def _identify(pid: int) -> str:
+    """Words that name a running process: where its number is valid, and lastly its start time. Empty: there is none."""
     try:
-        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}/{folder.stat().st_dev}"
+        state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return "" if state == "Z" else f"{boot} {os.readlink('/proc/self/ns/pid')} {os.getuid()} {fields[18]}"
     except OSError:
         return ""
 
 
-def _forget_in_child() -> None:
-    """A forked DataLoader worker may outlive a killed job, and must not keep its ``flock`` alive."""
-    while _held:
-        _held.pop()._unlock_directory()
-
-
 _held: set[DirectoryLock] = set()
-os.register_at_fork(after_in_child=_forget_in_child)

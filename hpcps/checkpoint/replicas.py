@@ -13,7 +13,7 @@ import os
 import shutil
 from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +34,7 @@ logger = logging.getLogger(__name__)
 _MEMORY = Path("/dev/shm")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileTransfer:
+class FileTransfer(msgspec.Struct, frozen=True, kw_only=True):
     """A checkpoint file sent to the host that keeps its replica.
 
     Args:
@@ -48,8 +47,9 @@ class FileTransfer:
     place: str
     facts: FileInfo
 
-
-_FILES = msgspec.msgpack.Decoder(FileTransfer)
+    def __post_init__(self) -> None:
+        if "/" in self.place + self.facts.name:
+            raise ValueError(f"{self.place}/{self.facts.name} is not a file of a replica")
 
 
 def pack_file(bulk: FileTransfer) -> bytes:
@@ -64,10 +64,7 @@ def unpack_file(head: bytes) -> FileTransfer:
         ProtocolError: a field is missing or has the wrong type, or the path leaves the replica directory.
     """
     try:
-        found = _FILES.decode(head)
-        if "/" in found.place + found.facts.name:
-            raise ValueError(f"{found.place}/{found.facts.name} is not a file of a replica")
-        return found
+        return msgspec.msgpack.decode(head, type=FileTransfer)
     except (ValueError, RecursionError) as error:
         raise unreadable_header(head, f"{error}") from error
 

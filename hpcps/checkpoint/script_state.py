@@ -20,9 +20,8 @@ from hpcps.checkpoint.hyperparameters import NOT_RESTORED, check_hyperparameters
 from hpcps.checkpoint.model_state import ModelState
 from hpcps.checkpoint.replay import RANDOM, Values
 from hpcps.checkpoint.staging import ShardStage
-from hpcps.checkpoint.update_state import publish_edits, restore_update, save_update, staged_shards
+from hpcps.checkpoint.update_state import publish_edits, restore_update, save_update
 from hpcps.checkpoint.warm_start import WarmStart
-from hpcps.core.layout import Shard
 from hpcps.core.names import plain_name
 from hpcps.errors import ConfigError
 from hpcps.kernels import checksum
@@ -192,10 +191,6 @@ class ScriptState(StepHooks):
         """Make the script's last changes to the weights count, wherever the optimizer runs. Collective."""
         publish_edits(self._steps, self._checkpoints.loop, self._digest_weights, has_stepped=has_stepped)
 
-    def staged_shards(self) -> list[Shard]:
-        """Return the shard of each large array that `save` would stage now, apart from residuals."""
-        return staged_shards(self._steps)
-
     def save(self, stage: ShardStage, *, between_epochs: bool, loop: dict[str, Any]) -> bytes | None:
         """Return this worker's serialized state with the fields of its ``loop``, or None in the middle of a step.
 
@@ -337,6 +332,9 @@ class ScriptState(StepHooks):
 
     def check_step(self, optimizer_index: int) -> None:
         self._checkpoints.before_step()
+
+    def skip_batch(self) -> None:
+        self._checkpoints.has_skipped = True
 
     def before_fetch(self) -> None:
         if self._checkpoints.config.dir:

@@ -1,15 +1,14 @@
 """A worker's copy of the shards that it saves. Training pauses for the copy only; the upload runs beside later steps.
 
-The first write to a page costs about ten copies of it, so a background thread prepares the buffers ahead of the first
-checkpoint, and later checkpoints reuse them. A server on the same host writes its file straight from these buffers.
+The first write to a page costs about ten copies of it, so later checkpoints reuse the buffers of the first
+one. A server on the same host writes its file straight from these buffers.
 """
 
 from __future__ import annotations
 
 import os
-import threading
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple
@@ -17,11 +16,10 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcps.checkpoint.reader import Parts
-from hpcps.checkpoint.writer import NICE
 from hpcps.core.layout import Shard
 from hpcps.core.units import MiB
 from hpcps.protocol.arrays import Array, Bytes, pack_arrays, padded_bytes
-from hpcps.protocol.shard_upload import upload_head
+from hpcps.protocol.shard_upload import RESIDUAL, upload_head
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["ShardStage"]
@@ -55,42 +53,30 @@ class ShardStage:
         self._client = client
         self._free: defaultdict[int, list[Bytes]] = defaultdict(list)
         """By size, the buffers that no server is reading."""
-        self._preparing: threading.Thread | None = None
         self._uploads: list[_Upload] = []
-
-    @property
-    def is_prepared(self) -> bool:
-        """Whether `prepare` has been called."""
-        return self._preparing is not None
 
     @property
     def keys(self) -> list[int]:
         """The shard of each staged upload."""
         return [upload.shard.key for upload in self._uploads]
 
-    def prepare(self, shards: Sequence[Shard]) -> None:
-        """Allocate a buffer for one array of each of these shards, in the background."""
-        self._preparing = threading.Thread(target=self._allocate, args=(shards,), name="hpcps-stage", daemon=True)
-        self._preparing.start()
-
     def begin(self, location: str) -> None:
         """Start to stage a checkpoint."""
-        if self._preparing is not None:
-            self._preparing.join()
         self.location = location
         self.has_values = False
         self.has_optimizer = False
 
     def add(self, shard: Shard, name: str, parts: Parts) -> None:
         """Copy a per-element array of a shard, which has this name in the file."""
-        free = self._free[padded_bytes(shard.num_bytes)]
-        then: Callable[[], None]
-        if free:
-            body = free.pop()
-            then = partial(free.append, body)
-        else:  # for a residual, or for another worker's shard after it has skipped a batch
-            body, then = self._client.channel.borrow(self._server_of(shard), padded_bytes(shard.num_bytes))
+        channel = self._client.channel
+        num_bytes = padded_bytes(shard.num_bytes)
+        if name.startswith(RESIDUAL):  # not worth a lasting buffer
+            body, then = channel.borrow(self._server_of(shard), num_bytes)
             body.fill(0)
+        else:
+            free = self._free[num_bytes]
+            body = free.pop() if free else channel.allocate(num_bytes)
+            then = partial(free.append, body)
         whole = body[: shard.num_bytes].view(shard.dtype)
         _copy(whole, parts)
         self._append(shard, {name: whole}, body, then)
@@ -112,13 +98,6 @@ class ShardStage:
     def _append(self, shard: Shard, arrays: Mapping[str, Array], body: Bytes, then: Callable[[], None] | None) -> None:
         head = upload_head(self._client.rank, shard.key, arrays, location=self.location)
         self._uploads.append(_Upload(shard, head, body, then))
-
-    def _allocate(self, shards: Sequence[Shard]) -> None:
-        os.nice(NICE)  # affects only this thread
-        for shard in shards:
-            buffer = self._client.channel.allocate(padded_bytes(shard.num_bytes))
-            buffer.fill(0)
-            self._free[buffer.size].append(buffer)
 
 
 def _copy(whole: Array, parts: Parts) -> None:

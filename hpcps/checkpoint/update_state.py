@@ -16,7 +16,6 @@ import msgspec
 
 from hpcps.checkpoint.reader import file_layout
 from hpcps.checkpoint.staging import ShardStage
-from hpcps.core.layout import Shard
 from hpcps.protocol.shard_upload import PUSH_RESIDUAL, RESIDUAL, VALUES
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.reduce.chunk_reducer import Residuals
@@ -30,20 +29,9 @@ from hpcps.worker.client import Array
 from hpcps.worker.server_state import download_shard, upload_shards
 from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = ["publish_edits", "publish_values", "restore_update", "save_update", "staged_shards"]
+__all__ = ["publish_edits", "publish_values", "restore_update", "save_update"]
 
 _RESPONSE = f"{RESIDUAL}reply"
-
-
-def staged_shards(steps: Steps) -> list[Shard]:
-    """Return the shard of each array of values or per-element optimizer state that `save_update` would stage."""
-    update = steps.site.update
-    worker = steps.worker
-    if not isinstance(update, WorkerUpdate) or worker.roles.workers[0] not in worker.client.group.workers:
-        return []
-    num_values = 0 if isinstance(update, LocalUpdate) else 1
-    own = update.transfer.own_shards(None)
-    return [shard for shard in own for _ in range(num_values + update.transfer.num_moments(shard))]
 
 
 def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
@@ -23,7 +23,6 @@ from hpcps.checkpoint.messages import FileWritten, SnapshotStarted, WorkerPaused
 from hpcps.checkpoint.reader import CheckpointReader, SavedShard, copy_shard
 from hpcps.checkpoint.replicas import ReplicaStore, write_problem
 from hpcps.comm.channel import Array, BulkMessage
-from hpcps.core.layout import Shard
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import FileInfo, hdf5_version, write_file
 from hpcps.protocol.arrays import read_arrays
@@ -33,11 +32,11 @@ from hpcps.server.feature import ServerContext
 from hpcps.server.parts import ServerParts
 from hpcps.server.shard_store import ShardStore
 
-__all__ = ["NICE", "CheckpointWriter", "Snapshot"]
+__all__ = ["CheckpointWriter", "Snapshot"]
 
 _NUM_RECENT = 8
 """Checkpoints for which a late worker still gets an immediate response."""
-NICE = 10
+_NICE = 10
 """Niceness of the threads that work for a checkpoint, so that training steps take priority."""
 
 
@@ -96,27 +95,14 @@ class Snapshot:
             arrays |= hook.take_snapshot()
         return arrays
 
-    def preallocation(self) -> Callable[[], None]:
-        """A task for any thread that allocates the buffers: page faults would dominate the first snapshot."""
-        shards = {key: self._state(key) for key in self._store.keys}
-
-        def allocate() -> None:
-            for key, state in shards.items():
-                if key not in self._copies:
-                    self._copies.setdefault(key, copy_shard(*state))
-
-        return allocate
-
     def _copy(self, key: int) -> None:
         if key in self._pending:
             self._pending.remove(key)
-            self._copies[key] = copy_shard(*self._state(key), spare=self._copies[key])
-
-    def _state(self, key: int) -> tuple[Shard, Array | None, dict[str, Array]]:
-        store = self._store
-        values = store.values(key) if self._with_values else None
-        inner = store.optimizer_state(key) if self._with_optimizer else {}
-        return store.shard(key), values, {**inner, **store.outer_state(key)}
+            store = self._store
+            values = store.values(key) if self._with_values else None
+            inner = store.optimizer_state(key) if self._with_optimizer else {}
+            state = {**inner, **store.outer_state(key)}
+            self._copies[key] = copy_shard(store.shard(key), values, state, spare=self._copies[key])
 
 
 class _PendingFile(NamedTuple):
@@ -153,7 +139,6 @@ class CheckpointWriter:
         """Locations of the last checkpoints for which all workers were accounted for."""
         self._loaded: dict[int, SavedShard] = {}
         self._snapshot = Snapshot(self._parts.store, self._hooks)
-        self._preallocates = False
         self._pending: _PendingFile | None = None
         """The file that waits for the snapshot and the uploads."""
         self._uploads: defaultdict[str, list[tuple[dict[str, Array], BulkMessage]]] = defaultdict(list)
@@ -161,7 +146,7 @@ class CheckpointWriter:
 
         They never enter the server's shards, which may have been updated by then.
         """
-        self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (NICE,))  # affects only that thread
+        self._executor = ThreadPoolExecutor(1, "hpcps-checkpoint", os.nice, (_NICE,))  # affects only that thread
         self._writing: tuple[str, Future[tuple[FileInfo, bool]]] | None = None
         self.failed = False
 
@@ -176,12 +161,11 @@ class CheckpointWriter:
         return self._snapshot.copying
 
     def expect_saves(self) -> None:
-        """The job will save checkpoints: load h5py, and allocate the snapshot's buffers ahead of the first one."""
-        self._preallocates = not self._channel.shares_memory
-        if self._preallocates:
-            self._executor.submit(hdf5_version)
-        else:
+        """The job will save checkpoints: load h5py ahead of the first one."""
+        if self._channel.shares_memory:
             hdf5_version()  # not in a thread: a DataLoader's fork would inherit the lock of the import
+        else:
+            self._executor.submit(hdf5_version)
 
     def close(self) -> None:
         """Wait for the file that is being written."""
@@ -208,7 +192,6 @@ class CheckpointWriter:
         if any(each.skips for each in paused.values()):
             self._report(location)
             return
-        self._preallocates = False
         try:
             self._snapshot.begin(
                 with_values=not any(each.has_values for each in paused.values()),
@@ -236,9 +219,6 @@ class CheckpointWriter:
 
     def poll(self) -> None:
         """Advance the snapshot by one piece, then start the write, and report it once it has ended."""
-        if self._preallocates and self._store.newest > 1:  # by now the optimizers have created all their state
-            self._preallocates = False
-            self._executor.submit(self._snapshot.preallocation())
         self._snapshot.copy_next()
         if self._pending is not None and not self._snapshot.copying:
             location, arrays, num_uploads = self._pending

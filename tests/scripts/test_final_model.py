@@ -16,7 +16,7 @@ from ranks import run_ranks, seeded
 from torch import nn
 from torch.nn.utils import prune
 from torch.optim import lr_scheduler
-from torch.utils.data import TensorDataset
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, TensorDataset
 
 import hpcps.torch as ht
 from hpcps.checkpoint import writer
@@ -447,6 +447,67 @@ def test_edits_at_the_top_of_an_epoch_apply_once(tmp_path: Path, uses_epochs: bo
 
     whole = interrupt(tmp_path, body, has_table=True)
     assert_equal(run(tmp_path, body, has_table=True), whole)
+
+
+def test_a_script_with_its_own_prefetcher_is_saved_between_epochs_only(tmp_path: Path) -> None:
+    def prefetched(loader: Any) -> Any:
+        batches = iter(loader)
+        held = next(batches)
+        for batch in batches:
+            yield held
+            held = batch
+        yield held
+
+    def body(script: Script) -> None:
+        loader = script.loader
+        for _ in script.job.epochs(3):
+            script.loader = prefetched(loader)
+            script.epoch()
+
+    run(tmp_path, body, every="2", keep=99)
+    assert "step-00000018" in names(tmp_path)
+    assert all(int(name.removeprefix("step-")) % 6 == 0 for name in names(tmp_path))
+
+
+def test_a_finished_job_recognizes_the_dataset_of_its_own_loader(tmp_path: Path) -> None:
+    def body(script: Script, dataset: Any = IDS) -> int:
+        sampler = ht.BalancedBatchSampler(BatchSampler(RandomSampler(dataset), 8, False), script.job)
+        for _ in script.job.epochs(1):
+            script.loader = sampler.iterate(DataLoader(dataset, batch_sampler=sampler))
+            script.epoch()
+        return script.num_steps
+
+    assert [run(tmp_path, body), run(tmp_path, body)] == [6, 0]
+    with pytest.raises(DataError, match="loader 1 has other data"):
+        run(tmp_path, partial(body, dataset=TensorDataset(torch.arange(48) // 2)))
+
+
+class MasterWeights(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self) -> None:
+        for param in self.param_groups[0]["params"]:
+            param.copy_(self.state[param].setdefault("master", param.clone()).sub_(0.05 * param.grad))
+
+
+@pytest.mark.slow
+def test_saved_master_weights_equal_the_merged_model(tmp_path: Path) -> None:
+    def worker(job: Job) -> None:
+        with seeded(0):
+            model = nn.Embedding(48, 16)
+        optimizer = ht.DistributedOptimizer(MasterWeights(model.parameters(), {"lr": 0.05}), model, job)
+        loader = ht.DistributedLoader(IDS, 8, job)
+        for _ in job.epochs(20):
+            for (ids,) in loader:
+                optimizer.zero_grad()
+                model(ids).square().mean().backward()
+                optimizer.step()
+
+    checkpoint = CheckpointConfig(dir=str(tmp_path / "saved"), every="9", keep=99)
+    run_ranks(worker, num_workers=2, config=RunConfig(checkpoint=checkpoint, **MODES["local steps"]))
+    for name in names(tmp_path):
+        weight = exported(tmp_path, name)["weight"]
+        master = torch.load(tmp_path / "model.pt", weights_only=True)["optimizer"]["state"][0]["master"]
+        torch.testing.assert_close(master, weight)
 
 
 @pytest.mark.slow

@@ -7,11 +7,12 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
-from torch.utils.data import DataLoader, Sampler
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import SampleIndices
+from hpcps.torch.data.dataset_probe import DatasetProbe
 from hpcps.torch.data.epochs import Batch
 from hpcps.torch.data.orders import scaled_part
 from hpcps.torch.data.splitter import ONE_TO_ONE, JobSplitter
@@ -72,6 +73,10 @@ class BalancedBatchSampler(Sampler[list[int]]):
         self._splitter = (
             JobSplitter(batches, job, global_batch=global_batch, train=train) if isinstance(job, Job) else job
         )
+        dataset = getattr(getattr(batches, "sampler", None), "data_source", None)
+        if isinstance(job, Job) and train and isinstance(dataset, Dataset):
+            self._probe = DatasetProbe(dataset)  # by which a resumed job recognizes its data
+            job.checkpoints.data.add_probe(job.loop.num_loaders - 1, self._probe)
 
     @property
     def splitter(self) -> Splitter:

@@ -490,7 +490,7 @@ class Steps:
             logger.warning(
                 "the script computed no gradient for a batch, so this worker has weight 0 in that step. A script that"
                 " prefetches must fetch after optimizer.step(), or its gradients get the weight of the wrong batch,"
-                " and a resume skips the batches that it holds"
+                " and it is saved only between epochs"
             )
             self._warned_unused = True
 

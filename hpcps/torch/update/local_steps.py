@@ -11,6 +11,7 @@ import torch
 from hpcps.core.events import ScriptEvent
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
+from hpcps.torch.intercept.optimizer_hooks import steps_as_torch
 from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import State, TrainedModel
@@ -123,7 +124,10 @@ class LocalUpdate(WorkerUpdate):
     def flush(self) -> None:
         """Give the servers the merged model, for a checkpoint. Collective over the workers."""
         self._level_replicas()
-        self.merger.flush()
+        if all(steps_as_torch(model.optimizer) for model in self._models):
+            self.merger.flush()
+        else:  # its state may hold a copy of the parameters, which must equal the saved ones
+            self.merger.merge()
         self._derived.merge(self._batch_frac, checks=False)
 
     def finish(self) -> None:

@@ -82,13 +82,6 @@ class StateTransfer:
         """Return the shards that may have an error-feedback residual."""
         return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
 
-    def num_moments(self, shard: Shard) -> int:
-        """Return how many kinds of per-element optimizer state the parameters of a shard have."""
-        states = self._models[shard.part].optimizer.state
-        params = [self._params[piece.tensor] for piece in shard.pieces]
-        entries = [(param, states[param]) for param in params if isinstance(states.get(param), dict)]
-        return len({name for param, state in entries for name in state if _is_moment(name, state[name], param)})
-
     def own_shards(self, source: int | None) -> list[Shard]:
         """Return the shards that this worker uploads; if there is a ``source``, that worker uploads all."""
         shards = self._client.route.shards

@@ -1,9 +1,8 @@
-"""The lock of a checkpoint directory: a live holder keeps it and a dead one loses it, with or without file locks."""
+"""The lock of a checkpoint directory: a live holder keeps it and a dead one loses it, on this host or another."""
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import json
 import os
 import shutil
@@ -59,13 +58,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
 
 
 @pytest.fixture
-def without_flock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As between two hosts."""
-
-    def refuse(*_: object) -> None:
-        raise OSError(errno.ENOSYS, "Function not implemented")
-
-    monkeypatch.setattr(fcntl, "flock", refuse)
+def on_two_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lock, "_identify", lambda pid: "")
 
 
 def held_by_another_thread(folder: Path) -> DirectoryLock:
@@ -112,8 +106,8 @@ def test_a_job_that_is_exiting_is_waited_for(tmp_path: Path, clock: Clock) -> No
     assert 0 < clock.now_s < lock.GRACE_S
 
 
-@pytest.mark.usefixtures("without_flock")
-def test_a_lease_that_is_renewed_holds_without_file_locks(tmp_path: Path, clock: Clock) -> None:
+@pytest.mark.usefixtures("on_two_hosts")
+def test_a_lease_that_is_renewed_holds_between_hosts(tmp_path: Path, clock: Clock) -> None:
     first = held_by_another_thread(tmp_path)
     clock.meanwhile = first.confirm
     with pytest.raises(ConfigError, match=IN_USE):
@@ -121,7 +115,7 @@ def test_a_lease_that_is_renewed_holds_without_file_locks(tmp_path: Path, clock:
     first.confirm()
 
 
-@pytest.mark.usefixtures("without_flock")
+@pytest.mark.usefixtures("on_two_hosts")
 def test_a_holder_that_dies_while_its_successor_waits_does_not_block_it(tmp_path: Path, clock: Clock) -> None:
     dying = held_by_another_thread(tmp_path)
     clock.meanwhile = lambda: dying.confirm() if clock.now_s < lock.GRACE_S - 1 else None
@@ -131,7 +125,7 @@ def test_a_holder_that_dies_while_its_successor_waits_does_not_block_it(tmp_path
     assert clock.now_s > lock.EXPIRY_S + 1
 
 
-@pytest.mark.usefixtures("without_flock")
+@pytest.mark.usefixtures("on_two_hosts")
 @pytest.mark.parametrize("is_alive", [True, False])
 def test_a_lease_that_is_private_to_another_user_holds_only_while_it_is_renewed(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, is_alive: bool
@@ -160,7 +154,7 @@ def test_the_holder_renews_its_lease_by_itself(tmp_path: Path, monkeypatch: pyte
     assert renewed.wait(60)
 
 
-@pytest.mark.usefixtures("without_flock")
+@pytest.mark.usefixtures("on_two_hosts")
 @pytest.mark.parametrize("successor_has_finished", [False, True])
 def test_an_expired_lease_is_taken_over_and_its_holder_writes_no_more(
     tmp_path: Path, clock: Clock, successor_has_finished: bool
@@ -188,7 +182,7 @@ def test_the_survivors_of_a_job_do_not_wait_for_its_dead_server(
     tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch, mpi_job: str, waits: bool
 ) -> None:
     monkeypatch.setenv("PMIX_NAMESPACE", "this")
-    lease = {"token": "t", "host": "elsewhere", "pid": 7, "flock_scope": "another kernel", "mpi_job": mpi_job}
+    lease = {"token": "t", "host": "elsewhere", "pid": 7, "process": "another kernel", "mpi_job": mpi_job}
     (tmp_path / LOCK_NAME).write_text(json.dumps(lease))
     survivor = DirectoryLock(tmp_path)
     survivor.acquire()

@@ -95,8 +95,8 @@ def test_a_file_keeps_its_metadata() -> None:
     sent = FileTransfer(server=1, place="step-00000007-1.partial", facts=facts)
     kind, head = unpack_head(pack_file(sent))
     assert (kind, unpack_file(head)) == (BulkKind.FILE, sent)
-    astray = dataclasses.replace(sent, place="../elsewhere")
-    for damaged in (head[:-1], b"{}", pack_file(astray)[1:]):
+    astray = head.replace(b"step-", b"../a/")
+    for damaged in (head[:-1], b"{}", astray):
         with pytest.raises(ProtocolError, match="cannot read a bulk message"):
             unpack_file(damaged)
 
