@@ -186,8 +186,8 @@ class DataCheck:
         is_unknown = max(verdicts.values(), default=Verdict.UNKNOWN) >= Verdict.UNKNOWN
         if is_unknown and self._old and self._num_steps() == self._finished_steps and not self._is_restart():
             self._refuse(
-                "nothing was trained, on data that cannot be compared with that job's (that needs a DistributedLoader"
-                " that is made before job.epochs, with the same samples in each run or with check_samples=False)"
+                "nothing was trained, on data that cannot be compared with that job's; to only evaluate, skip"
+                " job.epochs, or create a DistributedLoader before it, with check_samples=False if it is random"
             )
 
     def _expected(self) -> list[int]:

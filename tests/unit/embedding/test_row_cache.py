@@ -93,8 +93,9 @@ def test_the_cache_is_cleared_on_resume(monkeypatch: pytest.MonkeyPatch, tmp_pat
         model[0].weight.requires_grad = False
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         model(torch.arange(9))
+        loader = ht.DistributedLoader(TensorDataset(torch.arange(9)), 3, job)
         for _ in job.epochs(2):
-            for (ids,) in ht.DistributedLoader(TensorDataset(torch.arange(9)), 3, job):
+            for (ids,) in loader:
                 model(ids).sum().backward()
                 optimizer.step()
                 optimizer.zero_grad()

@@ -179,7 +179,7 @@ def test_a_checkpoint_with_a_kept_copy_resumes_silently(tmp_path: Path, warnings
         optimizer = optimizer_of(model, job)
         is_resumed = job.checkpoint(average=copy.deepcopy(model))
         warnings.clear()
-        for _ in job.epochs(1):
+        for _ in () if is_resumed else job.epochs(1):
             train(model, optimizer, job)
         return is_resumed, model.state_dict()["table.weight"]
 
