@@ -10,9 +10,7 @@
 namespace hpcps {
 namespace columns {
 
-constexpr int64_t TILE_ROWS = 64;      // the rows of a tile stay in the first-level cache
-constexpr int64_t PREFETCH_ROWS = 12;  // shuffled rows come from main memory
-constexpr int64_t PREFETCH_BYTES = 512;
+constexpr int64_t TILE_ROWS = 64;  // the rows of a tile stay in the first-level cache
 
 inline std::vector<View> look_sources(const nb::list& arrays, const char* what, const View& out) {
     std::vector<View> views;
@@ -57,64 +55,6 @@ inline void interleave(const nb::list& arrays, const Output& result, int64_t ite
     (item_bytes == 4 ? interleave_tiles<4> : interleave_tiles<8>)(sources, writable<uint8_t>(out));
 }
 
-struct Runs {
-    const int64_t* counts;
-    const int64_t* starts;
-    const int64_t* lengths;  // null: one row each
-    int64_t num_runs;
-    int64_t row_bytes;
-
-    int64_t length(int64_t run) const { return lengths ? lengths[run] : 1; }
-
-    bool fit(const std::vector<View>& sources, int64_t out_bytes) const {
-        int64_t run = 0;
-        for (size_t source = 0; source < sources.size(); ++source) {
-            const int64_t num_rows = sources[source].numel / row_bytes;
-            if (counts[source] < 0 || counts[source] > num_runs - run) return false;
-            for (const int64_t stop = run + counts[source]; run < stop; ++run) {
-                if (starts[run] < 0 || length(run) < 0 || length(run) > num_rows - starts[run]) return false;
-                out_bytes -= length(run) * row_bytes;
-                if (out_bytes < 0) return false;
-            }
-        }
-        return run == num_runs && out_bytes == 0;
-    }
-
-    void copy(const std::vector<View>& sources, uint8_t* to) const {
-        int64_t run = 0;
-        for (size_t source = 0; source < sources.size(); ++source) {
-            const uint8_t* from = readable<uint8_t>(sources[source]);
-            for (const int64_t stop = run + counts[source]; run < stop; ++run) {
-                if (const int64_t next = run + PREFETCH_ROWS; next < stop) {
-                    const uint8_t* ahead = from + starts[next] * row_bytes;
-                    const int64_t span = std::min(PREFETCH_BYTES, length(next) * row_bytes);
-                    for (int64_t at = 0; at < span + 63; at += 64) __builtin_prefetch(ahead + std::min(at, span));
-                }
-                const size_t num_bytes = static_cast<size_t>(length(run) * row_bytes);
-                if (num_bytes) std::memcpy(to, from + starts[run] * row_bytes, num_bytes);
-                to += num_bytes;
-            }
-        }
-    }
-};
-
-inline void gather_runs(const nb::list& arrays, const Input& run_counts, const Input& run_starts,
-                        const Input& run_lengths, const Output& result, int64_t row_bytes) {
-    const View out = look_bytes(result, "gather_runs out");
-    const std::vector<View> sources = look_sources(arrays, "gather_runs sources", out);
-    const View counts = look_typed<int64_t>(run_counts, "gather_runs counts");
-    const View starts = look_typed<int64_t>(run_starts, "gather_runs starts");
-    const View lengths = look_typed<int64_t>(run_lengths, "gather_runs lengths");
-    for (const View* each : {&counts, &starts, &lengths}) refuse_overlap(*each, out, "out");
-    const Runs runs{readable<int64_t>(counts), readable<int64_t>(starts),
-                    lengths.numel ? readable<int64_t>(lengths) : nullptr, starts.numel, row_bytes};
-    if (row_bytes < 1 || counts.numel != static_cast<int64_t>(sources.size()) ||
-        (lengths.numel && lengths.numel != starts.numel) || !runs.fit(sources, out.numel))
-        refuse_value(out, "need runs that lie within their sources and fill it");
-    nb::gil_scoped_release released;
-    runs.copy(sources, writable<uint8_t>(out));
-}
-
 inline int64_t hash_text(const uint8_t* text, int64_t num_bytes) {
     uint64_t state = static_cast<uint64_t>(num_bytes) * 0x9E3779B97F4A7C15u;
     for (int64_t done = 0; done < num_bytes; done += 8) {
@@ -151,8 +91,6 @@ inline void hash_texts(const Input& text_bytes, const Input& text_bounds, const 
 inline void add_columns(nb::module_& module) {
     using nb::literals::operator""_a;
     module.def("interleave", &columns::interleave, "sources"_a, "out"_a.noconvert(), "item_bytes"_a);
-    module.def("gather_runs", &columns::gather_runs, "sources"_a, "counts"_a.noconvert(), "starts"_a.noconvert(),
-               "lengths"_a.noconvert(), "out"_a.noconvert(), "row_bytes"_a);
     module.def("hash_texts", &columns::hash_texts, "data"_a.noconvert(), "bounds"_a.noconvert(), "out"_a.noconvert());
 }
 

@@ -79,7 +79,8 @@ LIBRARIES = {
     " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
-    "pyarrow": "torch.files.cells torch.files.dataset torch.files.parquet torch.files.text",
+    "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.parquet torch.files.source"
+    " torch.files.reader torch.files.table torch.files.text",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
     " checkpoint embedding demo ddp forecast coordinator.progress_meter",

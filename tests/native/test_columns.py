@@ -17,13 +17,6 @@ def test_rows_are_moved(kernels: object, dtype: type, monkeypatch: pytest.Monkey
     monkeypatch.setattr(columns, "_kernels", kernels)
     matrix = np.arange(603, dtype=dtype).reshape(-1, 3)
     assert np.array_equal(columns.interleave(list(matrix.T)), matrix)
-    sources = [matrix, matrix[:0], -matrix]
-    counts = np.array([150, 0, 49])
-    starts = np.random.default_rng(0).permutation(199)
-    runs = [(matrix if at < 150 else -matrix)[start:] for at, start in enumerate(starts)]
-    assert np.array_equal(columns.gather_runs(sources, counts, starts), [run[0] for run in runs])
-    wanted = np.concatenate([run[: start % 4] for run, start in zip(runs, starts, strict=True)])
-    assert np.array_equal(columns.gather_runs(sources, counts, starts, starts % 4), wanted)
 
 
 def test_both_hashes_agree() -> None:
@@ -37,9 +30,6 @@ def test_both_hashes_agree() -> None:
 
 def test_bounds_are_checked() -> None:
     data, out = np.zeros((2, 8), np.uint8)
-    for run in ([1, -1, 2], [1, 1, 2], [1, 0, 1], [2, 0, 2], [1, 2, -2]):
-        with pytest.raises(ValueError, match="within their sources"):
-            native.gather_runs([data], *np.array(run)[:, None], out, 4)
     for bounds in ([0, 9], [-1, 2], [4, 2], [0]):
         with pytest.raises(ValueError, match="ascending positions"):
             native.hash_texts(data, np.array(bounds, np.int32), out.view(np.int64))

@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-__all__ = ["Array", "gather_runs", "hash_texts", "interleave"]
+__all__ = ["Array", "hash_texts", "interleave"]
 
 Array: TypeAlias = npt.NDArray[Any]
 
@@ -18,27 +18,6 @@ def interleave(sources: list[Array], out: Array, item_bytes: int) -> None:
     """Write the first item of each source, then the second of each, and so on. All arrays are uint8."""
     item = f"u{item_bytes}"
     np.stack([each.view(item) for each in sources], axis=1, out=out.view(item).reshape(-1, len(sources)))
-
-
-def gather_runs(sources: list[Array], counts: Array, starts: Array, lengths: Array, out: Array, row_bytes: int) -> None:
-    """Copy runs of consecutive rows.
-
-    Args:
-        sources: uint8.
-        counts: int64; the number of runs from each source.
-        starts: int64; the first row of each run in its source.
-        lengths: int64; the rows of each run; empty: one each.
-        out: uint8; exactly as long as all runs.
-        row_bytes: the size of a row.
-    """
-    parts = []
-    for source, count, stop in zip(sources, counts, np.cumsum(counts), strict=True):
-        rows = starts[stop - count : stop]
-        if len(lengths):
-            sizes = lengths[stop - count : stop]
-            rows = np.repeat(rows + sizes - np.cumsum(sizes), sizes) + np.arange(sizes.sum())
-        parts.append(source.reshape(-1, row_bytes).take(rows, 0).ravel())
-    np.concatenate(parts, out=out)
 
 
 def hash_texts(data: Array, bounds: Array, out: Array) -> None:

@@ -5,12 +5,16 @@ If samples have costs, each member reads the costs of its group's batch, and tak
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import logging
 import math
+import tempfile
 import time
+import weakref
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any
 
@@ -26,9 +30,8 @@ from hpcps.torch.data.orders import NUM_FILLERS
 from hpcps.torch.files.columns import Jagged
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.order import FileOrder, Run
-from hpcps.torch.files.reader import LaneReader
-from hpcps.torch.files.source import Block, Count
-from hpcps.torch.files.table import Table, num_rows, select, to_tensors
+from hpcps.torch.files.reader import LaneReader, unpack
+from hpcps.torch.files.table import Table, take, to_tensors
 from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.training_loop import TrainingLoop
@@ -40,8 +43,10 @@ logger = logging.getLogger(__name__)
 _COST_SAMPLES = 4096
 """Samples from which the mean cost is estimated."""
 _SCAN_ROUND_S = 2.0
-"""Workers that count rows meet this often, so that a long file does not exceed the deadline of a collective."""
-_FAILED = Count(-2, 0)
+"""Workers that scan files meet this often, so that a long file does not exceed the deadline of a collective."""
+_FAILED = (-2, 0)
+_PARTS_PER_WINDOW = 16
+"""Of unpacked samples."""
 
 
 class LazyBatch(Mapping[str, Any]):
@@ -146,6 +151,24 @@ def cut_by_cost(
     return bounds
 
 
+@dataclasses.dataclass
+class _Fingerprints:
+    """What checkpoints record of a loader. The job keeps it, whereas unpacked samples must go with their loader."""
+
+    order_settings: str
+    data: str
+    sizes: list[int] = dataclasses.field(default_factory=list)
+    seed: int | None = None
+
+    def digest_data(self) -> str:
+        """Hash the files' contents."""
+        return self.data
+
+    def digest_order(self) -> str:
+        """Hash the order of the latest epoch. It follows from the parts' sizes, which may differ between releases."""
+        return hashlib.sha256(repr((self.order_settings, self.sizes, self.seed)).encode()).hexdigest()[:16]
+
+
 class FileBatches:
     """The epochs of one loader over files. Creating it is collective over the workers.
 
@@ -168,10 +191,14 @@ class FileBatches:
         self._size = global_batch
         self._train = train
         self._shuffle = shuffle
-        self._seed: int | None = None
-        self.order_settings = f"lanes={dataset.lanes}, buffer_rows={dataset.buffer_rows} and shuffle={shuffle}"
+        buffer = f", buffer_rows={dataset.buffer_rows}" if shuffle else ""
+        self._record = _Fingerprints(f"lanes={dataset.lanes}{buffer} and shuffle={shuffle}", dataset.digest())
         if loop.worker.num_workers > 1:
             self._index_together()
+        self._parts = dataset.index.parts(dataset.selection)
+        if shuffle:
+            self._unpack()
+        self._record.sizes = [part.size for part in self._parts]
         order = self._order(_COST_SAMPLES)
         self._length = order.num_samples - (order.num_samples % global_batch if drop_last else 0)
         if not self._length:
@@ -188,19 +215,10 @@ class FileBatches:
             trains=train,
             costs=self._costs.digest if self._costs else "",
             num_features=self._costs.num_features if self._costs else 0,
-            samples=self.digest_data(),
-            fingerprints=self,
+            samples=self._record.data,
+            fingerprints=self._record,
         )
         self.runner = EpochRunner(loop, index, global_batch=global_batch, train=train)
-
-    def digest_data(self) -> str:
-        """Hash the files' contents."""
-        return self._dataset.digest()
-
-    def digest_order(self) -> str:
-        """Hash the order of the latest epoch."""
-        settings = self._seed, self._dataset.lanes, self._shuffle and self._dataset.buffer_rows
-        return hashlib.sha256(repr(settings).encode()).hexdigest()[:16]
 
     def num_batches(self) -> int:
         """Return the number of global batches in an epoch, after a last one that is too small has been merged."""
@@ -212,7 +230,7 @@ class FileBatches:
         """Draw the order of an epoch, and return this worker's batches."""
         if self._shuffle:
             entropy = self._loop.config.seed, epoch.loader, epoch.number if self._train else 0
-            self._seed = int(np.random.SeedSequence(entropy).generate_state(1)[0])
+            self._record.seed = int(np.random.SeedSequence(entropy).generate_state(1)[0])
         return self._read(epoch, _Readers(self._dataset, self._order(self._dataset.buffer_rows), num_threads), collate)
 
     @property
@@ -220,9 +238,27 @@ class FileBatches:
         return max(self._loop.client.min_batch_size, self._loop.config.partition.min_batch_size) if self._train else 1
 
     def _order(self, buffer_rows: int) -> FileOrder:
+        return FileOrder(self._parts, num_lanes=self._dataset.lanes, buffer_rows=buffer_rows, seed=self._record.seed)
+
+    def _unpack(self) -> None:
+        """Decode the samples into a temporary file if a part is so large that the lanes cannot mix it with the rest."""
         dataset = self._dataset
-        blocks = dataset.index.blocks()
-        return FileOrder(blocks, dataset.selection, num_lanes=dataset.lanes, buffer_rows=buffer_rows, seed=self._seed)
+        sizes = [part.size for part in self._parts]
+        if sum(sizes) <= dataset.buffer_rows or max(sizes) * dataset.lanes <= 2 * sum(sizes):
+            return
+        part_rows = max(1, dataset.buffer_rows // (dataset.lanes * _PARTS_PER_WINDOW))
+        try:
+            file = tempfile.TemporaryFile()  # noqa: SIM115
+            weakref.finalize(self, file.close)
+            (done,) = self._run_while_meeting(
+                [partial(unpack, self._parts, dataset.columns, file, part_rows=part_rows)]
+            )
+            self._parts = done.result()
+        except OSError as error:
+            raise DataError(
+                f"cannot unpack the samples of {dataset.files[0]} into {tempfile.gettempdir()} to shuffle them:"
+                f" {error}; set TMPDIR to a larger disk, or write at least {dataset.lanes} row groups or gzipped files"
+            ) from error
 
     def _read(self, epoch: WorkerEpoch, readers: _Readers, collate: Callable[[Table], Any]) -> Iterator[Batch]:
         loop = self._loop
@@ -257,7 +293,7 @@ class FileBatches:
 
     def _index_together(self) -> None:
         index = self._dataset.index
-        digests = int(self.digest_data()[:12], 16), int(self.digest_order()[:12], 16)
+        digests = int(self._record.data[:12], 16), zlib.crc32(self._record.order_settings.encode())
         rows = self._loop.gather([*digests, index.is_counted])
         for column, what in enumerate(("files", "lanes, buffer_rows or shuffle")):
             if (others := np.flatnonzero(rows[:, column] != rows[0, column])).size:
@@ -269,23 +305,26 @@ class FileBatches:
         if not rows[:, 2].all():
             index.count(self._count_together)
 
-    def _count_together(self, blocks: Sequence[Block]) -> list[Count]:
+    def _count_together(self, calls: Sequence[Callable[[], tuple[int, int]]]) -> list[Sequence[int]]:
         """Count a part of the blocks on each worker. All repeat a count that has failed, and so raise its error."""
         worker = self._loop.worker
+        found = np.zeros((-(-len(calls) // worker.num_workers), 2))
+        for at, future in enumerate(self._run_while_meeting(calls[worker.worker_index :: worker.num_workers])):
+            found[at] = _FAILED if future.exception() else future.result()
+        rows = self._loop.gather(found.ravel().tolist()).reshape(worker.num_workers, -1, 2)
+        counts = rows.swapaxes(0, 1).reshape(-1, 2).astype(np.int64).tolist()
+        return [call() if tuple(count) == _FAILED else count for call, count in zip(calls, counts, strict=False)]
+
+    def _run_while_meeting(self, calls: Sequence[Callable[[], Any]]) -> list[Future[Any]]:
+        """Run this worker's calls, and return when all workers have run theirs."""
         pool = ThreadPoolExecutor(1, "hpcps-files")
         try:
-            own = [pool.submit(each.source.count, each) for each in blocks[worker.worker_index :: worker.num_workers]]
+            own = list(map(pool.submit, calls))
             while self._loop.gather([len(wait(own, _SCAN_ROUND_S).not_done)]).any():
                 pass
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
-        found = np.zeros((-(-len(blocks) // worker.num_workers), 2))
-        for at, future in enumerate(own):
-            found[at] = _FAILED if future.exception() else future.result()
-        rows = self._loop.gather(found.ravel().tolist()).reshape(worker.num_workers, -1, 2)
-        counts = map(Count._make, rows.swapaxes(0, 1).reshape(-1, 2).astype(np.int64).tolist())
-        pairs = zip(blocks, counts, strict=False)
-        return [block.source.count(block) if count == _FAILED else count for block, count in pairs]
+        return own
 
     def _warn_of_shared_lanes(self, order: FileOrder) -> None:
         worker = self._loop.worker
@@ -302,7 +341,7 @@ class FileBatches:
 
 
 def _fillers_of(table: Table) -> Table:
-    return select(table, np.arange(NUM_FILLERS) % num_rows(table))
+    return take(table, np.arange(NUM_FILLERS) % len(table))
 
 
 class _Readers:

@@ -36,7 +36,7 @@ from hpcps.torch.data.stream_probe import StreamProbe
 from hpcps.torch.data.watched_stream import WatchedStream
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
-from hpcps.torch.files.table import Table, num_rows, select, to_tensors
+from hpcps.torch.files.table import Table, to_tensors
 from hpcps.worker.current_batch import WorkerEpoch
 
 __all__ = ["DistributedLoader"]
@@ -296,8 +296,8 @@ class DistributedLoader(DataLoader[Any]):
 
         if self._micro is None:
             return collate(table)
-        parts = [select(table, each) for each in self._micro.cutter.cut(num_rows(table))]
-        return [(num_rows(part), collate(part)) for part in parts]
+        parts = [table[each] for each in self._micro.cutter.cut(len(table))]
+        return [(len(part), collate(part)) for part in parts]
 
     def _read_stream(self, epoch: WorkerEpoch) -> Iterator[Batch]:
         seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import binascii
-import math
+from bisect import bisect_left
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -14,53 +15,55 @@ import pyarrow.compute as pc
 
 from hpcps.errors import DataError
 from hpcps.kernels.columns import hash_texts, interleave
-from hpcps.torch.files.columns import Column, Fields, Kind
-from hpcps.torch.files.table import Array, Lists, Table
+from hpcps.torch.files.columns import Column, Fields
+from hpcps.torch.files.table import Array, Arrays
 
-__all__ = ["MISSING", "convert", "is_list", "kind_of"]
+__all__ = ["convert", "form_of"]
 
-MISSING = ("", "na", "n/a", "#n/a", "<na>", "nan", "null", "none", "\\n")
+_MISSING = ("", "na", "n/a", "#n/a", "<na>", "nan", "null", "none", "\\n")
 """How programs write a missing number, in lower case."""
 
-_FLOATS: dict[str | None, Any] = {"float": np.float32, "double": np.float64, "label": np.float32}
-_NUMBER = 'a number; correct the file, or pass the kind "hash" for categories, split= for sequences, or decimal='
+_NUMBER = 'correct the file, or pass the kind "hash" for categories, split= for sequences, or decimal='
 _NEEDS: dict[str | None, str] = {
-    "float": _NUMBER,
-    "double": _NUMBER,
+    None: f'a number below 2**24, or float32 would round it; pass the kind "int" for ids, or "double"; or {_NUMBER}',
+    "float": f"a number that fits float32; {_NUMBER}",
+    "double": f"a number; {_NUMBER}",
     "label": '0 or 1; correct the file, or pass the kind "float"',
-    "int": 'a whole number that fits int64; correct the file, or pass the kind "float" or "hash"',
+    "int": 'a whole number that fits int64; correct the file, or pass the kind "double" or "hash"',
     "hex": 'text of up to 16 hexadecimal digits; correct the file, or pass the kind "hash" or "int"',
-    "hash": "UTF-8 text or a number; correct the file, or pass its encoding=",
+    "hash": "UTF-8 text, bytes or a number; correct the file, or pass its encoding=",
 }
-_TEXT_TYPES = {each().id for each in (pa.string, pa.binary, pa.large_string, pa.large_binary, pa.string_view)}
-_PLAIN_TYPES: dict[str | None, Any] = {"float": pa.float32(), "double": pa.float64(), "int": pa.int64()}
+_BINARY_TYPES = {each.id for each in (pa.binary(), pa.binary(1), pa.large_binary(), pa.binary_view())}
+_TEXT_TYPES = _BINARY_TYPES | {each().id for each in (pa.string, pa.large_string, pa.string_view)}
+_LIST_TYPES = (pa.ListType, pa.LargeListType, pa.FixedSizeListType)
+_PLAIN_TYPES: dict[str | None, Any] = {None: "f4", "float": "f4", "double": "f8", "int": "i8"}
+_NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
+_EXACT_BELOW = {16: 1 << 11, 32: 1 << 24, 64: 1 << 53}
+"""By a float's bits, the size from which it cannot tell neighboring integers apart."""
 _BAD_VALUE = (ValueError, pa.ArrowNotImplementedError, pa.ArrowTypeError)
 
 
-def is_list(stored: Any) -> bool:
-    """Whether an Arrow type holds a sequence."""
-    return isinstance(stored, (pa.ListType, pa.LargeListType, pa.FixedSizeListType))
+def form_of(stored: Any) -> str:
+    """Return the default kind of an Arrow type, or "date", "time" or "null"; that of a list ends in "[]"."""
+    if hasattr(stored, "value_type"):
+        return form_of(stored.value_type) + "[]" * isinstance(stored, _LIST_TYPES)
+    if pa.types.is_temporal(stored):
+        return "date" if pa.types.is_date(stored) else "time"
+    if getattr(stored, "storage_type", stored).id in _TEXT_TYPES:
+        return "hash"
+    return "int" if pa.types.is_integer(stored) else "null" if pa.types.is_null(stored) else "float"
 
 
-def kind_of(stored: Any) -> Kind:
-    """Return the default kind of an Arrow type."""
-    if is_list(stored) or pa.types.is_dictionary(stored):
-        return kind_of(stored.value_type)
-    if pa.types.is_integer(stored) or pa.types.is_temporal(stored):
-        return "int"
-    return "hash" if _is_text(stored) else "float"
-
-
-def convert(cells: Mapping[str, Any], fields: Fields, *, place: Callable[[int], str], decimal: str = ".") -> Table:
+def convert(cells: Mapping[str, Any], fields: Fields, *, place: Callable[[int], str], decimal: str = ".") -> Arrays:
     """Make the fields from stored columns.
 
     Raises:
         DataError: a cell does not fit its kind; ``place`` names its row.
     """
-    table: Table = {}
+    table: Arrays = {}
     for key, column in fields.items():
         if (matrix := _as_stored([cells[name] for name in column.stored], column)) is not None:
-            table[key] = matrix
+            table[key] = matrix, None
             continue
         parts: list[Any] = []
         for name, modulo in zip(column.stored, column.moduli, strict=True):
@@ -69,9 +72,9 @@ def convert(cells: Mapping[str, Any], fields: Fields, *, place: Callable[[int], 
                 parts.append(read(cells[name]))
             except _BAD_VALUE as error:
                 row = _first_bad(cells[name], read)
-                problem = _describe(cells[name][row].as_py(), column)
+                problem = _describe(cells[name][row], column)
                 raise DataError(f"cannot read {place(row)}: column {name!r} {problem}") from error
-        table[key] = parts[0] if isinstance(column.names, str) else interleave(parts, _empty)
+        table[key] = parts[0] if isinstance(column.names, str) else (interleave([each for each, _ in parts]), None)
     return table
 
 
@@ -80,46 +83,44 @@ def _as_stored(parts: list[Any], column: Column) -> Array | None:
     wanted = _PLAIN_TYPES.get(column.kind)
     if wanted is None or isinstance(column.names, str) or column.modulo is not None:
         return None
-    if any(each.null_count or each.offset or each.type.id != wanted.id for each in parts):
+    stored = pa.type_for_alias(wanted)
+    if any(each.null_count or each.offset or each.type != stored for each in parts):
         return None
-    dtype = _FLOATS.get(column.kind, np.int64)
-    matrix = interleave([np.frombuffer(each.buffers()[1], dtype, len(each)) for each in parts], _empty)
+    matrix = interleave([np.frombuffer(each.buffers()[1], wanted, len(each)) for each in parts])
     return matrix if column.kind == "int" or not np.isnan(matrix.max()) else None
 
 
-def _empty(shape: tuple[int, ...], dtype: Any) -> Array:
-    """Allocate from Arrow's pool, which reuses the pages that malloc would return to the system."""
-    return np.ndarray(shape, dtype, pa.allocate_buffer(math.prod(shape) * np.dtype(dtype).itemsize))
-
-
 def _first_bad(cells: Any, read: Callable[[Any], object]) -> int:
-    low = 0
-    high = len(cells)
-    while high - low > 1:
-        middle = (low + high) // 2
-        try:
-            read(cells[low:middle])
-            low = middle
-        except _BAD_VALUE:
-            high = middle
-    return low
+    def fails(last: int) -> bool:
+        with suppress(*_BAD_VALUE):
+            read(cells[: last + 1])
+            return False
+        return True
+
+    return bisect_left(range(len(cells) - 1), True, key=fails)
 
 
-def _describe(value: object, column: Column) -> str:
+def _describe(cell: Any, column: Column) -> str:
+    if pa.types.is_temporal(cell.type):
+        cell = cell.cast(pa.string())
+    value = (cell.cast(pa.binary()) if cell.type == pa.string() else cell).as_py()
     value = value.decode(errors="replace") if isinstance(value, bytes) else value
-    if str(value).strip().lower() in MISSING and column.fill is None:
+    if str(value).strip().lower() in _MISSING and column.fill is None:
         return "is empty, need a value; correct the file, or pass a fill="
+    is_float_id = pa.types.is_floating(cell.type) and column.kind in ("int", "hash")
+    if is_float_id and abs(value or 0) >= _EXACT_BELOW[cell.type.bit_width]:
+        return f"is {value!r}, a float so large that it has lost digits; write ids as integers or text, even with gaps"
     shown = "empty" if value is None else f"{value!r:.80}"
     return f"is {shown}, need {'a sequence in which each item is ' if column.split else ''}{_NEEDS[column.kind]}"
 
 
-def _read(cells: Any, *, column: Column, modulo: int, decimal: str) -> Array | Lists:
+def _read(cells: Any, *, column: Column, modulo: int, decimal: str) -> tuple[Array, Array | None]:
     if column.split is None:
-        return _values(cells, column, modulo, decimal)
-    if not is_list(cells.type):
+        return _values(cells, column, modulo, decimal), None
+    if not isinstance(cells.type, _LIST_TYPES):
         cells = _split(_text(cells), column.split)
     lengths = _to_numpy(pc.list_value_length(cells), np.int64, 0)
-    return Lists.of_lengths(_values(cells.flatten(), column, modulo, decimal), lengths)
+    return _values(cells.flatten(), column, modulo, decimal), lengths
 
 
 def _split(text: Any, separator: str) -> Any:
@@ -134,28 +135,35 @@ def _split(text: Any, separator: str) -> Any:
 def _values(cells: Any, column: Column, modulo: int, decimal: str) -> Array:
     if pa.types.is_dictionary(cells.type):
         cells = cells.dictionary_decode()
-    if column.kind in ("hash", "hex"):
-        values = _ids(cells, column)
-    else:
-        values = _numbers(cells, column, decimal)
+    if isinstance(cells, pa.ExtensionArray):
+        cells = _uuid_text(cells.storage) if cells.type == pa.uuid() else cells.storage
+    values = _ids(cells, column) if column.kind in ("hash", "hex") else _numbers(cells, column, decimal)
     return values - values // modulo * modulo if modulo else values  # numpy vectorizes //, but not %
 
 
 def _numbers(cells: Any, column: Column, decimal: str) -> Array:
-    if _is_text(cells.type):
-        cells = _parse(_text(cells), pa.int64() if column.kind == "int" else pa.float64(), decimal)
+    target = pa.int64() if column.kind == "int" else pa.float64()
+    if cells.type.id in _TEXT_TYPES:
+        cells = _parse(cells if cells.type == pa.string() else _text(cells), target, decimal)
+    elif pa.types.is_date(cells.type):
+        cells = cells.cast(pa.date32()).view(pa.int32())
     elif pa.types.is_temporal(cells.type):
-        cells = cells.view(pa.int64() if cells.type.bit_width == 64 else pa.int32())
+        counts = cells.view(pa.int64() if cells.type.bit_width == 64 else pa.int32()).cast(target, safe=False)
+        cells = pc.multiply_checked(counts, _NANOSECONDS[cells.type.unit])
     if column.kind == "int":
         if not pa.types.is_signed_integer(cells.type):
-            cells = _without_nan(cells).cast(pa.int64())
+            cells = _exact(cells).cast(target)
         return _to_numpy(cells, np.int64, column.fill)
     if not (pa.types.is_integer(cells.type) or pa.types.is_floating(cells.type)):
-        cells = cells.cast(pa.float64())
+        cells = cells.cast(target)
     fill = None if column.kind == "label" else column.fill
-    values = _to_numpy(cells, _FLOATS[column.kind], fill)
+    with np.errstate(over="ignore"):
+        values = _to_numpy(cells, np.float64 if column.kind == "double" else np.float32, fill)
     if column.kind == "label" and not ((values == 0) | (values == 1)).all():
         raise ValueError("not a label")
+    is_large = np.abs(values) >= (np.inf if column.kind else _EXACT_BELOW[32])
+    if cells.type != pa.float32() and is_large.any() and np.isfinite(_to_numpy(cells, float, np.nan)[is_large]).any():
+        raise ValueError("too large for float32")
     return _filled(values, np.isnan(values), fill)
 
 
@@ -168,8 +176,8 @@ def _parse(text: Any, target: Any, decimal: str) -> Any:
         text[:64].cast(target)  # a cast that fails in every cell is slow
         return text.cast(target)
     except pa.ArrowInvalid:
-        text = pc.ascii_lower(pc.utf8_trim_whitespace(text))
-    text = pc.if_else(pc.is_in(text, pa.array(MISSING)), None, text)
+        text = pc.ascii_lower(_text(text))
+    text = pc.if_else(pc.is_in(text, pa.array(_MISSING)), None, text)
     text = pc.if_else(pc.equal(text, "true"), "1", pc.if_else(pc.equal(text, "false"), "0", text))
     if pa.types.is_integer(target):  # pandas writes 5 as 5.0 in a column that has gaps
         text = pc.replace_substring_regex(text, r"^\+?(-?\d+)(?:\.0*)?$", r"\1")
@@ -177,18 +185,19 @@ def _parse(text: Any, target: Any, decimal: str) -> Any:
 
 
 def _ids(cells: Any, column: Column) -> Array:
-    if column.kind == "hex" and not _is_text(cells.type) and cells.null_count < len(cells):
+    """Hash or parse the text of each value. Trained tables depend on these ids."""
+    if column.kind == "hex" and cells.type.id not in _TEXT_TYPES and cells.null_count < len(cells):
         raise ValueError("not text")
-    text = _text(cells)
+    is_bytes = column.kind == "hash" and cells.type.id in _BINARY_TYPES
+    text = cells.cast(pa.binary()).fill_null(b"") if is_bytes else _text(cells)
     data, bounds = _bytes_of(text)
-    if column.kind == "hash" and ord(".") in data and pc.any(pc.ends_with(text, ".0")).as_py():
-        text = pc.replace_substring_regex(text, r"^(-?\d+)\.0$", r"\1")  # pandas writes 5 so in a column that has gaps
-        data, bounds = _bytes_of(text)
-    if column.kind == "hash" and column.fill == 0:
-        return hash_texts(data, bounds, _empty)
+    has_points = column.kind == "hash" and not is_bytes and ord(".") in data
+    if has_points and pc.any(pc.match_substring_regex(text, r"\.0+$")).as_py():
+        # pandas writes 5 as 5.0 in a column that has gaps, and a database as 5.00. Version 1.10 must not become 1.1.
+        data, bounds = _bytes_of(pc.replace_substring_regex(text, r"^(-?\d+)\.0+$", r"\1"))
     lengths = bounds[1:] - bounds[:-1]
     if column.kind == "hash":
-        ids = hash_texts(data, bounds, _empty)
+        ids = hash_texts(data, bounds)
     elif ((lengths == 8) | (lengths == 0)).all() and data.max(initial=0) <= ord("f") and ord("X") not in data:
         ids = np.zeros(len(text), np.int64)
         ids[lengths > 0] = np.frombuffer(binascii.unhexlify(data.data), ">u4")
@@ -198,23 +207,33 @@ def _ids(cells: Any, column: Column) -> Array:
         if len(digits) != 16 * len(text):
             raise ValueError("too many digits")
         ids = np.frombuffer(binascii.unhexlify(digits.data), ">i8") & np.int64(2**63 - 1)
-    return _filled(ids, lengths == 0, None if column.fill is None else int(column.fill))
-
-
-def _is_text(stored: Any) -> bool:
-    return stored.id in _TEXT_TYPES
+    return ids if column.fill == 0 else _filled(ids, lengths == 0, column.fill)
 
 
 def _text(cells: Any) -> Any:
-    """Return the cells as strings without outer spaces. A whole number has the same text in a column of floats."""
+    """Return the cells as strings without outer spaces. A number or a time has one text, whatever its stored type."""
     if pa.types.is_floating(cells.type):
-        cells = _without_nan(cells)
-        is_whole = pc.and_(pc.equal(pc.floor(cells), cells), pc.less(pc.abs(cells), 2.0**63))
+        cells = _exact(cells)
         whole = cells.cast(pa.int64(), safe=False)
-        return pc.if_else(is_whole, whole.cast(pa.string()), cells.cast(pa.string()))
+        return pc.if_else(pc.equal(pc.floor(cells), cells), whole.cast(pa.string()), cells.cast(pa.string()))
+    if pa.types.is_timestamp(cells.type):
+        cells = cells.view(pa.timestamp(cells.type.unit))  # in UTC
     text = cells if cells.type == pa.string() else cells.cast(pa.string())
-    is_plain = _bytes_of(text)[0].view(np.int8).min(initial=127) > ord(" ")
-    return text if is_plain else pc.utf8_trim_whitespace(text)
+    if getattr(cells.type, "scale", 0) or pa.types.is_timestamp(cells.type) or pa.types.is_time(cells.type):
+        # Drop a fraction's last zeros. Arrow writes a small DECIMAL with an exponent, and 0 as 0E-10.
+        return pc.replace_substring_regex(pc.ascii_lower(text), r"(?:(\.\d*[1-9])|\.)0*(e|$)|^(0)e.*", r"\1\2\3")
+    if _bytes_of(text)[0].view(np.int8).min(initial=127) > ord(" "):
+        return text
+    text.validate(full=True)  # the readers do not check for UTF-8
+    return pc.utf8_trim_whitespace(text)
+
+
+def _uuid_text(cells: Any) -> Any:
+    """Spell UUIDs as text files do."""
+    validity, data = cells.buffers()
+    digits = np.frombuffer(binascii.hexlify(data[: 16 * (cells.offset + len(cells))]), np.uint8).reshape(-1, 32)
+    text = pa.py_buffer(np.insert(digits, [8, 12, 16, 20], ord("-"), axis=1).tobytes())
+    return pa.Array.from_buffers(pa.binary(36), len(cells), [validity, text], offset=cells.offset)
 
 
 def _bytes_of(text: Any) -> tuple[Array, Array]:
@@ -226,8 +245,13 @@ def _bytes_of(text: Any) -> tuple[Array, Array]:
     return np.frombuffer(data or b"", np.uint8)[bounds[0] : bounds[-1]], bounds - bounds[0] if bounds[0] else bounds
 
 
-def _without_nan(cells: Any) -> Any:
-    return pc.if_else(pc.is_nan(cells), None, cells) if pa.types.is_floating(cells.type) else cells
+def _exact(cells: Any) -> Any:
+    """Prepare floats to be ids: NaN is an empty cell, and one that its writer may have rounded is refused."""
+    if not pa.types.is_floating(cells.type):
+        return cells
+    if (pc.max(pc.abs(cells)).as_py() or 0) >= _EXACT_BELOW[cells.type.bit_width]:
+        raise ValueError("rounded")
+    return pc.if_else(pc.is_nan(cells), None, cells)
 
 
 def _to_numpy(cells: Any, dtype: Any, fill: float | None) -> Array:
@@ -237,9 +261,8 @@ def _to_numpy(cells: Any, dtype: Any, fill: float | None) -> Array:
     validity, data = cells.buffers()
     code = "f" if pa.types.is_floating(cells.type) else "i" if pa.types.is_signed_integer(cells.type) else "u"
     stop = cells.offset + len(cells)
-    values: Array = np.frombuffer(data, f"{code}{cells.type.byte_width}", stop)[cells.offset :].astype(
-        dtype, copy=False
-    )
+    stored: Array = np.frombuffer(data, f"{code}{cells.type.byte_width}", stop)
+    values = stored[cells.offset :].astype(dtype, copy=False)
     if not cells.null_count:
         return values
     is_valid = np.unpackbits(np.frombuffer(validity, np.uint8), count=stop, bitorder="little")[cells.offset :]

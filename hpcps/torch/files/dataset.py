@@ -5,26 +5,22 @@ from __future__ import annotations
 import copy
 import hashlib
 import importlib
-import zlib
-from collections.abc import Iterator, Sequence
-from pathlib import Path
-from typing import Any, NoReturn
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Literal, NoReturn, TypeAlias
 
 import torch
 from torch.utils.data import Dataset
 
 from hpcps.errors import DataError, NotBuiltError
-from hpcps.torch.files.columns import Column, Columns, Fields, stored_names, to_fields
-from hpcps.torch.files.dialect import TextOptions
-from hpcps.torch.files.index import FileIndex, Selection
-from hpcps.torch.files.order import FileOrder, Run
+from hpcps.torch.files.columns import Column, Columns, to_fields
+from hpcps.torch.files.order import FileOrder, Run, Selection
 from hpcps.torch.files.reader import LaneReader
-from hpcps.torch.files.source import Paths, Source, find_files
 from hpcps.torch.files.table import to_tensors
 
 __all__ = ["FileDataset"]
 
-_HEAD_BYTES = 1 << 14
+Paths: TypeAlias = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 
 
 class FileDataset(Dataset[Any]):
@@ -33,12 +29,16 @@ class FileDataset(Dataset[Any]):
     A batch is a dict with a tensor or a ``Jagged`` for each of ``columns``. It needs ``pip install 'hpcps[files]'``.
 
     Args:
-        paths: a file, a directory or a glob pattern, or a list of them.
+        paths: a file, a directory or a glob pattern, or a list of them. Folders named like ``day=7`` give their files
+            that column. The folder of a Delta Lake, Iceberg or Hudi table is refused; list its current files.
         columns: a list of column names, or a dict from each key of a batch to a `Column` or to that column's kind.
             By default, all columns of the first file.
         names: the names of all columns, for text files that have no header.
         header: with ``names``, whether to skip a text file's first line. By default, a header is recognized.
         separator: the character between cells. By default, it is recognized in each file.
+        quoting: ``"csv"`` if a quote in a quoted cell is doubled; ``"backslash"`` if it is escaped, as by Spark;
+            ``"none"`` if quotes are ordinary text. The default is ``"csv"``, but unless the separator is a comma or a
+            semicolon, it refuses a quoted cell that holds both a separator and a line break.
         decimal: the decimal mark in text files.
         encoding: the encoding of text files without a byte order mark.
         lanes: how many positions in the files each global batch reads from. Use at least twice the number of
@@ -50,7 +50,8 @@ class FileDataset(Dataset[Any]):
         decoded_bytes: the uncompressed size of what this worker's loaders have decoded in their past epochs.
 
     Raises:
-        DataError: a file or a column is missing. While reading: a file is damaged; names its row.
+        DataError: a file or a column is missing. While reading: a file is damaged, or a cell does not fit its
+            kind; names its row.
         NotBuiltError: pyarrow is not installed.
 
     Example:
@@ -69,31 +70,28 @@ class FileDataset(Dataset[Any]):
         names: Sequence[str] | None = None,
         header: bool | None = None,
         separator: str | None = None,
+        quoting: Literal["csv", "backslash", "none"] | None = None,
         decimal: str = ".",
         encoding: str = "utf-8",
         lanes: int = 16,
         buffer_rows: int = 262_144,
     ) -> None:
         _require_pyarrow()
+        from hpcps.torch.files.index import FileIndex
+        from hpcps.torch.files.text import TextOptions
+
         if not all(isinstance(each, int) and each > 0 for each in (lanes, buffer_rows)):
             raise DataError(f"cannot use lanes={lanes!r} and buffer_rows={buffer_rows!r}; need whole numbers above 0")
         names = None if names is None else list(names)
-        options = TextOptions(names=names, header=header, separator=separator, decimal=decimal, encoding=encoding)
-        self.files = find_files(paths)
+        options = TextOptions(names, header, separator, quoting, decimal, encoding)
+        paths = [paths] if isinstance(paths, (str, os.PathLike)) else paths
         fields = to_fields((names or {}) if columns is None else columns)
-        sources = [_open(path, options, fields) for path in self.files]
-        filled = [source for source in sources if source.header]
-        if not filled:
-            raise DataError(f"cannot read {self.files[0]}: all files are empty; need at least one sample")
-        fields = fields or to_fields([name for name in filled[0].header if name])
-        for source in filled:
-            for name in stored_names(fields):
-                source.position(name)
-        self.columns = {key: filled[0].complete(column) for key, column in fields.items()}
+        self.index = FileIndex(paths, fields, options, num_lanes=lanes, buffer_rows=buffer_rows)
+        self.files = self.index.files
+        self.columns = self.index.columns
         self.lanes = lanes
         self.buffer_rows = buffer_rows
         self.decoded_bytes = 0
-        self.index = FileIndex(sources, lanes)
         self.selection = Selection()
 
     @classmethod
@@ -122,11 +120,11 @@ class FileDataset(Dataset[Any]):
         from hpcps.torch.files.cells import convert
 
         cells = {"ids": pa.array(values)}
-        return torch.as_tensor(convert(cells, {"ids": Column("ids", "hash")}, place="value {}".format)["ids"])
+        return torch.as_tensor(convert(cells, {"ids": Column("ids", "hash")}, place="value {}".format)["ids"][0])
 
     def __len__(self) -> int:
         """Return the number of samples. Before a loader has shared that work, this scans all text files."""
-        return sum(map(self.selection.size_of, self.index.blocks()))
+        return sum(part.size for part in self.index.parts(self.selection))
 
     def __getitem__(self, index: object) -> NoReturn:
         raise DataError(
@@ -148,7 +146,7 @@ class FileDataset(Dataset[Any]):
         if size < 1:
             raise DataError(f"cannot use a batch of {size}; need at least 1")
         window_rows = max(size, self.buffer_rows // self.lanes)
-        order = FileOrder(self.index.blocks(), self.selection, num_lanes=1, buffer_rows=window_rows, seed=None)
+        order = FileOrder(self.index.parts(self.selection), num_lanes=1, buffer_rows=window_rows, seed=None)
         reader = LaneReader(order, self.columns)
         for start in range(0, order.num_samples, size):
             yield to_tensors(reader.read([Run(0, start, min(order.num_samples, start + size))]))
@@ -163,23 +161,3 @@ def _require_pyarrow() -> None:
         importlib.import_module("pyarrow")
     except ImportError as error:
         raise NotBuiltError(f"cannot read files without pyarrow: {error}; run pip install 'hpcps[files]'") from error
-
-
-def _open(path: Path, options: TextOptions, fields: Fields) -> Source:
-    """Recognize a file by its first bytes. By its name, a Parquet file that lacks them is damaged rather than text."""
-    from hpcps.torch.files.parquet import ParquetSource
-    from hpcps.torch.files.text import TextSource
-
-    try:
-        with path.open("rb") as file:
-            head = file.read(_HEAD_BYTES)
-    except OSError as error:
-        raise DataError(f"cannot read {path}: {error.strerror}; make it readable on every host") from error
-    if is_gzip := head.startswith(b"\x1f\x8b"):
-        try:
-            head = zlib.decompressobj(wbits=31).decompress(head, _HEAD_BYTES)
-        except zlib.error:
-            head = b""  # reading it as text names the line
-    if head.startswith(b"PAR1\x15") or path.suffix == ".parquet":
-        return ParquetSource(path, is_gzip=is_gzip)
-    return TextSource(path, options, fields=fields, head=head, is_gzip=is_gzip)

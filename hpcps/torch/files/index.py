@@ -1,106 +1,223 @@
-"""The blocks of a dataset with their row counts. Its size grows with the files, not with their rows."""
+"""Finds the files of a dataset, its columns and its blocks. Its size grows with the files, not with their rows."""
 
 from __future__ import annotations
 
+import glob
 import hashlib
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from typing import TypeAlias
+import itertools
+import re
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeAlias
 
-import numpy as np
+import pyarrow as pa
+from pyarrow.fs import LocalFileSystem
 
-from hpcps.torch.files.source import Block, Count, Source
-from hpcps.torch.files.table import Array
+from hpcps.errors import DataError
+from hpcps.torch.files.cells import form_of
+from hpcps.torch.files.columns import Column, Fields, find_name, to_fields
+from hpcps.torch.files.order import Part, Selection
+from hpcps.torch.files.parquet import ParquetSource
+from hpcps.torch.files.source import Block, Source
+from hpcps.torch.files.text import TextOptions, TextSource
 
-__all__ = ["CountBlocks", "FileIndex", "Selection", "count_here"]
+__all__ = ["FileIndex"]
 
-CountBlocks: TypeAlias = Callable[[Sequence[Block]], list[Count]]
+RunCounts: TypeAlias = Callable[[list[Callable[[], tuple[int, int]]]], Iterable[Sequence[int]]]
+"""Calls functions that count the rows and lines of blocks, and returns their results."""
 
-_BLOCKS_PER_LANE = 8
-"""More blocks shuffle better, and fewer parse a Parquet footer less often."""
-_MAX_BLOCK_BYTES = 1 << 26
-"""Bounds what a worker skips when it takes over a lane."""
-
-
-def count_here(blocks: Sequence[Block]) -> list[Count]:
-    """Count the rows of blocks in this thread."""
-    return [block.source.count(block) for block in blocks]
+_HEAD_BYTES = 1 << 14
+_PIECE_ROWS = 1 << 14
+_TABLE_LOGS = {
+    "_delta_log": "Delta Lake",
+    "metadata/*.metadata.json": "Iceberg",
+    ".hoodie": "Hudi",
+    "_spark_metadata": "Spark streaming",
+}
+"""Beside such a log, a folder keeps files that were replaced or never committed."""
 
 
 class FileIndex:
-    """The blocks of some files.
+    """The columns and blocks of some files.
 
     Attributes:
+        files: their paths.
+        columns: ``fields``, or else all columns of the first file, with the defaults that follow from the files.
         digest: a hash of the files' contents, in their order.
-        is_counted: `blocks` has been called.
+        is_counted: `count` has been called.
     """
 
-    def __init__(self, sources: Sequence[Source], num_lanes: int) -> None:
-        total_bytes = sum(source.num_bytes for source in sources)
-        block_bytes = min(_MAX_BLOCK_BYTES, total_bytes // (_BLOCKS_PER_LANE * num_lanes))
-        self._uncounted = [block for source in sources if source.header for block in source.blocks(block_bytes)]
-        self._blocks: list[Block] = []
+    def __init__(
+        self, paths: Iterable[Any], fields: Fields, options: TextOptions, *, num_lanes: int, buffer_rows: int
+    ) -> None:
+        given = [Path(path).expanduser() for path in paths]
+        self.files = files = _find_files(given)
+        sources = [_open(path, options, fields, keys) for path, keys in zip(files, _partitions(files), strict=True)]
         self.digest = hashlib.sha256(b"".join(source.digest for source in sources)).hexdigest()
+        sources = [source for source in sources if source.header]
+        if not sources:
+            raise DataError(f"cannot read {files[0]}: all files are empty; need at least one sample")
+        # As in Spark, the folders that the script has spelled out, such as runs/lr=0.1, add no default columns.
+        spelled = {
+            part.partition("=")[0] for path in given for part in path.absolute().parts if not glob.has_magic(part)
+        }
+        keys = [key for key in sources[0].partition if key not in spelled]
+        fields = fields or to_fields([name for name in sources[0].header + keys if name])
+        self.columns = {key: _complete(column, sources) for key, column in fields.items()}
+        lane_bytes = sum(source.num_bytes for source in sources) // num_lanes
+        self._spans = {source: source.spans(lane_bytes) for source in sources}
+        self._blocks: list[tuple[Source, Block]] = []
+        self._piece_rows = min(_PIECE_ROWS, max(1, buffer_rows // num_lanes))
         self.is_counted = False
 
-    def blocks(self) -> list[Block]:
-        """Return the blocks in file order, after counting their rows if that is still to do."""
+    def parts(self, selection: Selection) -> list[Part]:
+        """Return the samples of each block that has any, in file order. It counts the rows if that is still to do."""
         if not self.is_counted:
-            self.count(count_here)
-        return self._blocks
+            self.count(lambda calls: [call() for call in calls])
+        return [
+            Part(size, partial(source.pieces, block, selection, max_rows=self._piece_rows))
+            for source, block in self._blocks
+            if (size := selection.count(block.rows))
+        ]
 
-    def count(self, count_blocks: CountBlocks) -> None:
-        """Count the rows of text files."""
-        blocks = _counted(self._uncounted, count_blocks)
-        uncut = {block.source for block in blocks if block.count and block.count.num_rows < 0}
-        merged = dict.fromkeys(Block(block.source, None) if block.source in uncut else block for block in blocks)
-        numbered = []
-        totals: dict[Source, Count] = {}
-        for block in _counted(list(merged), count_blocks):
-            assert block.count is not None
-            row, line = totals.get(block.source, (0, 0))
-            numbered.append(replace(block, first_row=row, first_line=line))
-            totals[block.source] = Count(row + block.count.num_rows, line + block.count.num_lines)
-        self._blocks = numbered
+    def count(self, run: RunCounts) -> None:
+        """Count the rows of all blocks, which scans text files."""
+
+        def count_all(spans: Mapping[Source, Sequence[range | None]]) -> dict[Source, list[Any]]:
+            calls: list[Any] = [partial(source.count, span) for source in spans for span in spans[source]]
+            counts = iter(run(calls) if calls else ())
+            return {source: [(span, *next(counts)) for span in spans[source]] for source in spans}
+
+        found = count_all(self._spans)
+        found |= count_all({source: [None] for source in found if any(each[1] < 0 for each in found[source])})
+        self._blocks = []
+        for source, counts in found.items():
+            row = line = 0
+            for span, num_rows, num_lines in counts:
+                self._blocks.append((source, Block(span, range(row, row := row + num_rows), line)))
+                line += num_lines
         self.is_counted = True
 
 
-def _counted(blocks: Sequence[Block], count_blocks: CountBlocks) -> list[Block]:
-    unknown = [block for block in blocks if block.count is None]
-    counts = iter(count_blocks(unknown) if unknown else ())
-    return [replace(block, count=block.count or next(counts)) for block in blocks]
+def _find_files(paths: Sequence[Path]) -> list[Path]:
+    """Expand directories and patterns, each in natural order: day_2 comes before day_10."""
+    files = [file for path in paths for file in ([path.absolute()] if path.is_file() else _expand(path))]
+    if not files:
+        raise DataError("cannot make a FileDataset of no files; pass all files on every worker")
+    file, num_times = Counter(files).most_common(1)[0]
+    if num_times > 1:
+        raise DataError(f"cannot read {file}: it is listed {num_times} times, which repeats its samples; list it once")
+    return files
 
 
-@dataclass(frozen=True, slots=True)
-class Selection:
-    """The rows of each file that are samples.
+def _expand(pattern: Path) -> list[Path]:
+    """List a folder or a pattern, without the files and folders that start with a dot or an underscore."""
+    named = [part for part in pattern.parts if part.startswith("_")]
 
-    Args:
-        splits: for each successive split, its period, and whether it keeps the multiples of that or the other rows.
-    """
+    def is_wanted(name: str) -> bool:
+        return not name.startswith("_") or any(fnmatchcase(name, part) for part in named)
 
-    splits: tuple[tuple[int, bool], ...] = ()
+    matches = [pattern] if pattern.exists() else map(Path, glob.glob(str(pattern), recursive=True))
+    files = {file for match in matches if all(map(is_wanted, match.parts)) for file in _files_in(match.absolute())}
+    if not files:
+        raise DataError(f"cannot read {pattern}: there is no such file; pass files, directories or patterns")
+    folders = {folder for parent in {file.parent for file in files} for folder in (parent / "_").resolve().parents}
+    for folder, log in itertools.product(sorted(folders), _TABLE_LOGS):
+        if any(folder.glob(log)):
+            raise DataError(
+                f"cannot read {pattern}: {folder} is a table of {_TABLE_LOGS[log]}, which keeps deleted rows;"
+                " write its current rows to a new folder, or pass a list of its current files"
+            )
+    return sorted(
+        files, key=lambda path: [(re.sub(r"\d+", lambda n: n[0].zfill(24), each), each) for each in path.parts]
+    )
 
-    def before(self, row: int) -> int:
-        """Return the number of a file's samples before a row."""
-        for every, is_held_out in self.splits:
-            num_held_out = -(-row // every)
-            row = num_held_out if is_held_out else row - num_held_out
-        return row
 
-    def rows_of(self, samples: Array) -> Array:
-        """Return the rows of some of a file's samples."""
-        for every, is_held_out in reversed(self.splits):
-            samples = samples * every if is_held_out else samples + samples // (every - 1) + 1
-        return samples
+def _files_in(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path]
+    import pyarrow.dataset as ds  # only where needed: it loads pandas
 
-    def size_of(self, block: Block) -> int:
-        """Return the number of samples in a block."""
-        assert block.count is not None
-        return self.before(block.first_row + block.count.num_rows) - self.before(block.first_row)
+    try:
+        files = [Path(each) for each in ds.dataset(path, schema=pa.schema([])).files]
+    except OSError as error:
+        raise DataError(f"cannot list {path}: {error}; make it readable on every host") from error
+    # Arrow omits a link whose target is gone. Listing it makes that an error.
+    folders = {path, *(file.parent for file in files)}
+    return files + [each for folder in folders for each in folder.glob("[!._]*") if not each.exists()]
 
-    def within(self, rows: range) -> Array | slice:
-        """Return the indices of the samples among some rows."""
-        if not self.splits:
-            return slice(None)
-        return self.rows_of(np.arange(self.before(rows.start), self.before(rows.stop))) - rows.start
+
+def _partitions(files: Sequence[Path]) -> list[dict[str, str | None]]:
+    """Return the values that each file's folders name, as in day=7/part-0.parquet. They stay text, as in a CSV file."""
+    if not any("=" in str(file.parent) for file in files):
+        return [{}] * len(files)
+    import pyarrow.dataset as ds
+
+    paths = list(map(str, files))
+    options = ds.FileSystemFactoryOptions(partitioning=ds.HivePartitioning.discover())
+    names = ds.FileSystemDatasetFactory(LocalFileSystem(), paths, ds.ParquetFileFormat(), options).inspect(fragments=0)
+    partitioning = ds.HivePartitioning(pa.schema(dict.fromkeys(names.names, pa.string())))
+    return [ds.get_partition_keys(partitioning.parse(path)) for path in paths]
+
+
+def _open(path: Path, options: TextOptions, fields: Fields, partition: Mapping[str, str | None]) -> Source:
+    """Recognize a file by its first bytes. By its name, a Parquet file that lacks them is damaged rather than text."""
+    try:
+        if not path.is_file():
+            raise DataError(
+                f"cannot read {path}: need a regular file, which can be read more than once; save it as one"
+            )
+        with path.open("rb") as file:
+            head = file.read(_HEAD_BYTES)
+        if is_gzip := head.startswith(b"\x1f\x8b"):
+            head = zlib.decompressobj(wbits=31).decompress(head, _HEAD_BYTES)
+    except (OSError, zlib.error) as error:
+        raise DataError(f"cannot read {path}: {error}; make an intact copy readable on every host") from error
+    if head.startswith(b"PAR1\x15") or path.suffix == ".parquet":
+        source: Source = ParquetSource(path, is_gzip=is_gzip)
+    else:
+        kinds = {name: each.kind for each in fields.values() for name in each.stored}
+        own = {name: Column(name, kind) for name, kind in kinds.items() if not find_name(name, list(partition))}
+        source = TextSource(path, options, fields=own, head=head, is_gzip=is_gzip)
+    source.partition = {key: value for key, value in partition.items() if not find_name(key, source.header)}
+    return source
+
+
+def _complete(column: Column, sources: Sequence[Source]) -> Column:
+    """Return a column with the defaults of the first file that has a type for it. Kind None stands for float32."""
+    forms = [_form(name, column, sources) for name in column.stored]
+    kinds = {"int" if each in ("date", "time") else each for each in (form.rstrip("[]") for form in forms)}
+    if column.kind is None and "hash" in kinds and len(kinds) > 1:
+        raise DataError(f"cannot read {column.names} of {sources[0].path}: they mix text and numbers; pass their kind")
+    kind: Any = "hash" if kinds == {"hash"} else "int" if kinds == {"int"} or column.modulo is not None else None
+    is_list = any(form.endswith("[]") for form in forms)
+    return replace(column, kind=column.kind or kind, split=column.split or ("," if is_list else None))
+
+
+def _form(name: str, column: Column, sources: Sequence[Source]) -> str:
+    """Return a column's first form. Files may differ in it, except where one moment would give two numbers."""
+    found: dict[str, Path] = {}
+    values = []
+    for source in sources:
+        if (spelling := source.find(name)) in source.partition:
+            values.append(source.partition[spelling])
+        elif (form := source.forms[source.header.index(spelling)]).rstrip("[]") != "null":
+            found.setdefault(form, source.path)
+    times = {form for form in found if form.startswith(("date", "time"))}
+    if times and len(times if column.kind == "hash" else found) > 1:
+        raise DataError(
+            f"cannot read the column {name!r}: it is a date or time in {found[min(times)]}, but has another type in"
+            f" {next(path for form, path in found.items() if form != min(times))}; write it with one type in all files"
+        )
+    if not values:
+        return next(iter(found), "float")
+    for number in (pa.int64(), pa.float64(), pa.bool_()):
+        with suppress(pa.ArrowInvalid):
+            return form_of(pa.array(values, pa.string()).cast(number).type)
+    return "hash"

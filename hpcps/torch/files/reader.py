@@ -1,26 +1,23 @@
-"""Reads runs of an epoch's lanes, forward only. A lane is opened when it is first needed."""
+"""Reads runs of an epoch's lanes, forward only, and unpacks files that are too few to be shuffled as they are."""
 
 from __future__ import annotations
 
+import os
 from bisect import bisect_right
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, Future
-from typing import NamedTuple
-
-import numpy as np
+from functools import partial
+from typing import IO, Any
 
 from hpcps.torch.files.columns import Fields
-from hpcps.torch.files.order import FileOrder, Run
-from hpcps.torch.files.source import Piece
-from hpcps.torch.files.table import Array, Table, concat, gather, num_rows, select
+from hpcps.torch.files.order import FileOrder, Part, Piece, Run
+from hpcps.torch.files.table import Table, concat
 
-__all__ = ["LaneReader"]
-
-_PIECE_ROWS = 1 << 14
+__all__ = ["LaneReader", "unpack"]
 
 
 class LaneReader:
-    """Reads some fields of one epoch.
+    """Reads some fields of one epoch. A lane is opened when it is first needed.
 
     Args:
         order: the epoch.
@@ -34,108 +31,107 @@ class LaneReader:
     @property
     def decoded_bytes(self) -> int:
         """The uncompressed size of what has been decoded."""
-        return sum(lane.cursor.decoded_bytes for lane in self._lanes)
+        return sum(lane.decoded_bytes for lane in self._lanes)
 
     def read(self, runs: Sequence[Run]) -> Table:
         """Return a copy of some samples, at least one."""
         for run in runs:
             self._lanes[run.lane].prepare(run.start)
-        parts = [part for run in runs for part in self._lanes[run.lane].read(run.start, run.stop)]
-        return gather(*zip(*parts, strict=True))
-
-
-class _Window(NamedTuple):
-    number: int
-    table: Table
-    permutation: Array
-
-
-_NO_WINDOW = _Window(-1, {}, np.arange(0))
+        return concat([part for run in runs for part in self._lanes[run.lane].read(run.start, run.stop)])
 
 
 class _Windows:
-    """The current window of a lane, and the next one. At most one thread at a time uses the cursor."""
+    """The current window of a lane, and the next one. At most one thread at a time loads one."""
 
     def __init__(self, order: FileOrder, index: int, fields: Fields, pool: Executor | None) -> None:
-        self.cursor = _Cursor(order, index, fields)
-        self._order = order
-        self._index = index
+        self.decoded_bytes = 0
+        self._lane = order.lanes[index]
+        self._shuffle = partial(order.shuffle, index)
+        self._fields = fields
         self._pool = pool
-        self._size = order.window_rows
-        self._length = order.lanes[index].starts[-1]
-        self._current = _NO_WINDOW
-        self._next: Future[_Window] | None = None
+        self._window: tuple[range, Table] = range(0), None
+        """Some of the lane's positions, and their samples."""
+        self._next: Future[tuple[range, Table]] | None = None
+        self._pieces: Iterator[Piece] = iter(())
+        self._piece: tuple[range, Table] = range(0), None
+        """Likewise for the latest piece, in file order."""
 
     def prepare(self, position: int) -> None:
         """Start to decode the window of a position, unless the lane is busy."""
-        number = position // self._size
-        if self._pool and self._next is None and number > self._current.number and position < self._length:
-            self._next = self._pool.submit(self._load, number)
-
-    def read(self, start: int, stop: int) -> Iterator[tuple[Table, Array]]:
-        while start < stop:
-            number, first = divmod(start, self._size)
-            if number != self._current.number:
-                self._advance(number)
-            rows = slice(first, min(self._size, first + stop - start))
-            yield self._current.table, self._current.permutation[rows]
-            start += rows.stop - first
-
-    def _advance(self, number: int) -> None:
-        assert number > self._current.number
-        self._current = self._next.result() if self._next is not None else _NO_WINDOW
-        self._next = None
-        if self._current.number != number:
-            self._current = self._load(number)
-        self.prepare((number + 1) * self._size)
-
-    def _load(self, number: int) -> _Window:
-        parts = list(self.cursor.read(number * self._size, min(self._length, (number + 1) * self._size)))
-        table = parts[0] if len(parts) == 1 else concat(parts)
-        return _Window(number, table, self._order.permutation(self._index, number, num_rows(table)))
-
-
-class _Cursor:
-    """Reads a lane in file order. It converts no piece that it skips."""
-
-    def __init__(self, order: FileOrder, index: int, fields: Fields) -> None:
-        self.decoded_bytes = 0
-        self._lane = order.lanes[index]
-        self._selection = order.selection
-        self._fields = fields
-        self._max_rows = min(_PIECE_ROWS, order.window_rows)
-        self._block = -1
-        self._pieces: Generator[Piece] | None = None
-        self._table: Table = {}
-        self._held = range(0)
-        """The lane's samples in that table."""
+        if self._pool and self._next is None and self._window[0].stop <= position < self._lane.starts[-1]:
+            self._next = self._pool.submit(self._load, position)
 
     def read(self, start: int, stop: int) -> Iterator[Table]:
+        assert start >= self._window[0].start
         while start < stop:
-            if start not in self._held:
+            while start not in self._window[0]:
+                self._window = range(0), None  # frees it before the next one is decoded
+                self._window = self._next.result() if self._next else self._load(start)
+                self._next = None
+                self.prepare(max(start, self._window[0].stop))
+            held, table = self._window
+            yield table[start - held.start : stop - held.start]
+            start = held.stop
+
+    def _load(self, position: int) -> tuple[range, Table]:
+        number = position // self._lane.window_rows
+        start = number * self._lane.window_rows
+        window = range(start, min(self._lane.starts[-1], start + self._lane.window_rows))
+        parts = []
+        while start < window.stop:
+            if start not in self._piece[0]:
                 self._seek(start)
-            end = min(stop, self._held.stop)
-            yield select(self._table, slice(start - self._held.start, end - self._held.start))
-            start = end
+            held, table = self._piece
+            parts.append(table[start - held.start : window.stop - held.start])
+            start = held.stop
+        if start == window.stop:
+            self._piece = range(start, start), None
+        return window, self._shuffle(number, parts[0] if len(parts) == 1 else concat(parts))
 
     def _seek(self, position: int) -> None:
-        selection = self._selection
+        """Decode the piece of a position, and none that is skipped."""
         at = bisect_right(self._lane.starts, position) - 1
-        block = self._lane.blocks[at]
-        shift = self._lane.starts[at] - selection.before(block.first_row)
-        row = int(selection.rows_of(np.array(position - shift)))
-        self._table = {}
-        if self._pieces is None or at != self._block:
-            block.source.check_unchanged()
-            self._block = at
-            self._pieces = block.source.pieces(block, self._fields, start=row, max_rows=self._max_rows)
-        piece = next((each for each in self._pieces if row in each.rows), None)
-        if piece is None:
-            raise block.source.changed()
-        self._table = select(piece.decode(), selection.within(piece.rows))
-        self._held = range(shift + selection.before(piece.rows.start), shift + selection.before(piece.rows.stop))
+        stop = self._piece[0].stop
+        if stop <= self._lane.starts[at]:
+            self._pieces = self._lane.parts[at].pieces(self._fields)
+            stop = self._lane.starts[at]
+        while stop <= position:
+            piece = next(self._pieces)
+            stop += piece.size
+        self._piece = range(stop - piece.size, stop), piece.decode()
         self.decoded_bytes += piece.num_bytes
-        if self._held.stop > self._lane.starts[at + 1]:
-            raise block.source.changed()
-        if self._held.stop == self._lane.starts[at + 1]:
-            self._pieces.close()
+        if stop == self._lane.starts[at + 1]:
+            self._pieces = iter(())  # closes the file
+
+
+def unpack(parts: Sequence[Part], fields: Fields, file: IO[bytes], *, part_rows: int) -> list[Part]:
+    """Decode all samples into a temporary file, and return them in parts of up to ``part_rows``.
+
+    A row group or a gzipped file can only be read from its start. If there are few, and their rows are sorted, no
+    buffer mixes them.
+
+    Raises:
+        OSError: the disk is too small, which the first piece shows.
+    """
+    import pyarrow as pa
+
+    def load(span: range, schema: Any, wanted: Fields) -> Iterator[Piece]:
+        # The pages of a memory map would count as the process's memory.
+        table = pa.ipc.read_record_batch(os.pread(file.fileno(), len(span), span.start), schema)
+        yield Piece(len(table), len(span), partial(table.select, list(wanted)))
+
+    num_samples = sum(part.size for part in parts)
+    num_done = 0
+    small = []
+    for piece in (piece for part in parts for piece in part.pieces(fields) if piece.size):
+        table = piece.decode()
+        for start in range(0, piece.size, part_rows):
+            rows = table[start : start + part_rows]
+            span = range(file.tell(), file.tell() + file.write(rows.serialize()))
+            small.append(Part(len(rows), partial(load, span, table.schema)))
+        num_done += piece.size
+        disk = os.fstatvfs(file.fileno())
+        if (num_bytes := file.tell() * num_samples // num_done) > file.tell() + disk.f_bavail * disk.f_frsize:
+            raise OSError(f"each worker needs about {num_bytes / 1e9:.3g} GB there")
+    file.flush()
+    return small

@@ -1,101 +1,79 @@
-"""Decoded samples in columns. Every operation works on whole arrays."""
+"""Decoded samples, as an Arrow record batch with a column for each key.
+
+A sample's value is stored as its bytes, because Arrow copies those much faster than lists. A column's metadata has the
+numpy type of a row, or of an item if it holds sequences. ``hpcps.torch`` loads this module even without pyarrow.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from functools import cache
 from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 
-from hpcps.kernels.columns import gather_runs
 from hpcps.kernels.reference.columns import Array
 from hpcps.torch.files.columns import Jagged
 
-__all__ = ["Array", "Lists", "Table", "concat", "gather", "num_rows", "select", "to_tensors"]
+__all__ = ["Array", "Arrays", "Table", "concat", "take", "to_table", "to_tensors"]
+
+Table: TypeAlias = Any
+Arrays: TypeAlias = dict[str, tuple[Array, Array | None]]
+"""By key, the values, and the lengths if they form sequences."""
+
+_dtype = cache(np.dtype)
 
 
-@dataclass(frozen=True, slots=True)
-class Lists:
-    """A sequence per sample; ``bounds`` starts at 0 and has one more element than there are samples."""
+def to_table(columns: Arrays) -> Table:
+    """Wrap some samples, at least one, without copying them."""
+    import pyarrow as pa
 
-    values: Array
-    bounds: Array
-
-    @classmethod
-    def of_lengths(cls, values: Array, lengths: Array) -> Lists:
-        """Split values into consecutive sequences."""
-        return cls(values, _bounds_of(lengths))
-
-    def __len__(self) -> int:
-        return len(self.bounds) - 1
-
-    def __getitem__(self, rows: slice) -> Lists:
-        start, stop, _ = rows.indices(len(self))
-        bounds = self.bounds[start : stop + 1]
-        return Lists(self.values[bounds[0] : bounds[-1]], bounds - bounds[0])
-
-    @property
-    def lengths(self) -> Array:
-        """The items of each sequence."""
-        return self.bounds[1:] - self.bounds[:-1]
+    arrays, fields = [], []
+    for key, (values, lengths) in columns.items():
+        if lengths is None:
+            arrays.append(_wrap(pa.binary(values[0].nbytes), len(values), values))
+        else:
+            arrays.append(
+                _wrap(pa.large_binary(), len(lengths), np.append(0, lengths.cumsum()) * values.itemsize, values)
+            )
+        row = f"{values.shape[1:] or ''}{values.dtype.str}"
+        fields.append(pa.field(key, arrays[-1].type, metadata={"row": row}))
+    return pa.RecordBatch.from_arrays(arrays, schema=pa.schema(fields))
 
 
-Table: TypeAlias = dict[str, Array | Lists]
+def take(table: Table, rows: Array) -> Table:
+    """Copy the samples with some int64 indices."""
+    import pyarrow as pa
 
-
-def num_rows(table: Table) -> int:
-    """Return the number of samples."""
-    return len(next(iter(table.values())))
-
-
-def select(table: Table, rows: slice | Array) -> Table:
-    """Return a view of a range of samples, or a copy of those with some indices."""
-    if isinstance(rows, slice):
-        return {key: each[rows] for key, each in table.items()}
-    return gather([table], [rows])
-
-
-def gather(tables: Sequence[Table], rows: Sequence[Array]) -> Table:
-    """Copy the samples with some indices from each of several tables."""
-    counts = np.array([len(each) for each in rows])
-    indices = np.concatenate(rows)
-    return {key: _gather([table[key] for table in tables], counts, indices) for key in tables[0]}
+    return table.take(_wrap(pa.int64(), len(rows), rows))
 
 
 def concat(tables: Sequence[Table]) -> Table:
     """Copy the samples of several tables into one."""
-    return {key: _join([table[key] for table in tables]) for key in tables[0]}
+    import pyarrow as pa
+
+    return pa.concat_batches(tables)
 
 
 def to_tensors(table: Table) -> dict[str, Any]:
     """Return a batch that shares the table's memory."""
-    return {
-        key: Jagged(*map(torch.from_numpy, (each.values, each.bounds[:-1], each.lengths)))
-        if isinstance(each, Lists)
-        else torch.from_numpy(each)
-        for key, each in table.items()
-    }
+    batch: dict[str, Any] = {}
+    for field, cells in zip(table.schema, table.columns, strict=True):
+        _, *offsets, data = cells.buffers()
+        row = _dtype(field.metadata[b"row"])
+        values = np.frombuffer(data, row)
+        if offsets:
+            bounds = np.frombuffer(offsets[0], np.int64, len(cells) + 1, 8 * cells.offset) // row.itemsize
+            parts = values[bounds[0] : bounds[-1]], bounds[:-1] - bounds[0], bounds[1:] - bounds[:-1]
+            batch[field.name] = Jagged(*map(torch.from_numpy, parts))
+        else:
+            batch[field.name] = torch.from_numpy(values[cells.offset : cells.offset + len(cells)])
+    return batch
 
 
-def _gather(parts: Sequence[Any], counts: Array, rows: Array) -> Array | Lists:
-    if not isinstance(parts[0], Lists):
-        return gather_runs(parts, counts, rows)
-    bounds = gather_runs([each.bounds for each in parts], counts, rows, np.full(len(rows), 2))
-    starts = bounds[::2].copy()
-    lengths = bounds[1::2] - starts
-    return Lists.of_lengths(gather_runs([each.values for each in parts], counts, starts, lengths), lengths)
+def _wrap(stored: Any, length: int, *arrays: Array) -> Any:
+    """Make an Arrow array of buffers; ``pa.array`` would load pandas."""
+    import pyarrow as pa
 
-
-def _join(parts: Sequence[Any]) -> Array | Lists:
-    if not isinstance(parts[0], Lists):
-        return np.concatenate(parts)
-    values = np.concatenate([each.values for each in parts])
-    return Lists.of_lengths(values, np.concatenate([each.lengths for each in parts]))
-
-
-def _bounds_of(lengths: Array) -> Array:
-    bounds = np.zeros(len(lengths) + 1, np.int64)
-    np.cumsum(lengths, out=bounds[1:])
-    return bounds
+    return pa.Array.from_buffers(stored, length, [None, *map(pa.py_buffer, arrays)])

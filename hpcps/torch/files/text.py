@@ -1,6 +1,8 @@
 """CSV and TSV files. A block is the lines that start in a range of bytes.
 
 A file is one block if it must be read from its start: if it is gzipped, is not UTF-8, or has cells that span lines.
+Other kinds of quoting are first rewritten as that of RFC 4180. A cell that starts with a quote and breaks those rules
+is refused, because Arrow would drop its quotes or join rows.
 """
 
 from __future__ import annotations
@@ -12,31 +14,75 @@ import itertools
 import re
 import sys
 import zlib
-from collections.abc import Generator, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyarrow import csv
 
 from hpcps.errors import DataError
-from hpcps.torch.files.cells import convert
-from hpcps.torch.files.columns import Column, Fields, stored_names
-from hpcps.torch.files.dialect import TextOptions, find_dialect
-from hpcps.torch.files.source import Block, Count, Piece, Source
-from hpcps.torch.files.table import Array, Table
+from hpcps.torch.files.columns import Fields, find_name, stored_names
+from hpcps.torch.files.source import MAX_BLOCK_BYTES, Block, Rows, Source
+from hpcps.torch.files.table import Array
 
-__all__ = ["Records", "TextSource", "find_records"]
+__all__ = ["TextOptions", "TextSource"]
 
 _PIECE_BYTES = 1 << 20
-_MIN_BLOCK_BYTES = 1 << 18
+_BLOCKS_PER_LANE = 32
+_MIN_COLUMN_BYTES = 1 << 15
+"""A block has at least this much for each column, since converting a column costs some calls however short it is."""
 _MAX_ROW_BYTES = 1 << 24
 _HEAD_LINES = 32
 """The header is searched in this many lines that are not blank."""
-_DAMAGE = (OSError, EOFError, zlib.error)
+_SEPARATORS = "\t,;|\x01"
+_VALUE = re.compile(r"|[-+]?[.,]?\d.*|true|false|#?n/?a|nan|null|none|\\n|[-+]?inf|\[.*", re.IGNORECASE)
+"""What a column of numbers may hold, as opposed to its name."""
+_OPENING = rb'"(?<![^\n%b]")'
+"""A quote at the start of a cell, given the separator. Quotes within an unquoted cell are text."""
+
+
+@dataclass(frozen=True, slots=True)
+class TextOptions:
+    """The arguments of ``FileDataset`` that concern text files."""
+
+    names: Sequence[str] | None
+    header: bool | None
+    separator: str | None
+    quoting: str | None
+    decimal: str
+    encoding: str
+
+    def __post_init__(self) -> None:
+        if self.separator is not None and (len(self.separator.encode()) != 1 or self.separator in '"\r\n'):
+            raise DataError(f"cannot use the separator {self.separator!r}; need one ASCII character, such as ';'")
+        if self.quoting not in (None, "csv", "backslash", "none"):
+            raise DataError(f"cannot use quoting={self.quoting!r}; need 'csv', 'backslash' or 'none'")
+        if self.decimal not in (".", ","):
+            raise DataError(f"cannot use decimal={self.decimal!r}; need '.' or ','")
+        if self.header is False and self.names is None:
+            raise DataError("cannot name the columns of files without a header; pass names=")
+        try:
+            codecs.lookup(self.encoding)
+        except LookupError as error:
+            raise DataError(f"cannot use the encoding {self.encoding!r}; need one of Python's, as 'cp1252'") from error
+
+
+class _Records(NamedTuple):
+    """Complete rows without the blank ones, the line of its block on which each starts, and the line after them."""
+
+    data: bytes
+    lines: Array
+    end_line: int
+
+
+class _Uncuttable(Exception):
+    """A block has something that only a scan from the start of its file can judge."""
 
 
 class TextSource(Source):
@@ -44,205 +90,248 @@ class TextSource(Source):
 
     def __init__(self, path: Path, options: TextOptions, *, fields: Fields, head: bytes, is_gzip: bool) -> None:
         super().__init__(path, is_gzip=is_gzip)
-        self._decimal = options.decimal
+        self.decimal = options.decimal
+        self._quoting = options.quoting
         self._encoding = "utf-8" if head.startswith(codecs.BOM_UTF8) else codecs.lookup(options.encoding).name
         if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
             self._encoding = "utf-16"
-        elif b"\0" in head[:16] and self._encoding == "utf-8":
+        elif self._encoding == "utf-8" and (b"\0" in head[:16] or head.startswith(b"BZh91AY")):
             raise DataError(
                 f"cannot read {path}: need Parquet or UTF-8 text, plain or gzipped; unpack it, or pass its encoding="
             )
         self._is_recoded = self._encoding != "utf-8" or head.count(b"\r") > 2 * head.count(b"\n")
         lines = self._first_lines()
-        texts = [line.decode("utf-8-sig", errors="replace") for line in lines]
-        self._separator, header, self._num_skipped = find_dialect(texts, options, fields=fields, path=path)
+        texts = [_to_bytes(line).decode("utf-8-sig", errors="replace") for line in lines]
+        separator, header, self._num_skipped = _find_dialect(texts, options, fields=fields, path=path)
+        self._separator = separator.encode()
         self.header = [sys.intern(str(name)) for name in header]
-        self._start = sum(map(len, lines[: self._num_skipped]))
-        if not self._start and lines and lines[0].startswith(codecs.BOM_UTF8):
-            self._start = len(codecs.BOM_UTF8)
+        self.forms = ["float"] * len(header)
+        mark_length = head.startswith(codecs.BOM_UTF8) * (1 if self._is_recoded else len(codecs.BOM_UTF8))
+        self._start = sum(map(len, lines[: self._num_skipped])) or mark_length
 
-    def complete(self, column: Column) -> Column:
-        return replace(column, kind=column.kind or "float")
-
-    def blocks(self, block_bytes: int) -> list[Block]:
-        step = max(block_bytes, _MIN_BLOCK_BYTES)
+    def spans(self, lane_bytes: int) -> Sequence[range | None]:
+        least = min(_PIECE_BYTES, _MIN_COLUMN_BYTES * len(self.header))
+        step = min(MAX_BLOCK_BYTES, max(least, lane_bytes // _BLOCKS_PER_LANE))
         if self.is_gzip or self._is_recoded or self.num_bytes <= step:
-            return [Block(self, None)]
-        return [Block(self, range(start, start + step)) for start in range(self._start, self.num_bytes, step)]
+            return [None]
+        return [range(start, start + step) for start in range(self._start, self.num_bytes, step)]
 
-    def count(self, block: Block) -> Count:
-        count = Count(0, 0)
-        for _, records in self._records(block):
-            if records.has_odd_quotes and block.span is not None:
-                return Count(-1, 0)
-            count = Count(count.num_rows + len(records.lines), count.num_lines + records.num_lines)
-        return count
+    def count(self, span: range | None) -> tuple[int, int]:
+        try:
+            counts = [(0, 0), *((len(each.lines), each.end_line) for each in self._records(span, is_by_line=False))]
+        except _Uncuttable:
+            return -1, 0
+        return sum(num_rows for num_rows, _ in counts), counts[-1][1]
 
-    def pieces(self, block: Block, fields: Fields, *, start: int, max_rows: int) -> Generator[Piece]:
-        positions = {name: str(self.position(name)) for name in stored_names(fields)}
-        row = block.first_row
-        for line, records in self._records(block):
-            rows = range(row, row + len(records.lines))
-            yield Piece(rows, len(records.data), partial(self._decode, records, line, fields, positions))
-            row = rows.stop
+    def _rows(self, block: Block, names: list[str], max_rows: int) -> Iterator[Rows]:
+        for records in self._records(block.span, is_by_line=block.span is not None):
+            place = partial(self._place, block.first_line + records.lines)
+            yield Rows(len(records.lines), len(records.data), partial(self._parse, records, names, place), place)
 
-    def _first_lines(self) -> list[bytes]:
+    def _place(self, lines: Array | list[int], row: int) -> str:
+        return f"line {1 + self._num_skipped + lines[min(row, len(lines) - 1)]} of {self.path}"
+
+    @contextmanager
+    def _open(self) -> Iterator[Any]:
+        """Open the file as bytes if it is UTF-8, which Arrow parses as it is, and else as text."""
+        try:
+            with gzip.open(self.path) if self.is_gzip else self.path.open("rb") as file:
+                yield io.TextIOWrapper(file, self._encoding) if self._is_recoded else file
+        except (OSError, EOFError, zlib.error, UnicodeError) as error:
+            remedy = "pass its encoding=" if isinstance(error, UnicodeError) else "copy the file again"
+            raise DataError(f"cannot read {self.path}: {error}; {remedy}") from error
+
+    def _first_lines(self) -> list[Any]:
         lines = []
         num_used = 0
-        rest = b""
-        for chunk in self._whole(1 << 14):
-            *complete, rest = (rest + chunk).split(b"\n")
-            for line in complete:
-                lines.append(line + b"\n")
-                num_used += bool(line.strip(b" \t\r,;|\x01"))
-                if num_used == _HEAD_LINES:
-                    return lines
-        return [*lines, rest]
-
-    def _whole(self, chunk_bytes: int) -> Iterator[bytes]:
-        """Yield the file as UTF-8."""
-        decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(self._encoding)(), translate=True)
-        try:
-            with self._open() as file:
-                while chunk := file.read(chunk_bytes):
-                    yield decoder.decode(chunk).encode() if self._is_recoded else chunk
-            yield decoder.decode(b"", final=True).encode()
-        except (*_DAMAGE, UnicodeError) as error:
-            remedy = "pass its encoding=" if isinstance(error, UnicodeError) else "copy the file again"
-            raise DataError(f"cannot read line {self._damaged_line()} of {self.path}: {error}; {remedy}") from error
-
-    def _damaged_line(self) -> int:
-        """Read the file again in small steps, because a large read that fails returns nothing."""
-        decoder = codecs.getincrementaldecoder(self._encoding if self._is_recoded else "latin-1")()
-        line = 1
-        try:
-            with self._open() as file:
-                while chunk := file.read1(4096):
-                    line += decoder.decode(chunk).count("\n")
-        except UnicodeDecodeError as error:
-            line += error.object[: error.start].count(b"\n")
-        except (*_DAMAGE, UnicodeError):
-            pass
-        return line
-
-    def _open(self) -> io.BufferedIOBase:
-        return gzip.open(self.path) if self.is_gzip else self.path.open("rb")
+        with self._open() as file:
+            while num_used < _HEAD_LINES and (line := file.readline(_MAX_ROW_BYTES + 1)):
+                lines.append(line)
+                num_used += bool(_to_bytes(line).strip(b" \r\n" + _SEPARATORS.encode()))
+                if len(line) > _MAX_ROW_BYTES:
+                    raise _too_long(f"line {len(lines)} of {self.path}")
+        return lines
 
     def _chunks(self, span: range | None) -> Iterator[bytes]:
-        if span is None:
-            skip = self._start
-            for chunk in self._whole(_PIECE_BYTES):
-                yield chunk[skip:]
-                skip = max(0, skip - len(chunk))
-            return
+        """Yield the lines of a block as UTF-8. A chunk ends with a line, unless that is too long or the file's last."""
         with self._open() as file:
-            file.seek(max(self._start, span.start - 1))
-            if span.start > self._start:
-                file.readline()
-            while chunk := file.read(max(0, min(_PIECE_BYTES, span.stop - file.tell()))):
-                yield chunk if chunk.endswith(b"\n") else chunk + file.readline()
+            if span is not None and span.start > self._start:
+                file.seek(span.start - 1)
+                file.readline(len(span) + 1)
+            else:
+                file.read(self._start)
+            while (size := _PIECE_BYTES if span is None else min(_PIECE_BYTES, span.stop - file.tell())) > 0:
+                if not (chunk := file.read(size - 1) + file.readline(_MAX_ROW_BYTES + 1)):
+                    return
+                yield _to_bytes(chunk)
 
-    def _records(self, block: Block) -> Iterator[tuple[int, Records]]:
-        """Yield the rows of a block, with the number of the line from which they count."""
-        line = 1 + self._num_skipped + block.first_line
+    def _records(self, span: range | None, *, is_by_line: bool) -> Iterator[_Records]:
+        """Yield the rows of a block, except those of only spaces and separators.
+
+        ``is_by_line``: counting has shown that each line is a row with valid quotes.
+        """
+        is_content = np.ones(256, bool)
+        is_content[list(b" \t\r\n\x1a" + self._separator)] = False
+        line = 0
         rest = b""
-        for chunk in itertools.chain(self._chunks(block.span), [None]):
-            if (chunk is None and not rest) or len(rest) > _MAX_ROW_BYTES:
+        for chunk in self._chunks(span):
+            stored = rest + chunk + b"\n" * (not chunk.endswith(b"\n"))
+            data = _requote(stored, self._separator, self._quoting)
+            codes = np.frombuffer(data, np.uint8)
+            starts, lines = self._find_rows(data, has_quotes=not is_by_line and b'"' in data)
+            rest = stored.split(b"\n", lines[-1])[-1] if starts[-1] < len(data) else b""
+            if span is not None and (rest or lines[-1] >= len(lines)):
+                raise _Uncuttable
+            is_kept = is_content[codes[starts[:-1]]]
+            if not is_kept.all():
+                is_kept = np.logical_or.reduceat(is_content[codes[: starts[-1]]], starts[:-1])
+            kept = data[: starts[-1]]
+            if not is_kept.all():
+                kept = codes[: starts[-1]][np.repeat(is_kept, np.diff(starts))].tobytes()
+            yield _Records(kept, line + lines[:-1][is_kept], line := line + int(lines[-1]))
+            if len(rest) > _MAX_ROW_BYTES:
                 break
-            records = find_records(rest + (b"\n" if chunk is None else chunk), self._separator.encode())
-            yield line, records
-            line += records.num_lines
-            rest = records.rest
+        if rest.find(b"\n") >= _MAX_ROW_BYTES:
+            raise _too_long(self._place([line], 0))
         if rest:
-            raise DataError(f"cannot read line {line} of {self.path}: a quote is not closed; correct the file")
-
-    def _decode(self, records: Records, line: int, fields: Fields, positions: Mapping[str, str]) -> Table:
-        def place(row: int) -> str:
-            return f"line {line + records.lines[min(row, len(records.lines) - 1)]} of {self.path}"
-
-        needed = sorted(set(positions.values()))
-        try:
-            parsed = self._parse(records.data, needed)
-        except pa.ArrowInvalid as error:
-            invalid: list[Any] = []
-            self._parse(records.data.decode(errors="replace").encode(), needed, invalid)
             raise DataError(
-                f"cannot read {place(invalid[0].number - 1)}: it has {invalid[0].actual_columns} fields separated by"
-                f" {self._separator!r}, need {len(self.header)}; correct the file"
+                f"cannot read {self._place([line], 0)}: a quote is not closed at the end of its cell, or only in a"
+                ' later row; pass quoting="none" if quotes are ordinary text, "backslash" if Spark wrote the file, or'
+                ' "csv" if cells hold both separators and line breaks; or correct the file'
+            )
+
+    def _find_rows(self, data: bytes, *, has_quotes: bool) -> tuple[Array, Array]:
+        """Return the byte and the line at which each row starts, up to the first row that is incomplete or refused."""
+        starts = np.concatenate([[0], np.flatnonzero(np.frombuffer(data, np.uint8) == ord("\n")) + 1])
+        lines = np.arange(len(starts))
+        if has_quotes:
+            # Programs that join cells by tabs or bars seldom quote, so two stray quotes must not enclose rows.
+            may_hold_rows = self._quoting is not None or self._separator in b",;"
+            bounds = _quoted_bounds(data, self._separator, may_hold_rows=may_hold_rows)
+            lines = lines[np.searchsorted(bounds, starts) % 2 == 0]
+            starts = starts[lines]
+        stop = 1 + np.argmax(np.append(np.diff(starts) > _MAX_ROW_BYTES, True))
+        return starts[:stop], lines[:stop]
+
+    def _parse(self, records: _Records, names: list[str], place: Any) -> list[Any]:
+        positions = [str(self.header.index(name)) for name in names]
+        numbered = [str(position) for position in range(len(self.header))]
+        as_text = csv.ConvertOptions(
+            check_utf8=False, include_columns=positions, null_values=[""], strings_can_be_null=True
+        )
+        as_text.column_types = dict.fromkeys(numbered, pa.string())
+        try:
+            parsed = csv.read_csv(
+                pa.BufferReader(records.data),
+                csv.ReadOptions(use_threads=False, block_size=len(records.data) + 1, column_names=numbered),
+                csv.ParseOptions(delimiter=self._separator.decode(), newlines_in_values=True),
+                as_text,
+            )
+        except pa.ArrowInvalid as error:
+            if not (found := re.search(r"Row #(\d+): Expected \d+ columns, got (\d+)", str(error))):
+                raise
+            raise DataError(
+                f"cannot read {place(int(found[1]) - 1)}: it has {found[2]} fields separated by"
+                f" {self._separator.decode()!r}, need {len(self.header)}; correct the file, or pass its quoting="
             ) from error
         if len(parsed) != len(records.lines):
-            raise DataError(
-                f"cannot read {place(0)} or one of the next {records.num_lines} lines: it has a stray quote or carriage"
-                " return; correct the file"
-            )
-        cells = {name: parsed.column(position).combine_chunks() for name, position in positions.items()}
-        return convert(cells, fields, place=place, decimal=self._decimal)
-
-    def _parse(self, data: bytes, needed: list[str], invalid: list[Any] | None = None) -> Any:
-        """Split rows into cells. Those with a wrong number of cells are added to ``invalid``, if that is given."""
-
-        def collect(row: Any) -> str:
-            assert invalid is not None
-            invalid.append(row)
-            return "skip"
-
-        names = [str(position) for position in range(len(self.header))]
-        types = dict.fromkeys(needed, pa.binary())
-        handler = None if invalid is None else collect
-        return csv.read_csv(
-            pa.BufferReader(data),
-            csv.ReadOptions(use_threads=False, block_size=len(data) + 1, column_names=names),
-            csv.ParseOptions(delimiter=self._separator, newlines_in_values=True, invalid_row_handler=handler),
-            csv.ConvertOptions(include_columns=needed, column_types=types, null_values=[""], strings_can_be_null=True),
-        )
+            raise DataError(f"cannot read {place(0)} or a later one: it has a stray carriage return; correct the file")
+        return [parsed.column(position).chunk(0) for position in positions]
 
 
-@dataclass(frozen=True, slots=True)
-class Records:
-    """The complete rows at the start of a buffer.
-
-    Args:
-        data: their text, without blank rows.
-        lines: the line of the buffer on which each starts, from 0.
-        num_lines: the lines that they and the blank rows take.
-        rest: the buffer from the first row that is not complete.
-        has_odd_quotes: a cell may span lines.
-    """
-
-    data: bytes
-    lines: Array
-    num_lines: int
-    rest: bytes
-    has_odd_quotes: bool
+def _to_bytes(text: str | bytes) -> bytes:
+    return text.encode() if isinstance(text, str) else text
 
 
-def find_records(data: bytes, separator: bytes) -> Records:
-    """Find the rows of a buffer that starts with one. Rows of only spaces and separators are blank."""
-    codes = np.frombuffer(data, np.uint8)
-    ends = np.flatnonzero(codes == ord("\n"))
-    last_lines = np.arange(len(ends))
-    has_odd_quotes = b'"' in data and bool((np.searchsorted(np.flatnonzero(codes == ord('"')), ends) & 1).any())
-    if has_odd_quotes:
-        last_lines = np.flatnonzero(np.searchsorted(_quoted_bounds(data, separator), ends, side="right") % 2 == 0)
-        ends = ends[last_lines]
-    starts = np.concatenate([[0], ends + 1])
-    lines = np.concatenate([[0], last_lines + 1])
-    stop = int(starts[-1])
-    is_content = np.ones(256, bool)
-    is_content[list(b" \t\r\n\x1a" + separator)] = False
-    is_kept = is_content[codes[starts[:-1]]]
-    if not is_kept.all():
-        is_kept = np.logical_or.reduceat(is_content[codes[:stop]], starts[:-1])
-    kept = data[:stop] if is_kept.all() else codes[:stop][np.repeat(is_kept, np.diff(starts))].tobytes()
-    return Records(kept, lines[:-1][is_kept], int(lines[-1]), data[stop:], has_odd_quotes)
+def _too_long(place: str) -> DataError:
+    return DataError(f"cannot read {place}: it is longer than {_MAX_ROW_BYTES >> 20} MiB; store such rows in Parquet")
 
 
-def _quoted_bounds(data: bytes, separator: bytes) -> list[int]:
-    """Return the start and end of each quoted cell that spans lines. Quotes within an unquoted cell are text."""
+def _requote(data: bytes, separator: bytes, quoting: str | None) -> bytes:
+    """Rewrite the cells that start with a quote by the rules of RFC 4180. It keeps every line break."""
+    opening = _OPENING % re.escape(separator)
+    if quoting == "none":
+        cell = opening + rb"[^\r\n%b]*" % re.escape(separator)
+        return re.sub(cell, lambda found: b'"%b"' % found[0].replace(b'"', b'""'), data)
+    if quoting == "backslash":
+        unescape = partial(re.sub, rb'\\(\\)|\\(")', rb"\1\2\2")
+        return re.sub(opening + rb'(?s:[^"\\]*(?:\\.[^"\\]*)*)"?', lambda found: unescape(found[0]), data)
+    return data
+
+
+def _quoted_bounds(data: bytes, separator: bytes, *, may_hold_rows: bool) -> list[int]:
+    """Return the start and end of each quoted cell that spans lines, and then the start of one that is refused."""
+    mark = rb"\x%02x" % ord(separator)
+    ending = rb" *\r?[\n%b]" % mark
+    simple = rb'\A(?:"(?:[^"\n]|"")*"%b|(?:[^"\n%b][^\n%b]*)?[\n%b])*\z' % (ending, mark, mark, mark)
+    whole = pa.Array.from_buffers(pa.binary(), 1, [None, *map(pa.py_buffer, (np.int32([0, len(data)]), data))])
+    if pc.match_substring_regex(whole, simple)[0].as_py():  # much faster than the loop
+        return []
     bounds: list[int] = []
-    for cell in re.finditer(rb'"(?<![^\n%b]")[^"]*(?:""[^"]*)*(?:"|\Z)' % re.escape(separator), data):
+    for cell in re.finditer(_OPENING % mark + rb'[^"]*(?:""[^"]*)*(?:"(?=(%b)|)|\Z)' % ending, data):
+        if not cell[1] or (not may_hold_rows and b"\n" in cell[0] and separator in cell[0]):
+            return [*bounds, cell.start()]
         if b"\n" in cell[0]:
-            if data[cell.end() : cell.end() + 1] not in (separator, b"\r", b"\n"):
-                return [*bounds, cell.start()]  # not closed; it must not swallow the rows up to another cell's quote
             bounds += cell.span()
     return bounds
+
+
+class _Dialect(NamedTuple):
+    """The separator, the names of the columns, and the number of lines before the first row."""
+
+    separator: str
+    header: Sequence[str]
+    num_skipped: int
+
+
+def _find_dialect(lines: Sequence[str], options: TextOptions, *, fields: Fields, path: Path) -> _Dialect:
+    """Find the header, which may follow a title. Without one, the columns are ``options.names``."""
+
+    def split(at: int, separator: str) -> _Dialect:
+        line = _requote(lines[at].encode(), separator.encode(), options.quoting).decode()
+        mark = re.escape(separator)
+        cells = re.findall(f'{mark}(?:"([^"]*(?:""[^"]*)*)"|([^{mark}]*))', separator + line)
+        return _Dialect(separator, [(quoted.replace('""', '"') + plain).strip() for quoted, plain in cells], at + 1)
+
+    wanted = stored_names(fields)
+    used = [at for at, line in enumerate(lines) if line.strip(" \r\n" + _SEPARATORS) and not line.startswith("sep=")]
+    if not used:
+        return _Dialect(",", (), len(lines))
+    separators = options.separator or _SEPARATORS + " " * (len(options.names or wanted) > 1)
+    splits = [split(used[0], each) for each in separators]
+    fitting = [each for each in splits if len(each.header) == len(options.names or ())]
+    if wanted and (options.names is None or options.header is None):
+        # If the first line fits the names, it must not be taken for a title.
+        for found in itertools.starmap(split, itertools.product(used[:1] if fitting else used, separators)):
+            is_title = found.separator == " " and len(split(used[-1], " ").header) != len(found.header)
+            if not is_title and all(find_name(name, found.header) for name in wanted):
+                return found
+    first = fitting[0] if fitting else max(splits[: len(_SEPARATORS)], key=lambda each: len(each.header))
+    place = f"line {first.num_skipped} of {path}"
+    if options.names is None:
+        if not wanted and options.header is None and all(map(_VALUE.fullmatch, first.header)):
+            raise DataError(f"cannot read {place} as a header: it has only numbers; pass names=, or header=True")
+        return first
+    if not fitting:
+        raise DataError(
+            f"cannot read {place}: it has {len(first.header)} fields, need {len(options.names)}; correct the file or"
+            " names=, or pass its separator= or quoting="
+        )
+    has_header = _is_header(first.header, options.names, fields, place) if options.header is None else options.header
+    return _Dialect(first.separator, options.names, used[0] + has_header)
+
+
+def _is_header(cells: Sequence[str], names: Sequence[str], fields: Fields, place: str) -> bool:
+    """Whether a first line names the columns in other words than ``names``."""
+    numeric = stored_names({key: each for key, each in fields.items() if each.kind not in ("hash", "hex")})
+    numbers = [cells[at] for name in (numeric if fields else names) for at in find_name(name, names)]
+    is_numbered = len(cells) > 4 and list(cells) == [str(at) for at in range(len(cells))]  # as pandas writes it
+    if not is_numbered and (not numbers or any(map(_VALUE.fullmatch, numbers))):
+        return False
+    is_moved = any(at not in (find_name(name, cells) or [at]) for at, name in enumerate(names))
+    if is_moved or any(cell and _VALUE.fullmatch(cell) for cell in cells):
+        raise DataError(
+            f"cannot tell whether {place} is a header for these names: it has {list(cells)!r:.200}; pass header=True to"
+            " skip it and take the columns by position, or header=False to read it"
+        )
+    return True

@@ -5,6 +5,9 @@ from __future__ import annotations
 import gzip
 import shutil
 import sys
+import uuid
+from datetime import date, datetime, timezone
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +19,7 @@ import torch
 
 import hpcps.torch as ht
 from hpcps.errors import DataError, NotBuiltError
+from hpcps.torch.files import text
 
 BIG = 2**62 + 1
 COLUMNS = {
@@ -155,7 +159,7 @@ def test_an_id_survives_a_gap_in_a_pandas_column(tmp_path: Path) -> None:
         (PLAIN.replace("Z", '"Z').replace("New York City", '"NY"'), "line 2 of .*: a quote is not closed"),
         (PLAIN.encode("cp1252"), "line 2 of .*: column 'city' .* pass its encoding="),
         (PLAIN.replace("user", "buyer"), "it has no columns named 'user'"),
-        (gzip.compress(PLAIN.encode())[:-14], "line 4 of .*; copy the file again"),
+        (gzip.compress(PLAIN.encode())[:-14], "log: Compressed file ended .*; copy the file again"),
         (parquet(STORED)[:-9], "log: .*; copy or write the file again"),
         (parquet(STORED | {"user": [1, 2, 2.5]}, row_group_size=2), "row 3 of .*: column 'user' is 2.5"),
         ("", "all files are empty"),
@@ -213,6 +217,190 @@ def test_a_pattern_skips_the_leftovers_of_a_writer(tmp_path: Path, pattern: str)
         (tmp_path / "_logs" / name).mkdir(parents=True)
         (tmp_path / "_logs" / name / "part.csv").write_text("n\n1\n")
     assert ht.FileDataset(tmp_path / pattern).files == [tmp_path / "_logs" / "monday" / "part.csv"]
+
+
+def values_of(paths: Any, columns: Any = None, **options: Any) -> dict[str, Any]:
+    (batch,) = ht.FileDataset(paths, columns, **options).batches(10**6)
+    return {key: each.tolist() for key, each in batch.items()}
+
+
+USER = uuid.UUID("0a20ff00-1234-5678-9abc-def012345620")
+NOON = datetime(2024, 5, 1, 12)
+NOON_NS = 1_714_564_800 * 10**9
+TIMES = [pa.timestamp("ms"), pa.timestamp("us", "Asia/Tokyo"), pa.timestamp("ns")]
+DECIMALS = [pa.decimal32(6, 2), pa.decimal128(38, 10), pa.decimal256(50, 1)]
+
+
+@pytest.mark.parametrize(
+    ("spelled", "value", "types"),
+    [
+        ("500", 500, [pa.int16(), pa.uint64(), pa.float32(), pa.float64(), pa.decimal128(38, 0), *DECIMALS]),
+        ("0", 0, [pa.float64(), *DECIMALS]),
+        ("-2.5", Decimal("-2.5"), DECIMALS),
+        ("-2.5", -2.5, [pa.float32(), pa.float64()]),
+        (str(USER), USER.bytes, [pa.uuid()]),
+        ("abc", b"abc", [pa.binary(), pa.binary(3), pa.large_binary(), pa.large_string()]),
+        ("2024-05-01 12:00:00", NOON, TIMES),
+        ("2024-05-01 12:00:00.25", NOON.replace(microsecond=250_000), TIMES),
+        ("2024-05-01", NOON.date(), [pa.date32(), pa.date64()]),
+    ],
+)
+def test_a_value_has_one_hash_in_every_format(tmp_path: Path, spelled: str, value: Any, types: list[Any]) -> None:
+    wanted = [0, reference_hash(spelled), 0]
+    assert read(tmp_path, f"n,id\n1,\n2,{spelled}\n3,\n", {"id": "hash"})["id"] == wanted
+    for stored in types:
+        assert read(tmp_path, parquet({"id": pa.array([None, value, None], stored)}), {"id": "hash"})["id"] == wanted
+
+
+def test_text_stays_text(tmp_path: Path) -> None:
+    texts = ["007", "7", "1.10", "1.1", "1e3", "NA", "null", "True", "0x1F", "2024-05-01T12:00"]
+    found = read(tmp_path, "\n".join(["id", *texts, "5.00"]), {"id": "hash"})
+    assert found["id"] == list(map(reference_hash, [*texts, "5"]))
+
+
+@pytest.mark.parametrize("stored", [pa.binary(), pa.binary(3)])
+def test_bytes_are_hashed_as_they_are(tmp_path: Path, stored: Any) -> None:
+    ids = [b"\xff\0a", b"\0\0\t", b"\0\0\n", b" 5 ", b"5.0"]
+    assert len(set(read(tmp_path, parquet({"id": pa.array([*ids, None], stored)}), None)["id"])) == 6
+
+
+def test_a_moment_is_one_number_in_all_files(tmp_path: Path) -> None:
+    for stored in TIMES:
+        content = parquet({"at": pa.array([NOON.replace(tzinfo=timezone.utc)], stored), "on": [date(1970, 1, 3)]})
+        assert read(tmp_path, content, None) == {"at": [NOON_NS], "on": [2]}
+    never = parquet({"at": [NOON, datetime(9999, 1, 1)]}, use_deprecated_int96_timestamps=True, store_schema=False)
+    assert read(tmp_path, never, {"at": "double"})["at"] == pytest.approx([NOON_NS, 253_370_764_800e9], rel=1e-15)
+    with pytest.raises(DataError, match="row 2 of .*'9999-01-01 .* fits int64"):
+        read(tmp_path, never, None)
+
+
+@pytest.mark.parametrize("other", [1_714_564_800, NOON.date()])
+def test_a_time_that_another_file_stores_otherwise_is_refused(tmp_path: Path, other: Any) -> None:
+    (tmp_path / "a").write_bytes(parquet({"at": [NOON]}))
+    (tmp_path / "b").write_bytes(parquet({"at": [other]}))
+    with pytest.raises(DataError, match="'at': it is a date or time in .*, but has another type in"):
+        ht.FileDataset(tmp_path, {"at": "int"})
+
+
+def test_files_may_store_ids_in_different_types(tmp_path: Path) -> None:
+    users = [[None], pa.array([5], pa.int8()), [BIG], [3e9 + 1, None], [Decimal("7.00")], ["8"]]
+    for at, each in enumerate(users):
+        (tmp_path / str(at)).write_bytes(parquet({"user": each}))
+    assert values_of(tmp_path) == {"user": [0, 5, BIG, 3_000_000_001, 0, 7, 8]}
+
+
+@pytest.mark.parametrize(
+    ("content", "kind", "said"),
+    [
+        (f"id\n1\n{2**24 + 1}\n", None, r"line 3 of .*'id' is '16777217', need a number below 2\*\*24"),
+        (f"id\n1\n{-BIG}\n", None, "float32 would round it"),
+        (parquet({"id": [None, 3e9 + 1]}), None, "row 2 of .* float32 would round it"),
+        (parquet({"id": [Decimal(3 * 10**9 + 1)]}), None, "float32 would round it"),
+        ("id\n1e39\n", "float", "need a number that fits float32"),
+        (parquet({"id": [None, float(BIG)]}), "int", "row 2 of .* has lost digits"),
+        (parquet({"id": np.float32([1, 2**24])}), "hash", "row 2 of .* has lost digits"),
+        (parquet({"id": [Decimal("5.50")]}), "int", "need a whole number"),
+        (parquet({"id": np.uint64([2**63])}), "int", "fits int64"),
+    ],
+    ids=range(9),
+)
+def test_a_value_that_would_change_is_refused(tmp_path: Path, content: str | bytes, kind: Any, said: str) -> None:
+    with pytest.raises(DataError, match=said):
+        read(tmp_path, content, {"id": ht.Column("id", kind)})
+
+
+def test_large_numbers_are_read_if_their_kind_says_how(tmp_path: Path) -> None:
+    kinds = {kind: ht.Column("n", kind) for kind in ("int", "double", "float")}
+    for content in (f"n\n{2**24 + 1}.0\n", parquet({"n": [2.0**24 + 1]})):
+        assert read(tmp_path, content, kinds) == {"int": [2**24 + 1], "double": [2**24 + 1], "float": [2**24]}
+    assert read(tmp_path, parquet({"a": np.float32([2**30]), "b": [np.inf]}), None) == {"a": [2**30], "b": [np.inf]}
+
+
+@pytest.mark.parametrize("pattern", ["", "day=*/*/*"])
+def test_folder_names_give_columns(tmp_path: Path, pattern: str) -> None:
+    for folder, content in {
+        "day=10/zip=a%2Fb": b"click,day\n1,10\n",
+        "day=3000000000/zip=__HIVE_DEFAULT_PARTITION__": b"click\n1\n",
+        "day=9/zip=007": parquet({"click": [0.0, 1]}),
+    }.items():
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / "part=0").write_bytes(content)
+    wanted = {"day": [9, 9, 10, 3 * 10**9], "zip": list(map(reference_hash, ["007", "007", "a/b", ""]))}
+    assert values_of(tmp_path / pattern, {"click": "label", "day": "int", "zip": "hash"}) == wanted | {
+        "click": [0, 1, 1, 1]
+    }
+    assert values_of(tmp_path / "day=9") == {"click": [0, 1], "zip": [7, 7]}
+    assert values_of(tmp_path / pattern) == wanted | {"click": [0, 1, 1, 1]}
+    assert values_of(tmp_path / "day=10", {"Zip": "hash"}) == {"Zip": [reference_hash("a/b")]}
+    assert values_of(tmp_path / "day=9", {"zip": "hash"}) == {"zip": [reference_hash("007")] * 2}
+
+
+@pytest.mark.parametrize("name", ["lr=0.1,size=32", "share=50%", "=", "n=2", "a=1/a=2"])
+def test_the_folders_above_the_data_may_have_any_name(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).mkdir(parents=True)
+    (tmp_path / name / "log").write_text("n\n1\n")
+    assert values_of(tmp_path / name) == {"n": [1]}
+
+
+@pytest.mark.parametrize("log", ["_delta_log/0.json", "metadata/v1.metadata.json", ".hoodie/a", "_spark_metadata/0"])
+def test_a_table_folder_is_refused_but_its_files_can_be_listed(tmp_path: Path, log: str) -> None:
+    table = tmp_path / "clicks"
+    for path in (table / log, table / "data" / "old.parquet", table / "data" / "new.parquet"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(parquet({"n": [1]}))
+    for given in (tmp_path, table, table / "data", table / "**" / "*.parquet"):
+        with pytest.raises(DataError, match="clicks is a table of .* pass a list of its current files"):
+            ht.FileDataset(given)
+    assert values_of([table / "data" / "new.parquet"]) == {"n": [1]}
+
+
+def test_a_broken_link_in_a_folder_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("n\n1\n")
+    (tmp_path / "b.csv").symlink_to(tmp_path / "purged")
+    with pytest.raises(DataError, match="b.csv: need a regular file"):
+        ht.FileDataset(tmp_path)
+
+
+QUOTED = {
+    "none": ('n\tq\n1\t"best\n2\tlid\n3\tpan 12"\n', ['"best', "lid", 'pan 12"']),
+    "none, on one line": ('n,q\r\n1,"best" pan\r\n2,"lid"\r\n', ['"best" pan', '"lid"']),
+    "backslash": ('n,q\n1,"a \\"b\\",\nc"\n2,"12\\""\n3,"d,\\\\"\n4,\\\\e\n', ['a "b",\nc', '12"', "d,\\", "\\\\e"]),
+    "csv": ('n\tq\n1\t"a\n2\t""b"""\n', ['a\n2\t"b"']),
+}
+
+
+@pytest.mark.parametrize("piece_bytes", [3, 1000])
+@pytest.mark.parametrize("name", QUOTED)
+def test_doubtful_quotes_are_refused_until_their_rule_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, piece_bytes: int
+) -> None:
+    monkeypatch.setattr(text, "_PIECE_BYTES", piece_bytes)
+    content, cells = QUOTED[name]
+    with pytest.raises(DataError, match="line 2 of .* pass quoting="):
+        read(tmp_path, content, {"q": "hash"})
+    assert read(tmp_path, content, {"q": "hash"}, quoting=name.split(",")[0])["q"] == list(map(reference_hash, cells))
+
+
+def test_a_tsv_file_may_quote_as_pandas_does(tmp_path: Path) -> None:
+    found = read(tmp_path, 'n\tq\n1\t"a\tb"\n2\t"c\nd"\n3\t"12"""\n', {"q": "hash"})
+    assert found["q"] == list(map(reference_hash, ["a\tb", "c\nd", '12"']))
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+@pytest.mark.parametrize("num_before", [1, 30_000])
+def test_a_row_past_the_limit_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pack: Any, num_before: int
+) -> None:
+    monkeypatch.setattr(text, "_MAX_ROW_BYTES", 1 << 20)
+
+    def read_row(num_bytes: int) -> list[int]:
+        content = b"n,note\n" + b"0,a\n" * num_before + b"1,".ljust(num_bytes - 1, b"x") + b"\n2,b\n"
+        return read(tmp_path, pack(content), {"n": "int"})["n"]
+
+    assert read_row(1 << 20) == [0] * num_before + [1, 2]
+    for num_bytes in ((1 << 20) + 1, 1 << 22):
+        with pytest.raises(DataError, match=f"line {num_before + 2} of .* longer than 1 MiB"):
+            read_row(num_bytes)
 
 
 def test_padding_keeps_the_latest_items() -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import gzip
 import itertools
+import os
 import shutil
+import tempfile
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,6 +27,7 @@ from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.data.file_batches import cut_by_cost
+from hpcps.torch.files import parquet
 
 TOTAL = 1202
 """With batches of 100, the last one leaves a worker without samples."""
@@ -121,7 +125,7 @@ def test_a_resume_with_other_workers_uses_the_remaining_samples(
 
 
 @pytest.mark.slow
-def test_a_resume_in_another_order_is_refused(files: Path, tmp_path: Path) -> None:
+def test_a_resume_in_another_order_is_refused(files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(**options: Any) -> list[Any]:
         worker = partial(train, files=files, save=tmp_path, **options)
         return run_ranks(worker, num_workers=1).results
@@ -132,6 +136,9 @@ def test_a_resume_in_another_order_is_refused(files: Path, tmp_path: Path) -> No
     for options in ({"lanes": 4, "size": 77}, {"buffer_rows": 90}, {"shuffle": False}):
         with pytest.raises(DataError, match="another order.* lanes=6, buffer_rows=150 and shuffle=True"):
             run(**options)
+    with monkeypatch.context() as patch, pytest.raises(DataError, match="another order"):
+        patch.setattr(parquet, "_BLOCKS_PER_LANE", 1)  # as if a release had cut the files elsewhere
+        run()
     assert pooled(run(), 0) == whole[600:]
 
 
@@ -225,6 +232,69 @@ def test_in_evaluation_each_worker_decodes_its_part_of_one_file(tmp_path: Path) 
     assert max(decoded) < 0.4 * num_bytes
 
 
+SORTED = 60_000
+
+
+def write_sorted(folder: Path, form: str) -> Path:
+    table = pa.table({"n": np.arange(SORTED)})
+    content = ("n\n" + "".join(f"{n:020}\n" for n in range(SORTED))).encode()
+    if form in ("text", "gzip"):
+        (folder / "log").write_bytes(content if form == "text" else gzip.compress(content, 1))
+    else:
+        pq.write_table(table, folder / "log", row_group_size=SORTED // int(form.split()[0]))
+    return folder / "log"
+
+
+@pytest.mark.parametrize("form", ["1 row group", "3 row groups", "20 row groups", "100 row groups", "text", "gzip"])
+def test_every_batch_of_a_sorted_file_is_mixed(tmp_path: Path, form: str) -> None:
+    def worker(job: Job) -> list[torch.Tensor]:
+        dataset = ht.FileDataset(path, {"n": "int"}, buffer_rows=SORTED // 5)
+        return [batch["n"] for batch in ht.DistributedLoader(dataset, 3000, job, train=False)]
+
+    path = write_sorted(tmp_path, form)
+    results = run_ranks(worker, num_workers=2).results
+    batches = torch.stack([torch.cat(step) for step in zip(*results, strict=True)])
+    assert batches.ravel().sort().values.tolist() == list(range(SORTED))
+    is_unpacked = form in ("1 row group", "3 row groups", "gzip")
+    # A perfect shuffle has a standard deviation of up to 0.009, and a lane is 0.0625.
+    for share in (0.03, 0.3, 0.5):  # of the samples, which come first and might be the clicks
+        assert ((batches < share * SORTED).float().mean(1) - share).abs().max() < (0.035 if is_unpacked else 0.07)
+    assert all(0.3 < (own < SORTED / 2).float().mean() < 0.7 for each in results for own in each)
+
+
+@pytest.mark.slow
+def test_a_resume_continues_the_order_of_unpacked_samples(tmp_path: Path) -> None:
+    def run(num_workers: int) -> list[Any]:
+        worker = partial(train, files=tmp_path / "one.parquet", save=tmp_path / "run", cost="seen", num_workers=1)
+        return run_ranks(worker, num_workers=num_workers).results
+
+    stored = {"n": range(TOTAL), "seen": [[n] * length_of(n) for n in range(TOTAL)]}
+    pq.write_table(pa.table(stored), tmp_path / "one.parquet")
+    whole = run(3)
+    for later in sorted(tmp_path.glob("run/step-*"))[1:]:
+        shutil.rmtree(later)
+    rest = run(2)
+    assert sorted(pooled(whole, 0)) == list(range(TOTAL))
+    assert pooled(rest, 0) == pooled(whole, 0)[600:]
+    assert pooled(rest, 1) == pooled(whole, 1) != pooled(whole, 0)
+
+
+def test_unpacked_samples_need_room_and_go_with_their_loader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def worker(job: Job) -> None:
+        assert sum(len(batch["n"]) for batch in ht.DistributedLoader(dataset, SORTED, job, train=False)) == SORTED
+        ht.DistributedLoader(dataset, 100, job)
+        gc.collect()
+        assert [file.closed for file in opened] == [True, True]
+        monkeypatch.setattr(os, "fstatvfs", lambda _: os.statvfs_result([4096] * 2 + [10] * 8))
+        with pytest.raises(DataError, match="needs about 0.000.* GB there; set TMPDIR"):
+            ht.DistributedLoader(dataset, 100, job)
+
+    dataset = ht.FileDataset(write_sorted(tmp_path, "1 row group"), buffer_rows=SORTED // 5)
+    opened: list[Any] = []
+    monkeypatch.setattr(tempfile, "TemporaryFile", lambda: opened.append((tmp_path / "room").open("w+b")) or opened[-1])
+    run_ranks(worker, num_workers=1)
+
+
 def test_mistakes_are_raised_on_every_worker(files: Path, tmp_path: Path) -> None:
     (tmp_path / "cut.gz").write_bytes(gzip.compress(b"n\n" + b"1\n" * 100_000)[:-10])
 
@@ -232,7 +302,7 @@ def test_mistakes_are_raised_on_every_worker(files: Path, tmp_path: Path) -> Non
         whole = ht.FileDataset(files, COLUMNS)
         for dataset, options, said in [
             (ht.FileDataset(whole.files[job.worker_index :: 2], COLUMNS), {}, "other files .* pass all files"),
-            (ht.FileDataset(tmp_path), {}, r"line \d+ of .*cut.gz"),
+            (ht.FileDataset(tmp_path), {}, "cut.gz: Compressed file ended"),
             (whole, {"sampler": [0]}, "leave out sampler"),
             (whole, {"drop_last": True}, "need at least a global batch of 2000"),
             (whole, {"cost": "length"}, "need one of its keys"),
