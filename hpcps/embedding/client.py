@@ -12,15 +12,13 @@ from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
-from hpcps.comm.channel import Array, BulkMessage, RequestHandle
+from hpcps.comm.channel import Array, BulkMessage
 from hpcps.core.codecs import Codec
 from hpcps.core.units import MiB
 from hpcps.embedding.banks import BankIds, count_ids, make_banks, split_body
 from hpcps.embedding.load_monitor import RowLoadMonitor
 from hpcps.embedding.partition import RowPartition, initial_partition
-from hpcps.embedding.priority import Ids, PushRounds, PushScheduler
 from hpcps.embedding.protocol import (
     NUM_PARTS,
     Repartition,
@@ -32,6 +30,7 @@ from hpcps.embedding.protocol import (
     unpack_rows,
 )
 from hpcps.embedding.row_codec import decode_rows, encode_ids, encode_rows, gradient_codec, rows_bytes
+from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.batch_messages import RowMigrationRequest
 from hpcps.protocol.table_spec import RowInit, TableSpec
 from hpcps.worker.client import WorkerClient
@@ -85,7 +84,6 @@ class RowClient:
         self._clock = (-1, 0)
         """The generation, and this worker's number of pushes in it."""
         self._num_steps = 0
-        self._scheduler = PushScheduler(client, tables)
         facts = client.control.facts
         self._partition = initial_partition([facts[server].bytes_per_s for server in sorted(facts)] or [1.0])
         self._proposed: RowPartition | None = None
@@ -94,10 +92,10 @@ class RowClient:
         self._monitor = RowLoadMonitor(client.config.routing, len(self._servers)) if is_monitor else None
         self._pending: dict[int, _Pending] = {}
         """By request number."""
-        self._prefetched: dict[int, list[BankIds]] = {}
-        """By prefetch request: its ids, whose rows may still change before they are needed."""
+        self._prefetched: set[int] = set()
+        """The prefetch requests, whose rows may still change before they are needed."""
         self._refreshed: dict[int, tuple[int, int]] = {}
-        """By request: this worker's clock when it was made or, for a prefetch, at its final refresh."""
+        """By request: this worker's clock when it was made or, for a prefetch, at its refresh."""
         client.control.on_bulk = self._on_bulk
 
     @property
@@ -138,7 +136,7 @@ class RowClient:
         number = self._register(pending)
         self._request(number, early=early)
         if early:
-            self._prefetched[number] = wanted
+            self._prefetched.add(number)
         else:
             self._refreshed[number] = self._clock
         return number
@@ -166,17 +164,16 @@ class RowClient:
         self._request(number)
         return self._wait(number).listings
 
-    def _refresh(self, number: int, *, early: bool = False) -> None:
-        """Request the prefetched rows that have changed. Unless ``early``, this is the final refresh."""
+    def _refresh(self, number: int) -> None:
+        """Request the prefetched rows that have changed, once."""
         if number not in self._refreshed:
-            self._request(number, early=early, is_refresh=True)
-            if not early:
-                self._refreshed[number] = self._clock
+            self._request(number, is_refresh=True)
+            self._refreshed[number] = self._clock
 
     def wait(self, number: int) -> dict[int, Array]:
         """Wait for a request. Returns its rows by table, in the order of its ids, after all steps of this worker."""
-        if self._prefetched.pop(number, None) is not None:
-            self._refresh(number)
+        self._prefetched.discard(number)
+        self._refresh(number)
         self._generation()
         if self._refreshed.pop(number) != self._clock:  # a further step has changed the rows
             self._pending[number] = self._wait(number)
@@ -203,7 +200,7 @@ class RowClient:
                 stored_only=pending.stored_only,
                 listed=pending.listed,
             )
-            self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids], is_request=True)
+            self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids])
 
     def _register(self, pending: _Pending) -> int:
         """Register a request and return its number."""
@@ -220,7 +217,7 @@ class RowClient:
             number = self._register(_Pending(num_missing=len(self._servers)))
             head = pack_rows(Repartition(number=number, ends=list(partition.ends), parts=parts.tolist()))
             for rank in self._servers:
-                self._client.channel.bulk_parts(rank, head, [], is_request=True)
+                self._client.channel.bulk_parts(rank, head, [])
             self._wait(number)
 
     def _wait(self, number: int) -> _Pending:
@@ -228,10 +225,6 @@ class RowClient:
         pending = self._pending[number]
         self._client.control.wait("rows of embedding tables", until=lambda: not pending.num_missing)
         return self._pending.pop(number)
-
-    def share_needed_rows(self) -> list[RequestHandle]:
-        """Start telling the group which rows this worker needs after the next step. Collective over the group."""
-        return self._scheduler.share_needed(self._prefetched)
 
     def push(
         self,
@@ -249,14 +242,14 @@ class RowClient:
             share_frac: the group's fraction of the global batch.
             num_steps: steps that the script has made.
             options: the numeric optimizer options of each table.
-            renews: this is the last step before the prefetched rows are needed, so update and refresh them first.
+            renews: this is the last step before the prefetched rows are needed, so refresh them.
         """
-        self._generation()
+        self._clock = self._generation(), self._clock[1] + 1
         self._num_steps += 1
         header = RowGradients(
             generation=self._clock[0],
             group=self._client.group.index,
-            clock=0,
+            clock=self._clock[1],
             num_members=len(self._client.group.workers),
             share_frac=share_frac,
             counts=[],
@@ -267,22 +260,11 @@ class RowClient:
         by_table = {table: own for table, (own, _) in gradients.items()}
         ids = [bank.concat(by_table) for bank in self._banks]
         rows = [[gradients[table][1] for table in bank.tables if table in gradients] for bank in self._banks]
-        scheduled = self._scheduler.schedule(ids, self._prefetched) if renews else None
-        rounds = scheduled or PushRounds(1, [], self._prefetched.keys() if renews else ())
-        for round_index in range(rounds.num_priority + (scheduled is not None)):
-            before = self._clock
-            self._clock = (self._clock[0], self._clock[1] + 1)
-            header = replace(header, clock=self._clock[1], is_continuation=round_index > 0)
-            by_server = self._split_by_server(ids, [own == round_index for own in rounds.of_ids])
-            for rank, places in zip(self._servers, by_server, strict=True):
-                self._send_gradients(
-                    rank, header, ids=ids, rows=rows, places=places, max_unanswered=rounds.max_unanswered(round_index)
-                )
-            if round_index == rounds.num_priority:  # this round changes no row that was refreshed
-                self._refreshed |= {number: self._clock for number, clock in self._refreshed.items() if clock == before}
-            else:
-                for number in self._prefetched.keys() & rounds.requests:
-                    self._refresh(number, early=round_index + 1 < rounds.num_priority)
+        for rank, places in zip(self._servers, self._split_by_server(ids), strict=True):
+            self._send_gradients(rank, header, ids=ids, rows=rows, places=places)
+        if renews:
+            for number in sorted(self._prefetched):
+                self._refresh(number)
         if self._monitor is not None and self._proposed is None:
             self._proposed, reason = self._monitor.end_step(self._partition)
             if self._proposed is not None:
@@ -328,24 +310,15 @@ class RowClient:
             self._clock = generation, 0
         return generation
 
-    def _split_by_server(self, ids: Sequence[BankIds], only: Sequence[npt.NDArray[np.bool_]] = ()) -> list[_Places]:
-        """Split ids by owning server; ``only`` is an optional mask per bank."""
+    def _split_by_server(self, ids: Sequence[BankIds]) -> list[_Places]:
+        """Split ids by owning server."""
         if len(self._servers) == 1:
-            return [[np.flatnonzero(mask) for mask in only] if only else [None] * len(ids)]
+            return [[None] * len(ids)]
         owners = [self._partition.owners(each.ids) for each in ids]
-        for own, mask in zip(owners, only, strict=False):
-            np.putmask(own, ~mask, -1)
         return [[np.flatnonzero(own == server) for own in owners] for server in range(len(self._servers))]
 
     def _send_gradients(
-        self,
-        rank: int,
-        header: RowGradients,
-        *,
-        ids: Sequence[BankIds],
-        rows: list[list[Array]],
-        places: _Places,
-        max_unanswered: int | None,
+        self, rank: int, header: RowGradients, *, ids: Sequence[BankIds], rows: list[list[Array]], places: _Places
     ) -> None:
         """Send a server the ids and gradients at the given places. ``rows`` has the pieces of each bank's matrix."""
         chosen = list(map(BankIds.select, ids, places))
@@ -363,7 +336,7 @@ class RowClient:
             else:
                 part[:] = encode_rows(gradient_codec(bank.codec), _gather(pieces, own).ravel(), bank.dim)
         head = pack_rows(replace(header, counts=count_ids(chosen)))
-        self._client.channel.bulk(rank, head, body, then=then, max_unanswered=max_unanswered)
+        self._client.channel.bulk(rank, head, body, then=then)
 
     def _on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a server's response. A refresh always arrives after the first response to its request."""

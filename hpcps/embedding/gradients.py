@@ -13,7 +13,7 @@ from hpcps.embedding.staging import RowGradient
 from hpcps.embedding.weight import is_gradient_cleared, mark_gradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
-from hpcps.worker.client import Array, RequestHandle
+from hpcps.worker.client import Array
 
 __all__ = ["RowGradients"]
 
@@ -36,23 +36,16 @@ class RowGradients(GradientHooks):
     Args:
         dense: the dense gradients.
         tables: all tables of the job.
-        exchange_ids: starts the members' exchange of row ids after each backward pass; None if no table is trained.
 
     Attributes:
         incomplete: dense parameters whose gradient was added to an applied one, whose row gradients are gone.
     """
 
-    def __init__(
-        self,
-        dense: GroupGradients,
-        tables: Sequence[TrainedTable],
-        exchange_ids: Callable[[], list[RequestHandle]] | None,
-    ) -> None:
+    def __init__(self, dense: GroupGradients, tables: Sequence[TrainedTable]) -> None:
         self.incomplete: set[int] = set()
         self._dense = dense
         self._tables = tables
         self._numbers = range(len(tables))
-        self._exchange_ids = exchange_ids
         self._rows: list[RowGradient] = []
         self._carried: list[_Reduced] = []
         """The rows of a reduced gradient that the script adds to."""
@@ -113,7 +106,7 @@ class RowGradients(GradientHooks):
         return restore
 
     def add_to_applied(self, params: Collection[int]) -> None:
-        if self._exchange_ids is not None:
+        if any(table.is_trained for table in self._tables):
             dense = self._dense.reducer.params
             self.incomplete = {index for index in params if dense[index].grad.any()}  # type: ignore[union-attr]
 
@@ -126,9 +119,6 @@ class RowGradients(GradientHooks):
 
     def discard(self) -> None:
         self._rows = []
-
-    def start_reduce(self) -> Sequence[RequestHandle]:
-        return self._exchange_ids() if self._exchange_ids is not None else ()
 
     def _take_reduced(self, tables: Collection[int]) -> list[_Reduced]:
         """Remove and return the gradients of some tables that the script has not cleared."""

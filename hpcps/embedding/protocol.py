@@ -108,7 +108,6 @@ class RowGradients:
         num_steps: steps that the member's script has made. Of the members with gradients, the one with the most
             decides the options.
         options: the numeric optimizer options of each table, by name.
-        is_continuation: these are more rows of the previous step, whose urgent rows were sent first.
     """
 
     generation: int
@@ -120,7 +119,6 @@ class RowGradients:
     touched: list[bool]
     num_steps: int
     options: list[dict[str, float]]
-    is_continuation: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

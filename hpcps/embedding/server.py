@@ -54,7 +54,7 @@ class _Parsed:
 
 
 class _Prefetch:
-    """A prefetch request, with the rows that have changed since its last response.
+    """A prefetch request, with the rows that have changed since its response.
 
     Args:
         ids: by bank; sorted within each table.
@@ -184,7 +184,7 @@ class RowServer(TableStore):
         """Update a table with the ids and gradients of each member. Returns the ids that the step evicts."""
         table = self._tables[index]
         spec = self._specs[index]
-        self._num_steps[index] += not header.is_continuation
+        self._num_steps[index] += 1
         ids = [own for own, _ in members]
         gradients = [rows for _, rows in members]
         evicted = NO_IDS
@@ -249,8 +249,8 @@ class RowServer(TableStore):
             prefetch = self._prefetches.pop((request.bulk.source, header.number))
             changed = prefetch.places()
             ids = list(map(BankIds.select, prefetch.ids, changed))
-        if header.prefetch:
-            self._prefetches[request.bulk.source, header.number] = _Prefetch(prefetch.ids if header.refresh else ids)
+        elif header.prefetch:
+            self._prefetches[request.bulk.source, header.number] = _Prefetch(ids)
         codecs = [Codec.NONE if header.exact else bank.codec for bank in self._banks]
         sizes = [4 * places.size for places in changed]
         sizes += [rows_bytes(codec, each.ids.size, each.bank.dim) for each, codec in zip(ids, codecs, strict=True)]

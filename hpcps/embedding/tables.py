@@ -42,8 +42,7 @@ class Tables(TableContents):
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
         super().__init__(tables, steps, loop)
         self._any_trained = self.needs_none_grads = any(table.is_trained for table in tables)
-        exchange_ids = self._rows.share_needed_rows if self._any_trained else None
-        self.gradients = RowGradients(steps.gradients, tables, exchange_ids)
+        self.gradients = RowGradients(steps.gradients, tables)
         modules = [table.module for table in tables]
         self._lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
         self._stagings: dict[torch.device, RowStaging] = {}

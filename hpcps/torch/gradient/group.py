@@ -462,10 +462,7 @@ class GroupGradients:
         facts = {**own, "losses": self.losses.facts(), "has_sparse": self.sparse.has_any, **reducer.facts()}
         sizes = {"num_members": len(members), "num_shared": reducer.num_shared}
         summary = state.summary(facts, batch_id=batch_id, member=members.index(client.rank), **sizes)
-        handles = [client.allreduce(summary)]
-        for hook in self.hooks:
-            handles += hook.start_reduce()
-        was_sent = reducer.wait(handles)
+        was_sent = reducer.wait([client.allreduce(summary)])
         lag_s = self._worker.metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
         summed = self.share.note_reduction(state.on_summary(summary, members=members, **sizes))

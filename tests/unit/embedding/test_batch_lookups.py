@@ -12,7 +12,6 @@ from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.comm.channel import Channel
 from hpcps.core.config import PartitionConfig, RunConfig
 from hpcps.embedding.banks import make_banks, read_ids
 from hpcps.embedding.client import RowClient
@@ -125,14 +124,6 @@ def test_ids_that_no_hint_has_are_fetched_one_table_at_a_time(caplog, how):
 @pytest.mark.parametrize("how", ["rows", "columns", "request_rows"])
 def test_a_second_step_on_a_batch_sees_the_first(how):
     check_training(how, steps_per_batch=2)
-
-
-@pytest.mark.parametrize("num_workers", [1, 3])
-def test_the_gradients_that_the_next_batch_needs_are_pushed_first(monkeypatch, headers, num_workers):
-    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", 1e4)
-    monkeypatch.setattr("hpcps.embedding.priority._BITMAP_FRAC", 10)
-    check_training("rows", num_workers=num_workers)
-    assert any(isinstance(each, RowGradients) and each.is_continuation for each in headers)
 
 
 def test_the_servers_may_update_the_dense_parameters():

@@ -104,43 +104,12 @@ def test_tables_train_like_sparse_torch_embeddings(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("bytes_per_s", "num_turns"), [(1e8, 1), (1e3, 4)])
-def test_over_links_the_rows_of_the_next_batch_are_updated_first(
-    monkeypatch: pytest.MonkeyPatch, bytes_per_s: float, num_turns: int
-) -> None:
-    """Each step arrives in several parts, which count as one: the numbers are the same, to the bit."""
-
-    def worker(job: Job) -> tuple[list[torch.Tensor], int]:
-        model = nn.ModuleList([ht.ServerEmbedding(NUM_ROWS, DIM, seed=3), ht.ServerEmbedding(9, 2, seed=4)])
-        optimizer = torch.optim.Adagrad(model.parameters(), lr=0.1, lr_decay=0.5)
-        optimizer = ht.DistributedOptimizer(optimizer, model, job)
-        loader = ht.DistributedLoader(
-            torch.utils.data.TensorDataset(IDS), BATCH, job, rows=lambda batch: {model[0]: batch[0]}
-        )
-        for _ in job.epochs(2):
-            for (ids,) in loader:
-                optimizer.zero_grad()
-                twice = model[0](ids).sum()  # a row with two gradients is stepped once
-                (model[0](ids).square().sum() + twice + model[1](ids % 9).sum()).backward()
-                optimizer.step()
-        return [
-            table.rows(torch.arange(table.num_embeddings)) for table in model
-        ], job.loop.client.channel.counters.bulk_messages
-
-    ((whole, few),) = run_ranks(worker, num_workers=1, num_servers=2).results
-    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", bytes_per_s)
-    ((in_parts, more),) = run_ranks(worker, num_workers=1, num_servers=2).results
-    assert all(map(torch.equal, in_parts, whole))
-    assert more - few == 2 * 8 * (2 * num_turns - 1), "to each server, in all steps but the last of an epoch"
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("habit", ["plain", "one does not announce", "accumulates", "drops", "announces late"])
-def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, habit: str) -> None:
+def test_prefetching_over_slow_links_changes_no_row(monkeypatch: pytest.MonkeyPatch, habit: str) -> None:
     """The last batch has no sample for one of them."""
     data = torch.randint(400, (86, 7), generator=torch.Generator().manual_seed(1)) << 8
 
-    def worker(job: Job) -> tuple[torch.Tensor, int]:
+    def worker(job: Job) -> torch.Tensor:
         table = ht.ServerEmbedding(400 << 8, 16, seed=3)
         optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(table.parameters(), lr=0.1, lr_decay=0.5), table, job)
         is_silent = habit in ("one does not announce", "announces late") and job.is_first
@@ -159,13 +128,14 @@ def test_members_agree_on_the_turn_of_each_row(monkeypatch: pytest.MonkeyPatch, 
                 if is_late:
                     assert torch.equal(torch.from_numpy(client.wait(request)[0]), table.rows(data.unique()))
                 optimizer.zero_grad()
-        return table.rows(data), job.loop.client.channel.counters.bulk_messages
+        return table.rows(data)
 
-    whole, few = run_ranks(worker, num_workers=3, num_servers=2).results[0]
+    with monkeypatch.context() as patches:
+        patches.setattr("hpcps.embedding.client.RowClient.gains_by_prefetch", False)
+        expected = run_ranks(worker, num_workers=3, num_servers=2).results[0]
     monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", 1e3)
-    in_parts, more = run_ranks(worker, num_workers=3, num_servers=2, faults=Faults(seed=1, delay_s=0.002)).results[0]
-    assert torch.equal(in_parts, whole)
-    assert more > few + 2 * 10 * 4, "to each server, in most steps, four more turns"
+    found = run_ranks(worker, num_workers=3, num_servers=2, faults=Faults(seed=1, delay_s=0.002)).results[0]
+    assert torch.equal(found, expected)
 
 
 @pytest.mark.slow
