@@ -18,6 +18,7 @@ import torch
 from hpcps.core.names import plain_name
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.torch.state.undo import assign_
+from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["BufferSync"]
@@ -108,18 +109,20 @@ class BufferSync:
     def _mean(self, buffer: torch.Tensor) -> None:
         """Average over the workers in float64, weighted by sample count."""
         weight = float(self._worker.metrics.num_samples)
-        total = np.append(buffer.detach().double().cpu().reshape(-1).numpy() * weight, weight)
+        values = buffer.detach().double().cpu().reshape(-1).numpy()
+        total = np.append(values * weight if weight else np.zeros_like(values), weight)  # a mask's inf * 0 is NaN
         self._sum(total)
         if total[-1] > 0:
             buffer.copy_(torch.from_numpy(total[:-1] / total[-1]).view(buffer.shape))
 
     def _largest(self, buffer: torch.Tensor) -> None:
-        """Take the maximum over the workers, each of which fills one row of a sum; exact up to 2**53."""
-        rows = np.zeros((self._worker.num_workers, buffer.numel()))
-        rows[self._worker.worker_index] = buffer.detach().cpu().reshape(-1).numpy()
-        self._sum(rows.reshape(-1))
+        """Take the maximum over the workers. Each fills one row of a sum of bytes, which is exact for any dtype."""
+        own = buffer.detach().cpu().reshape(-1).numpy()
+        rows = np.zeros((self._worker.num_workers, own.size), own.dtype)
+        rows[self._worker.worker_index] = own
+        self._sum(rows.reshape(-1).view(np.uint8))
         buffer.copy_(torch.from_numpy(rows.max(axis=0)).view(buffer.shape))
 
-    def _sum(self, values: np.ndarray[tuple[int], np.dtype[np.float64]]) -> None:
+    def _sum(self, values: Array) -> None:
         handle = self._worker.client.allreduce(values, everyone=True)
         self._worker.client.control.wait("the buffers of the other workers", handles=(handle,))

@@ -244,6 +244,30 @@ def test_batch_norm_statistics_follow_the_policy(policy: str) -> None:
         assert int(seen[index][1]) == 4
 
 
+def test_the_merge_keeps_every_bit_of_integer_buffers_and_of_a_mask() -> None:
+    constants = {
+        "multipliers": torch.tensor([2**63 - 25, -(2**62) - 1]),
+        "unsigned": torch.tensor(2**64 - 59, dtype=torch.uint64),
+        "mask": torch.tensor([0, -torch.inf]),
+    }
+
+    def worker(job: Job) -> dict[str, torch.Tensor]:
+        model = nn.Linear(1, 1)
+        for name, values in (constants | {"count": torch.tensor(2**60)}).items():
+            model.register_buffer(name, values.clone())
+        optimizer = ht.DistributedOptimizer(sgd(model), model, job)
+        for x in ht.DistributedLoader(torch.ones(2, 1), 3, job):  # one worker gets no sample
+            model(x).mean().backward()
+            optimizer.step()
+        model.count += job.worker_index
+        job.finish()
+        return dict(model.named_buffers())
+
+    expected = {name: values.tolist() for name, values in constants.items()} | {"count": 2**60 + 2}
+    for buffers in run_ranks(worker, num_workers=3).results:
+        assert {name: values.tolist() for name, values in buffers.items()} == expected
+
+
 def test_every_worker_begins_with_the_first_workers_parameters_and_buffers() -> None:
     def worker(job: Job) -> list[torch.Tensor]:
         with seeded(100 + job.rank):
