@@ -130,6 +130,8 @@ PATCHES = (
     Patch("torch._C:Future", ("wait",), _TIMING, _WAITS),
     Patch("torch._C", _PEAKS, Use.DDP | Use.NATIVE,
           "Hides hpcps's resets of a GPU's peak memory counters from the script; only on a GPU", optional=_PEAKS),
+    Patch("torch.amp:GradScaler", ("unscale_",), Use.NATIVE,
+          "Reduces a gradient from `no_sync` first, so that all workers find the same overflow"),
     Patch("torch.amp:GradScaler", ("step",), Use.HYBRID, "Finds the loss scale, which the members of a group share"),
     Patch("torch.nn:Module", ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__"),
           Use.HYBRID, "Merges the groups before the script saves or evaluates its model"),

@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from functools import partial, wraps
 from typing import Any, Literal, cast
 
 import torch
 
+from hpcps.core.patching import patch
 from hpcps.errors import ConfigError, DataError
 from hpcps.runtime.job import Job
 from hpcps.runtime.models import add_model
@@ -77,6 +78,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             optimizer.step()
     """
 
+    _step_supports_amp_scaling = False
+    """A ``GradScaler`` must unscale the gradient itself, also if the wrapped optimizer is fused."""
+
     def __init__(
         self,
         optimizer: torch.optim.Optimizer,
@@ -105,6 +109,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         sharded = gradients in ("sharded", "owned")
         reduction = job.loop.config.loss if loss == "auto" else loss
         self._index = add_model(job, model, optimizer, sharded=sharded, loss=reduction, sharding=sharding)
+        patch(torch.amp.GradScaler, "unscale_", _notifying_optimizer)
 
     def __getattr__(self, name: str) -> Any:
         """Forward all other attributes to the wrapped optimizer: state, groups, hooks, and its own methods."""
@@ -129,16 +134,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _model(self) -> TrainedModel:
         return self._steps.models[self._index]
 
-    @property
-    def _step_supports_amp_scaling(self) -> bool:
-        """A ``GradScaler`` reads this before each step."""
+    def _before_unscale(self) -> None:
+        """Run before a ``GradScaler`` checks the gradient for overflows."""
         for hook in self._steps.hooks:
             hook.check_grad_scaler()
         gradients = self._steps.gradients
         gradients.reducer.note_scaled()
         if gradients.local.may_reduce:
             gradients.finish_backward()  # all members must find the same overflow
-        return False
 
     # --- public API ------------------------------------------------------------------------------------
 
@@ -333,6 +336,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def __repr__(self) -> str:
         return f"DistributedOptimizer({self._wrapped!r})"
+
+
+def _notifying_optimizer(original: Callable[..., None]) -> Callable[..., None]:
+    """Wrap ``GradScaler.unscale_``, which the scaler's ``step`` calls unless the script has."""
+
+    @wraps(original)
+    def unscale_(scaler: torch.amp.GradScaler, optimizer: torch.optim.Optimizer) -> None:
+        if scaler.is_enabled() and (notify := getattr(optimizer, "_before_unscale", None)):
+            notify()
+        original(scaler, optimizer)
+
+    return uncompiled(unscale_)
 
 
 def _customizes_load(optimizer: torch.optim.Optimizer) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 from functools import partial
 
 import pytest
@@ -248,7 +249,23 @@ def test_adding_to_a_reduced_sum_is_refused_in_a_group_of_one():
         run(worker, mode="async")
 
 
-def test_all_workers_skip_a_step_that_overflows_on_one():
+def test_a_debugger_on_one_worker_may_read_every_attribute_of_the_optimizer():
+    def worker(job):
+        param, optimizer = one_weight(job)
+        with optimizer.no_sync():
+            param.mean().backward()
+        if job.is_first:
+            assert inspect.getmembers(optimizer)
+        job.barrier()
+        (2 * param).mean().backward()
+        optimizer.step()
+        return param.item()
+
+    assert run(worker) == pytest.approx([-3] * 3)
+
+
+@pytest.mark.parametrize("unscales", [False, True])
+def test_all_workers_skip_a_step_that_overflows_on_one(unscales):
     def worker(job):
         param, optimizer = one_weight(job)
         scaler = torch.amp.GradScaler("cpu")
@@ -256,6 +273,8 @@ def test_all_workers_skip_a_step_that_overflows_on_one():
             optimizer.zero_grad()
             with optimizer.no_sync():
                 scaler.scale((slope * param).mean()).backward()
+            if unscales:
+                scaler.unscale_(optimizer)
             scaler.step(optimizer)
             scaler.update()
         return param.item()

@@ -117,7 +117,7 @@ class StepHooks:
     # --- optimizer -------------------------------------------------------------------------------------
 
     def check_grad_scaler(self) -> None:
-        """Run before a ``GradScaler`` steps."""
+        """Run before a ``GradScaler`` unscales."""
 
     def check_clip(self, optimizer_index: int) -> None:
         """Run before an optimizer's gradient is clipped."""
