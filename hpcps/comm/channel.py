@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import struct
 import time
-from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -20,10 +19,8 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.comm.early_payloads import EarlyPayloads, early_head
 from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
 from hpcps.comm.peer_copies import PeerCopies
-from hpcps.comm.send_queues import AwaitedResponse, BulkQueue, PushWindow
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
@@ -37,7 +34,6 @@ from hpcps.transport.tags import Tag
 __all__ = [
     "PullResponse",
     "Array",
-    "AwaitedResponse",
     "Bytes",
     "Channel",
     "Control",
@@ -107,8 +103,6 @@ class Channel(Inbox):
         self._reads_device: bool | None = None
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
-        self._bulk_queues: dict[int, BulkQueue] = defaultdict(BulkQueue)
-        self._window = PushWindow()
         self._copies = PeerCopies(transport)
         self._sums = InOrder(transport)
         self._small_sums: dict[bool, SmallSums] = {}
@@ -119,7 +113,6 @@ class Channel(Inbox):
         if self.rank in workers:
             self._join(workers)
         transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._on_message)
-        transport.handlers[Tag.EARLY_PUSH] = EarlyPayloads(self._put_into_inbox).on_message
         transport.kinds |= {Tag.PUSH: Push, Tag.RESPONSE: PullResponse, Tag.BULK: BulkMessage}
         transport.max_inflight[Tag.PUSH] = max_inflight_pushes
         transport.start(is_awaited=lambda: bool(self.waits_for), on_error=self._fail)
@@ -238,23 +231,8 @@ class Channel(Inbox):
         remote = frozenset(index for index, rank in enumerate(self.servers) if not self._is_local(rank))
         return remote if remote and self._can_read_device(enter) else frozenset()
 
-    def push(self, server: int, head: bytes, payload: Bytes, *, after: AwaitedResponse | None = None) -> RequestHandle:
-        """Send a frame to a server (by index), ``after`` a response. The payload is free once the handle is done."""
-        return self._push(server, Tag.PUSH, head, payload, after)
-
-    def push_early(self, server: int, key: int, payload: Bytes) -> None:
-        """Send a shard's gradient to a server on another host, which holds it until `commit_push`. Thread-safe."""
-        self._push(server, Tag.EARLY_PUSH, early_head(key), payload, None)
-
-    def commit_push(self, server: int, key: int, head: bytes, *, after: AwaitedResponse | None = None) -> RequestHandle:
-        """Like `push`, with the payload of the shard's last `push_early`."""
-        handle = RequestHandle()
-        handle.done = True
-        send = partial(self.transport.send, self.servers[server], Tag.EARLY_PUSH, early_head(key, head))
-        self.transport.call(partial(self._window.put, partial(self.transport.link.upload, len(head), send), after))
-        return handle
-
-    def _push(self, server: int, tag: Tag, head: bytes, payload: Bytes, after: AwaitedResponse | None) -> RequestHandle:
+    def push(self, server: int, head: bytes, payload: Bytes) -> RequestHandle:
+        """Send a frame to a server (by index). The payload is free once the handle is done."""
         meter = self._pushes[server]
         rank = self.servers[server]
         num_bytes = len(head) + payload.size
@@ -267,7 +245,7 @@ class Channel(Inbox):
             self.counters.pushes += 1
             if is_shared:  # a shared-memory push takes time only on an emulated link
                 meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
-            self.transport.send(rank, tag, head, payload, on_sent, one_sided=one_sided)
+            self.transport.send(rank, Tag.PUSH, head, payload, on_sent, one_sided=one_sided)
 
         def on_sent(began_s: float) -> None:
             if not is_shared:
@@ -277,7 +255,7 @@ class Channel(Inbox):
         def upload() -> None:
             self.transport.link.upload(num_bytes, partial(transmit, time.monotonic()))
 
-        self.transport.call(partial(self._window.put, upload, after))
+        self.transport.call(upload)
         return handle
 
     def respond(self, worker: int, head: bytes, values: Array) -> RequestHandle:
@@ -290,42 +268,28 @@ class Channel(Inbox):
         self.transport.call(partial(send, lambda _: self.finish(handle)))
         return handle
 
-    def bulk(
-        self,
-        rank: int,
-        head: bytes,
-        body: Array,
-        *,
-        then: Callable[[], None] | None = None,
-        is_request: bool = False,
-        max_unanswered: int | None = None,
-    ) -> None:
+    def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
         """Send a bulk message of any size, from a server to any rank or from a worker to a server.
 
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
-        ``is_request`` says that the rank responds with one bulk message. With ``max_unanswered``, this message and all
-        later ones wait until at most that many requests lack their response.
         """
         self._check_receiver(rank, "bulk")
         self.counters.bulk_messages += 1
         self.counters.bulk_bytes += len(head) + body.nbytes
         done = None if then is None else lambda _: then()
-        send = partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done)
-        self.transport.call(
-            lambda: self._bulk_queues[rank].put(send, is_request=is_request, max_unanswered=max_unanswered)
-        )
+        self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
         """Return an uninitialized body for one bulk message to ``rank``, and the ``then`` callback that frees it."""
         return self.transport.borrow(rank, num_bytes)
 
-    def bulk_parts(self, rank: int, head: bytes, parts: Sequence[Array], *, is_request: bool = False) -> None:
+    def bulk_parts(self, rank: int, head: bytes, parts: Sequence[Array]) -> None:
         """Send the concatenation of ``parts`` as a bulk message. They are copied, so they may be reused at once."""
         flat = [_bytes(part) for part in parts]
         body, then = self.borrow(rank, sum(part.size for part in flat))
         if flat:
             np.concatenate(flat, out=body)
-        self.bulk(rank, head, body, then=then, is_request=is_request)
+        self.bulk(rank, head, body, then=then)
 
     def link_use(self, server: int) -> LinkUse:
         """Return the size and duration of this worker's pushes to a server (by index) so far."""
@@ -381,8 +345,6 @@ class Channel(Inbox):
         if isinstance(message, PullResponse):
             self._forward(message)
         elif isinstance(message, Push | BulkMessage):
-            if isinstance(message, BulkMessage) and not self._discards:
-                self._bulk_queues[message.source].on_message()
             self._put_into_inbox(message)
         else:
             self._put_into_inbox(Control(message.source, message.head + message.body.tobytes()))
@@ -406,7 +368,6 @@ class Channel(Inbox):
         for member in next_ranks:
             end_span = self.timeline.begin("share", to=member, num_bytes=response.body.size)
             self.transport.send(member, Tag.RESPONSE, header, response.body, partial(on_sent, end_span))
-        self._window.on_response(response.head)
         if not first:
             self._put_into_inbox(response)
             return

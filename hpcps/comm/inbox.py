@@ -103,15 +103,6 @@ class Inbox:
             self._inbox.clear()
         return events
 
-    def take_responses(self) -> list[PullResponse]:
-        """Like `take`, for the pull responses alone. Thread-safe."""
-        self._raise_failure()
-        with self._changed:
-            responses = [event for event in self._inbox if isinstance(event, PullResponse)]
-            for response in responses:
-                self._inbox.remove(response)
-        return responses
-
     def wait(
         self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None, at_most_s: float = math.inf
     ) -> None:

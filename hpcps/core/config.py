@@ -441,11 +441,6 @@ class CommConfig(Section, frozen=True, kw_only=True):
     heartbeat_timeout_s: Annotated[Positive, "seconds after which an unresponsive host counts as lost"] = 6.0
     checksum: Annotated[bool, "add a checksum to gradient payloads and verify it on receipt"] = False
     gpu_aware: Annotated[bool, "send directly from GPU memory if MPI supports it; off: stage through the host"] = True
-    pipeline: Annotated[
-        bool,
-        "with the optimizer on the servers, push during backward and pull during the next forward pass; off: do both"
-        " within optimizer.step()",
-    ] = True
 
     def _check(self) -> None:
         fits = self.shard_bytes == 0 or self.shard_bytes >= 1024

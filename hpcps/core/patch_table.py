@@ -70,7 +70,6 @@ _PEAKS = (
 )  # fmt: skip
 _WAITS = "Excludes waits for other ranks from a worker's measured speed"
 _SHARD_WAITS = "Excludes the transfer of shards from the measured speed and from the initial check of the loss"
-_ADDRESSES = "Turns off the pipelined pull of a parameter once the script takes its address; only with that pull"
 _LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
 _RANKS = "Runs the ranks that the script starts on hpcps's workers"
 
@@ -98,19 +97,11 @@ PATCHES = (
           "Weights the loss by the local batch size, and notices a loss scale"),
     Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING | Use.NATIVE,
           "Notices when Python reads values of the local batch (for the initial check of the loss), and when numpy"
-          " shares a parameter's memory (for the pipelined pull) or a gradient's (to move it out of the buffer)"),
-    Patch("torch:Tensor", ("data_ptr", "const_data_ptr"), Use.NATIVE, _ADDRESSES, optional=("const_data_ptr",)),
-    Patch("torch:UntypedStorage", ("data_ptr",), Use.NATIVE, _ADDRESSES),
-    *(Patch(f"torch.{graph}", ("capture_begin",), Use.NATIVE, _ADDRESSES, is_importable=False)
-      for graph in ("cuda.graphs:CUDAGraph", "xpu.graphs:XPUGraph", "accelerator.graphs:Graph")),
-    Patch("importlib.machinery:ExtensionFileLoader", ("create_module",), Use.NATIVE,
-          "Ends a pipelined pull when the script loads a C++ extension of torch; only with such a pull"),
+          " shares the memory of a parameter or a gradient (to move it out of hpcps's buffer)"),
     Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
           "Lets torch's clipping functions work on the reduced gradient"),
     Patch("torch.optim.swa_utils:AveragedModel", ("update_parameters",), Use.NATIVE,
           "Averages the rows of embedding tables; only in a job with tables"),
-    Patch("torch.nn:Parameter", ("__new__",), Use.NATIVE,
-          "Waits for the new values of a parameter that it wraps; only with the optimizer on servers of another host"),
     Patch(f"{_LOADER}:DataLoader", ("_index_sampler",), Use.BALANCING,
           "Gives each worker its part of the global batch"),
     Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__init__", "_reset"), Use.BALANCING,

@@ -77,7 +77,6 @@ class Round:
         is_host_only: no part of the gradient is on a device.
         is_node_sum: the devices have already summed the node's gradients, and each delegate holds its chunks.
         target: receives this delegate's sums, which the node's devices then share; None to deliver them on the host.
-        on_sum: gets the number of each of this delegate's chunks whose sum has reached its host gradient.
         ready: the time and ``stop`` of each batch.
         ended_s: end time.
         num_not_finite: by segment, the non-finite elements that this delegate's codec found.
@@ -87,7 +86,6 @@ class Round:
     is_host_only: bool = False
     is_node_sum: bool = False
     target: ResponseTarget | None = None
-    on_sum: Callable[[int], None] | None = None
     ready: list[tuple[float, int]] = field(default_factory=list)
     ended_s: float = 0.0
     num_not_finite: Counter[int] = field(default_factory=Counter)
@@ -185,7 +183,7 @@ class Member:
         elif batch.stop <= round_.ready[-1][1]:
             return
         round_.ready.append((time.monotonic(), batch.stop))
-        if not self.engine.submit(batch.stop, reports_sums=round_.on_sum is not None):
+        if not self.engine.submit(batch.stop, reports_sums=False):
             self._transport.call(lambda: None)
 
     def begin(self, round_: Round) -> None:
@@ -216,9 +214,6 @@ class Member:
             self._use_response(self._tasks[number], size)
         for number, count in report.not_finite:
             round_.num_not_finite[self._tasks[number].segment] += count
-        if round_.on_sum is not None:
-            for number in report.sums:
-                round_.on_sum(number)
         if report.is_complete:
             self._end(round_)
 
@@ -334,8 +329,6 @@ class Member:
             for raw in task.raw if task.root is None else (task.raw[self._local_index],):
                 if raw is not total:
                     np.copyto(raw, total)
-        if self._round is not None and self._round.on_sum is not None:
-            self._round.on_sum(task.number)
         self._close_task()
 
     def _close_task(self) -> None:

@@ -14,8 +14,6 @@ class Tag(enum.IntEnum):
     PUSH = 11
     RESPONSE = 12
     BULK = 13
-    EARLY_PUSH = 14
-    """A gradient that is sent before its step, or the header that commits it."""
     COPY = 15
     """A buffer that one worker copies to another."""
     RELEASE = 16

@@ -11,7 +11,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any
 
-from hpcps.comm.channel import Array, AwaitedResponse, Bytes, Channel, PullResponse, RequestHandle
+from hpcps.comm.channel import Array, Bytes, Channel, PullResponse, RequestHandle
 from hpcps.comm.tracing import WorkerTraces
 from hpcps.compression.encoder import Encoded, plain
 from hpcps.compression.rules import codec_of_rows
@@ -236,8 +236,6 @@ class WorkerClient(WorkerCollectives):
         part: int = 0,
         number: int = 0,
         encoded: Mapping[int, Encoded] = MappingProxyType({}),
-        sent: Collection[int] = (),
-        max_inflight: int = 0,
     ) -> list[RequestHandle]:
         """Begin the next step and send the shards that this member owns. A buffer is free once its handle is done.
 
@@ -247,19 +245,15 @@ class WorkerClient(WorkerCollectives):
             part: the optimizer index.
             number: how many gradients the group has summed.
             encoded: payloads that are already encoded, by key; their gradients are not read.
-            sent: the shards whose gradients the servers already hold from `Channel.push_early`.
-            max_inflight: the most shards of a single group that lack their response; 0 for no limit.
         """
         self.commit_step(number)
-        clock = self.protocol.advance(part)
+        self.protocol.advance(part)
         self.compression.batch_frac = contribution.share_frac or self.compression.batch_frac  # 0 would lose residuals
         handles = []
         self.encoded_pushes = [each for each in self.encoded_pushes if not each.done]
-        shards = [shard for shard in self.route.shards if shard.part == part]
-        for turn, shard in enumerate(shards):  # the next forward pass needs the first shards first
-            if not self.owns(shard.key):
+        for shard in self.route.shards:
+            if shard.part != part or not self.owns(shard.key):
                 continue
-            after = AwaitedResponse(shards[turn - max_inflight].key, clock) if 0 < max_inflight <= turn else None
             payload = encoded.get(shard.key) or self.compression.encode(
                 shard, gradients[shard.key], counts=contribution.weight > 0
             )
@@ -272,8 +266,6 @@ class WorkerClient(WorkerCollectives):
                 weight=contribution.weight,
                 share_frac=contribution.share_frac,
                 sample_cost=contribution.sample_cost,
-                is_sent=shard.key in sent,
-                after=after,
             )
             handles.append(handle)
             if payload.codec is not Codec.NONE:

@@ -162,11 +162,6 @@ class ControlClient:
                 check_sender(message, event.source, servers=self._roles.servers, workers=self._roles.workers)
                 self._dispatch(message, event.came_s)
 
-    def process_responses(self) -> None:
-        """Process only the pull responses that have arrived. Any thread may call it while no other waits for them."""
-        for response in self._channel.take_responses():
-            self._on_response(response)
-
     def wait_facts(self) -> dict[int, ServerFacts]:
         """Wait for the capabilities of every server, and return them by server index."""
         num_servers = len(self._roles.servers)

@@ -123,11 +123,6 @@ class GroupExchange:
         """The world ranks of the members that sum in shared memory, per node."""
         return tuple((rank,) for rank in self._members) if self.is_collective else self._nodes
 
-    @property
-    def backward_s(self) -> float:
-        """The time from the first chunk of the last gradient to its last chunk; 0 before the plan's first gradient."""
-        return 0.0 if self._last is None else self._last.ready[-1][0] - self._last.ready[0][0]
-
     def segment(self, number: int, rule: SegmentRule) -> Array:
         """Return a segment's host gradient. The next unused number creates a segment, which the next plan covers."""
         if number == len(self._segments):
@@ -168,7 +163,6 @@ class GroupExchange:
         is_host_only: bool = False,
         is_node_sum: bool = False,
         target: ResponseTarget | None = None,
-        on_sum: Callable[[int], None] | None = None,
     ) -> None:
         """Submit chunks that are ready. The first batch of a gradient begins its `Round`."""
         is_first = self._round is None
@@ -176,9 +170,7 @@ class GroupExchange:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
             self.handle = RequestHandle(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
             finish = partial(self._channel.finish, self.handle)
-            self._round = Round(
-                finish=finish, is_host_only=is_host_only, is_node_sum=is_node_sum, target=target, on_sum=on_sum
-            )
+            self._round = Round(finish=finish, is_host_only=is_host_only, is_node_sum=is_node_sum, target=target)
         self._member.post(self._round, batch, is_first=is_first)
 
     def facts(self) -> list[float]:

@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any
 
-from hpcps.comm.channel import AwaitedResponse, RequestHandle
+from hpcps.comm.channel import RequestHandle
 from hpcps.compression.encoder import Encoded
 from hpcps.core.layout import Route, Shard, TensorSpec, digest
 from hpcps.kernels import checksum
@@ -61,13 +61,8 @@ class FrameSender:
         share_frac: float = 0.0,
         sample_cost: float = 1.0,
         marks: Sequence[Mark] = (),
-        is_sent: bool = False,
-        after: AwaitedResponse | None = None,
     ) -> RequestHandle:
-        """Send one frame; without ``meta`` its options are zero, and its presence flags are zero or ``marks``.
-
-        ``is_sent`` says that the server already holds the payload. For ``after`` see `Channel.push`.
-        """
+        """Send one frame; without ``meta`` its options are zero, and its presence flags are zero or ``marks``."""
         client = self._client
         meta = bytes(marks).rjust(self.shapes[shard.key].meta_bytes, b"\0") if meta is None else meta
         is_checked = client.config.comm.checksum and not client.channel.shares_memory
@@ -86,6 +81,4 @@ class FrameSender:
             assigns=any(Mark.VALUES in mark for mark in marks),
             checksum=checksum(encoded.payload) if is_checked else 0,
         )
-        if is_sent:
-            return client.channel.commit_push(shard.server, shard.key, header.pack() + meta, after=after)
-        return client.channel.push(shard.server, header.pack() + meta, encoded.payload, after=after)
+        return client.channel.push(shard.server, header.pack() + meta, encoded.payload)

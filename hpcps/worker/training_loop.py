@@ -276,8 +276,6 @@ class TrainingLoop:
                 if assignment.generation > self.client.grouping.generation:
                     self.adopt(assignment)
             self.client.end_of_data()
-            if self.stepper is not None:
-                self.stepper.end_epoch()
 
     def only_peeked(self, epoch: WorkerEpoch) -> bool:
         """Return True if the script has taken at most the first batch of an epoch, and has not trained on it."""

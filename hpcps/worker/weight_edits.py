@@ -27,14 +27,7 @@ class WeightEdits:
 
     def note(self, keys: Iterable[int]) -> None:
         """Checksum these shards while the model matches the servers."""
-        self._sums.clear()
-        for key in keys:
-            self.add(key)
-
-    def add(self, key: int) -> None:
-        """Checksum a shard whose values have arrived after the last `note`."""
-        if key in self._bytes:
-            self._sums[key] = checksum(self._bytes[key])
+        self._sums = {key: checksum(self._bytes[key]) for key in keys if key in self._bytes}
 
     def find(self) -> list[int]:
         """Return the keys of the shards modified since ``note``."""

@@ -120,8 +120,7 @@ def test_nothing_is_lost_and_the_reported_volume_is_correct(
 def test_an_emulated_link_delays_transfers(ranks: Ranks, tmp_path: Path, mode: str) -> None:
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     rate = 200e3
-    # Over a network, a pipelined pull would count for the next step.
-    comm = {"mode": mode, "deadline_s": 40.0, "shard_bytes": 4800, "pipeline": False}
+    comm = {"mode": mode, "deadline_s": 40.0, "shard_bytes": 4800}
     train(folder, epochs=1, comm=comm, emulate={"link_bytes_per_s": rate})
 
     def check() -> None:

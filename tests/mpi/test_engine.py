@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 import numpy as np
 import pytest
 from mpi_ranks import Ranks
@@ -84,13 +82,12 @@ class Worker:
             each.gradients[0][:] = self.rng.standard_normal(NUMEL)
         self.memory[0].gradients[0][: 2 * overflows] = np.inf
         handle = RequestHandle()
-        sums = []
-        round_ = Round(finish=lambda: self.channel.finish(handle), is_host_only=self.is_host_only, on_sum=sums.append)
+        round_ = Round(finish=lambda: self.channel.finish(handle), is_host_only=self.is_host_only)
         for stop in (1, 17, len(plan.chunks)):
             self.channel.exchange.member.post(round_, Batch(stop=stop), is_first=stop == 1)
         self.wait(handle)
         arrays = [array.tobytes() for each in self.memory for array in (*each.gradients, each.residual)]
-        self.found.append((arrays, Counter(sums), round_.num_not_finite))
+        self.found.append((arrays, round_.num_not_finite))
 
 
 def run(ranks: Ranks, monkeypatch, *, has_engine, is_host_only=True):

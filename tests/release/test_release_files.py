@@ -267,6 +267,7 @@ def test_events_open_whole(release: Path) -> None:
         key = line.pop("rank"), line.pop("t_s"), line.pop("event")
         if "config" in line:
             line["config"] = current_settings(line["config"])
+            line["config"]["comm"].pop("pipeline", None)  # this setting no longer exists
         assert is_within(line, read[key]), key
     assert len(lines) - len(others) == 2 * 1000, "the other steps are in HDF5 tables"
     assert {rank: steps.step.tolist() for rank, steps in run.by_rank().items()} == {

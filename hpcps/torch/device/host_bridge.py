@@ -81,16 +81,6 @@ class Bridge:
         self._value_checksums = _checksums(self._padded_values)
         self._record_upload()
 
-    def install_range(self, begin: int, end: int) -> None:
-        """Upload the new values of one parameter. What the script has written to the others remains a change."""
-        shift = self.shift_of(begin)
-        row = _COLUMNS * 8 // self.values.itemsize
-        rows = self._padded_values[(begin + shift) // row * row : -(-(end + shift) // row) * row]
-        before = _checksums(rows)
-        self.values[begin + shift : end + shift].copy_(self._host_values[begin:end], non_blocking=True)
-        self._value_checksums = self._value_checksums + _checksums(rows) - before
-        self._record_upload()
-
     def wait_uploads(self) -> None:
         """Wait for the last upload. Call this before writing the host's values or gradients."""
         if not self._uploaded.query():

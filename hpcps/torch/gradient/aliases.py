@@ -18,7 +18,6 @@ from torch.utils.weak import TensorWeakRef
 from hpcps.errors import DataError
 from hpcps.torch.gradient.exposed import resolved
 from hpcps.torch.gradient.reads import is_watched
-from hpcps.torch.intercept.addresses import address_of
 from hpcps.torch.intercept.patches import watch_arrays
 from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, move_storage
 
@@ -90,7 +89,7 @@ class GradientAliases:
     def expose(self, index: int, values: torch.Tensor, *, is_buffer: bool) -> torch.Tensor:
         """Return the tensor for ``p.grad``. It is never the reducer's own, which ``p.grad.data = ...`` would move."""
         if (tensor := self._pop_continued(index)) is not None:
-            if address_of(tensor) != address_of(values):
+            if tensor.data_ptr() != values.data_ptr():
                 tensor.copy_(values)
         elif not (is_buffer and values.numel()):
             tensor = values.detach()

@@ -12,7 +12,6 @@ from hpcps.torch.gradient.discarded import is_discarded
 from hpcps.torch.gradient.exposed import Exposed
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.gradient.sparse import SparseGradients
-from hpcps.torch.intercept.addresses import address_of
 from hpcps.torch.intercept.autograd import add_weighted_
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.step_state import Phase, StepState
@@ -116,7 +115,7 @@ class Collector:
         gradient = self.reducer.params[index].grad
         if gradient is None or gradient.is_sparse or not self.is_exposed(index):
             return False
-        return address_of(gradient) == address_of(self.reducer.view(index))
+        return gradient.data_ptr() == self.reducer.view(index).data_ptr()
 
     def _expose_values(self, index: int, values: torch.Tensor) -> None:
         self.expose(index, self.aliases.expose(index, values, is_buffer=values is self.reducer.view(index)))

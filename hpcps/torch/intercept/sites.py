@@ -8,7 +8,7 @@ import os
 import sys
 import sysconfig
 from collections.abc import Callable
-from types import FrameType, ModuleType
+from types import FrameType
 
 import torch
 
@@ -37,12 +37,10 @@ def script_site() -> str:
     return in_library
 
 
-def is_own_call(*, or_from: ModuleType | None = None) -> bool:
-    """Return whether hpcps itself, or a given module of torch, has called the patch that asks this."""
+def is_own_call() -> bool:
+    """Return whether hpcps itself has called the patch that asks this."""
     frame = sys._getframe(2)
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_PLUMBING[1]):
-        if or_from is not None and frame.f_globals is vars(or_from):
-            return True
         frame = frame.f_back
     return frame.f_code.co_filename.startswith(_PLUMBING[0])
 

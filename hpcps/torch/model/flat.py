@@ -21,9 +21,8 @@ from hpcps.torch.device.arrays import as_array
 from hpcps.torch.device.devices import pinnable_zeros
 from hpcps.torch.device.host_bridge import ALIGNMENT_BYTES, Bridge, read_together
 from hpcps.torch.device.stage import GradientBuffer
-from hpcps.torch.intercept.addresses import address_of, is_exposed, mark_exposed
 from hpcps.torch.intercept.patches import watch_arrays
-from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, move_storage
+from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, is_exposed, mark_exposed, move_storage
 from hpcps.worker.client import Array
 
 __all__ = ["FlatTensors", "describe_parameters", "describe_shared_memory", "describe_tensor", "shaped", "wire_dtype"]
@@ -245,19 +244,9 @@ class FlatTensors:
             bridge.install()
         with torch.no_grad():
             for index, param in enumerate(self.params):
-                self._copy_to(index, param)
-
-    def install_parameter(self, index: int, param: torch.Tensor) -> None:
-        """Like `install`, for one parameter; ``param`` is the object that holds its tensor at present."""
-        with torch.inference_mode(False), torch.no_grad():
-            if (bridge := self._bridges.get(self._spaces[index])) is not None:
-                bridge.install_range(*self._ranges[index])
-            self._copy_to(index, param)
-
-    def _copy_to(self, index: int, param: torch.Tensor) -> None:
-        if address_of(param) != address_of(self.value_views[index]):
-            param.copy_(self.value_views[index])
-        self._seen[index] = _state(param)
+                if param.data_ptr() != self.value_views[index].data_ptr():
+                    param.copy_(self.value_views[index])
+                self._seen[index] = _state(param)
 
     def collect(self) -> list[int]:
         """Return the parameters that the script visibly changed, and copy those with separate storage back."""
@@ -265,10 +254,10 @@ class FlatTensors:
         own = [
             index
             for index, (param, view) in enumerate(zip(self.params, self.value_views, strict=True))
-            if address_of(param) != address_of(view)
+            if param.data_ptr() != view.data_ptr()
         ]
         changed = {index for index, param in enumerate(self.params) if _state(param) != self._seen[index]}
-        if any(address_of(self.params[index]) != self._seen[index][1] for index in changed):
+        if any(self.params[index].data_ptr() != self._seen[index][1] for index in changed):
             if shared := describe_shared_memory(list(zip(self.names, self.params, strict=True))):
                 raise DataError(f"cannot train the model on servers: {shared}")
             for index in own:
@@ -296,7 +285,7 @@ class FlatTensors:
         view = self.value_views[index]
         param = self.params[index]
         is_alike = view.numel() > 0 and view.shape == param.shape
-        if not is_alike or address_of(view) != self._seen[index][1]:
+        if not is_alike or view.data_ptr() != self._seen[index][1]:
             return
         with torch.inference_mode(False):
             unused = self._view_values(self._spaces[index], *self._ranges[index], param)
@@ -324,7 +313,7 @@ class FlatTensors:
         """Whether a push reads this gradient in place."""
         view = self.grad_views[index]
         is_alike = type(gradient) is type(view) and gradient.layout == view.layout
-        return self._spaces[index] not in self._bridges and is_alike and address_of(gradient) == address_of(view)
+        return self._spaces[index] not in self._bridges and is_alike and gradient.data_ptr() == view.data_ptr()
 
     def _cut(self, flats: Mapping[Space, torch.Tensor]) -> list[Array]:
         arrays = {space: as_array(flat) for space, flat in flats.items()}
@@ -344,7 +333,7 @@ def _differ(pairs: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> list[bool]:
 
 def _state(param: torch.Tensor) -> tuple[int, int]:
     """A value that changes when a script writes to a parameter or replaces its storage; misses ``p.data.clamp_()``."""
-    return param._version, address_of(param)
+    return param._version, param.data_ptr()
 
 
 def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
@@ -352,7 +341,7 @@ def _adopt(param: torch.nn.Parameter, view: torch.Tensor) -> None:
 
     A single process steps the device's buffer in place, without gaps; there a misaligned parameter keeps its storage.
     """
-    is_aligned = view.device.type == "cpu" or address_of(view) % ALIGNMENT_BYTES == 0
+    is_aligned = view.device.type == "cpu" or view.data_ptr() % ALIGNMENT_BYTES == 0
     with torch.no_grad():
         view.copy_(param)
         if param.dtype == view.dtype and param.device == view.device and param.is_contiguous() and is_aligned:

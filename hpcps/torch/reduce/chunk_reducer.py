@@ -8,7 +8,7 @@ from group to group: the first gradient in a new group makes a new plan.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -85,8 +85,6 @@ class ChunkReducer(Reducer):
         self._views: list[torch.Tensor] = []
         self._transfers: ChunkTransfers | None = None
         self._libraries = GroupLibraries(client, exchange)
-        self._on_sum: Callable[[int], None] | None = None
-        """See `Round`."""
         self._responses: DeviceResponses | None = None
         self._has_plan = False
         self._is_scaled = False
@@ -144,9 +142,7 @@ class ChunkReducer(Reducer):
         batch = Batch(stop=stop) if transfers is None else transfers.start_transfer(begin, stop, nccl)
         if not self._libraries.stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
-            self._exchange.submit(
-                batch, is_host_only=transfers is None, is_node_sum=nccl is not None, target=target, on_sum=self._on_sum
-            )
+            self._exchange.submit(batch, is_host_only=transfers is None, is_node_sum=nccl is not None, target=target)
 
     def clear(self, begin: int) -> None:
         plan = self._exchange.plan

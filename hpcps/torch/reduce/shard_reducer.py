@@ -14,7 +14,6 @@ from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.group_decisions import ShardedDecisions
 from hpcps.worker.client import Array, RequestHandle
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.early_pushes import EarlyPushes
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.exchange_control import ExchangeUse, SegmentRule
 from hpcps.worker.step_state import GroupSum
@@ -35,7 +34,6 @@ class ShardReducer(ChunkReducer):
         flat: the model's flat buffers.
         shards: the flat gradient of every shard, by key.
         pushes: the pushes that may still read the flat gradients.
-        early: the pushes that leave during backward.
     """
 
     def __init__(
@@ -59,7 +57,6 @@ class ShardReducer(ChunkReducer):
         self._num_planned = len(rules)
         self.shards = self.flat.shard_grads()
         self.pushes: list[RequestHandle] = []
-        self.early = EarlyPushes(client, self.shards)
         self.decisions = ShardedDecisions(client, self.flat, self.shards)
         self._metrics = worker.metrics
         self._push_wait_s = 0.0
@@ -78,13 +75,6 @@ class ShardReducer(ChunkReducer):
     def visible_gradient(self, index: int) -> torch.Tensor:
         param = self.params[index]
         return self.view(index).to(param.device, param.dtype)
-
-    def start(self, begin: int, stop: int) -> None:
-        exchange = self._exchange
-        if begin == 0 and exchange.plan is not None:
-            is_early = self.early.begin(exchange.plan, backward_s=exchange.backward_s)
-            self._on_sum = self.early.on_sum if is_early else None
-        super().start(begin, stop)
 
     def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
         is_sharded = self._exchange.use.is_sharded

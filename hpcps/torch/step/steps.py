@@ -268,10 +268,6 @@ class Steps:
         elif not (state.accumulating or state.is_restored):
             self._drop_gradients()
 
-    def end_epoch(self) -> None:
-        """Give the code after a training loop plain parameters."""
-        self.site.complete_pull()
-
     def before_barrier(self) -> None:
         """End an open step: members without samples wait for its outcome, and would never reach the barrier."""
         self.site.before_collective()

@@ -28,7 +28,6 @@ from hpcps.torch.reduce.shard_reducer import ShardReducer
 from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.update.base import own_state
-from hpcps.torch.update.pipelined_pull import PipelinedPull
 from hpcps.torch.update.remote_state import RemoteState
 from hpcps.worker.client import Array
 from hpcps.worker.columns import Fields
@@ -83,7 +82,6 @@ class ServerUpdate:
         on_host = [shard for shard in client.route.shards if self._flat.device_gradient(shard.key) is None]
         self._edits = WeightEdits(on_host, self._values)  # a device has checksums of its own
         self._comparison = EditComparison(self._values)
-        self._pull = PipelinedPull(worker, self._flat, self._edits)
         self._last = GroupSum()
         self._has_pushed = False
         self.states = [RemoteState(model, self.state_of) for model in models]
@@ -110,14 +108,12 @@ class ServerUpdate:
         self._edits.note(self._watched())
 
     def facts(self) -> Fields:
-        self.complete_pull()  # of the parameters that this batch has not used
         self._downloaded.clear()
         return {"edits": self._comparison.facts}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
-        self.complete_pull()
         self._check_state(optimizer_index)
         began_s = time.monotonic()
         reducer = self.reducer
@@ -147,18 +143,8 @@ class ServerUpdate:
             present=present,
             sample_cost=self._worker.metrics.sample_cost,
         )
-        number = gradients.state.num_reduced
-        unchanged = reducer.early.take_unchanged(optimizer_index)
-        # A commit could overtake the edits, and a push without weight has no payload.
-        sent = () if edits or contribution.weight <= 0 else unchanged
         pushes = self._client.push(
-            reducer.shards,
-            contribution,
-            part=optimizer_index,
-            number=number,
-            encoded=encoded,
-            sent=sent,
-            max_inflight=self._pull.max_inflight(),
+            reducer.shards, contribution, part=optimizer_index, number=gradients.state.num_reduced, encoded=encoded
         )
         encoded_handles = set(self._client.encoded_pushes)
         plain = [each for each in pushes if each not in encoded_handles]
@@ -168,10 +154,9 @@ class ServerUpdate:
         self._take_responses(optimizer_index)
         if reducer.has_inflight_pushes:
             self._wrap_inflight(gradients, optimizer_index)
-        return time.monotonic() - began_s + reducer.take_push_wait_s() + self._pull.take_wait_s()
+        return time.monotonic() - began_s + reducer.take_push_wait_s()
 
     def state_of(self, model: TrainedModel) -> State:
-        self.complete_pull()
         first = self._first_tensor(model)
         numbers = model.numbers
         found = join_optimizer_state(
@@ -199,29 +184,21 @@ class ServerUpdate:
             send_optimizer_state(self._client, states)
         self._client.wait_for_workers("the servers to take the state of an optimizer")
 
-    def complete_pull(self) -> None:
-        """Wait for the parameters that the last step has left in flight."""
-        self._pull.complete()
-
     def close(self) -> None:
-        """Leave the script plain parameters, also after an error."""
-        self._pull.abandon()
+        """Give the optimizers their own ``state`` back, also after an error."""
         for state in self.states:
             state.detach()
 
     def has_edits(self) -> bool:
         """Return whether the script has changed weights since the last pull responses, as far as this worker sees."""
-        self.complete_pull()
         return bool(self._flat.collect() or self._edits.find())
 
     def settle(self) -> None:
-        self.complete_pull()
         self._client.overwrite_and_wait(self._find_edits(), self._values, self._options())
         self._edits.note(self._watched())
 
     def refresh(self) -> None:
         """Pull the latest parameters, once all pushes are applied. Collective over the workers."""
-        self.complete_pull()
         self._flat.wait_uploads()
         self._client.refresh(self._values)
         self._install()
@@ -310,9 +287,6 @@ class ServerUpdate:
 
     def _take_responses(self, optimizer_index: int) -> None:
         """Take the pull responses that the mode requires; with ``overlap`` this step's arrive during the next one."""
-        if self._pull.is_possible():
-            self._pull.begin(optimizer_index, watched=set(self._watched()))
-            return
         slack = self._overlap
         if len(self._client.grouping.groups) > 1:
             # Windows of different shards may hold different groups, each waiting for another's next step. That step

@@ -232,11 +232,6 @@ class UpdateSite:
             state.check_unchanged()
             state.detach()
 
-    def complete_pull(self) -> None:
-        """Wait for the parameters that the last step has left in flight."""
-        if self._on_servers is not None:
-            self._on_servers.complete_pull()
-
     def flush(self) -> None:
         """With local steps, let the servers apply all that the group has changed. Collective over the workers."""
         if isinstance(self.update, LocalUpdate):
@@ -254,7 +249,6 @@ class UpdateSite:
 
     def before_close(self, *, is_interrupted: bool) -> None:
         """Run before the worker leaves the job."""
-        self.complete_pull()
         if isinstance(self.update, LocalUpdate):
             self.update.close(is_interrupted=is_interrupted)
 

@@ -229,19 +229,3 @@ def test_an_abort_reaches_all_ranks(job: Job) -> None:
     for end in (*job.servers, *job.workers):
         with pytest.raises(ChannelError, match="cannot continue at rank .*rank 2 aborted the job with code 4"):
             end.take()
-
-
-def test_a_held_bulk_message_and_later_ones_leave_once_enough_requests_are_answered(job: Job) -> None:
-    server = job.servers[0]
-    worker = job.workers[0]
-    empty = np.empty(0, np.uint8)
-    for head in (b"a", b"b", b"c"):
-        worker.bulk(0, head, empty, is_request=True)
-    worker.bulk(0, b"held", empty, max_unanswered=1)
-    worker.bulk(0, b"later", empty)
-    worker.bulk(1, b"other", empty)
-    server.bulk(worker.rank, b"response", empty)
-    assert [each.head for each in server.take()] == [b"a", b"b", b"c"]
-    assert [each.head for each in job.servers[1].take()] == [b"other"]
-    server.bulk(worker.rank, b"response", empty)  # the worker's main thread has read neither
-    assert [each.head for each in server.take()] == [b"held", b"later"]

@@ -9,7 +9,7 @@ import time
 import pytest
 import torch
 from group_sum_cases import run
-from pipeline_cases import BATCH, MODEL, POINTS
+from parameter_habits import BATCH, MODEL, POINTS
 from ranks import run_ranks
 
 import hpcps.torch as ht

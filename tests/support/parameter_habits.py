@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import copy
-import io
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import torch
 from ranks import run_ranks
@@ -18,22 +16,11 @@ from hpcps.torch.device.devices import accelerator
 
 NUM_STEPS = 9
 LATE_STEP = 5
-"""A habit begins here, when the pull has been pipelined for some steps."""
+"""A habit begins here."""
 BATCH = 6
 _SCRIPTING = threading.Lock()
 POINTS = torch.randn(NUM_STEPS * BATCH, 16, generator=torch.Generator().manual_seed(1))
 MODEL = nn.Sequential(nn.Linear(16, 30), nn.Tanh(), nn.Linear(30, 20), nn.Tanh(), nn.Linear(20, 3))
-
-
-def _saved(model):
-    file = io.BytesIO()
-    torch.save(model, file)
-    return list(torch.load(io.BytesIO(file.getvalue()), weights_only=False).parameters())
-
-
-def _in_thread(model):
-    with ThreadPoolExecutor(1) as pool:
-        return pool.submit(lambda: [param.detach().clone() for param in model.parameters()]).result()
 
 
 def _evaluated(model):
@@ -75,28 +62,15 @@ def _traced(model):
 
 HABITS = {
     "nothing": lambda model: [],
-    "data": lambda model: [param.data for param in model.parameters()],
     "clamps": lambda model: [param.data.clamp_(-0.1, 0.1) for param in model.parameters()],
     "clamps the first": lambda model: [model[0].weight.data.clamp_(-0.1, 0.1)],
     "replaces": _replaced,
-    "state_dict": lambda model: list(model.state_dict().values()),
     "kept state_dict": _kept("state", nn.Module.state_dict, lambda state: list(state.values())),
-    "assigns": _assigned,
-    "assigns in inference mode": lambda model: torch.inference_mode()(_assigned)(model),
     "kept assignment": _kept("others", _assigned, list),
-    "dlpack": _exported,
     "kept dlpack": _kept("exported", _exported, list),
-    "foreach": lambda model: torch._foreach_mul(list(model.parameters()), 2.0),
-    "constructor": lambda model: [torch.as_tensor(param, dtype=torch.float64) for param in model.parameters()],
-    "wraps": lambda model: [nn.Parameter(param) for param in model.parameters()],
-    "deepcopy": lambda model: list(copy.deepcopy(model).parameters()),
     "evaluates": _evaluated,
-    "thread": _in_thread,
 }
 CPU_HABITS = {
-    "saves": _saved,
-    "saves after dlpack": lambda model: _exported(model) + _saved(model),
-    "copies in C++": lambda model: [torch.asarray(each, copy=True, requires_grad=False) for each in model.parameters()],
     "kept storage": _kept(
         "storage", lambda model: model[4].bias.untyped_storage(), lambda each: [torch.empty(0).set_(each)]
     ),
@@ -107,8 +81,8 @@ CPU_HABITS = {
 }
 
 
-def train(job, habit, *, device="cpu", dtype=torch.float32, forward=None, before_step=None, **options):
-    """Return all that the habit has seen with the final parameters, and how many were pending after each step."""
+def train(job, habit, *, device="cpu", dtype=torch.float32, before_step=None, **options):
+    """Return all that the habit has seen with the final parameters."""
     if device != "cpu":
         device = torch.device(device, job.worker_index % accelerator().device_count())
     model = copy.deepcopy(MODEL).to(device, dtype)
@@ -118,24 +92,21 @@ def train(job, habit, *, device="cpu", dtype=torch.float32, forward=None, before
         optimizer = ht.DistributedOptimizer(optimizer, model, job, **options)
         batches = ht.DistributedLoader(POINTS, BATCH, job, shuffle=False)
     seen = []
-    num_pending = []
     for step, x in enumerate(batches):
         optimizer.zero_grad()
         x = x.to(device, dtype)
-        num_pending.append(sum(type(param) is not nn.Parameter for param in model.parameters()))
-        (forward(model, x, step) if forward else model(x)).square().mean().backward()
+        model(x).square().mean().backward()
         if before_step:
             before_step(model, optimizer, step)
         optimizer.step()
         if step >= LATE_STEP:
             seen += [each.detach().cpu().clone() for each in habit(model)]
-    assert {type(param) for param in model.parameters()} == {nn.Parameter}
-    return [*seen, *(param.detach().cpu() for param in model.parameters())], num_pending
+    return [*seen, *(param.detach().cpu() for param in model.parameters())]
 
 
-def run(habit, *, pipeline=True, num_workers=2, hosts=None, **options):
+def run(habit, *, num_workers=2, hosts=None, **options):
     """Train with the optimizer on a server of another host."""
-    config = RunConfig(optimizer_on="servers", comm=CommConfig(shard_bytes=1024, pipeline=pipeline))
+    config = RunConfig(optimizer_on="servers", comm=CommConfig(shard_bytes=1024))
     return run_ranks(
         lambda job: train(job, habit, **options),
         num_workers=num_workers,
