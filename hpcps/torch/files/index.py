@@ -149,8 +149,8 @@ def _files_in(path: Path) -> list[Path]:
     except OSError as error:
         raise DataError(f"cannot list {path}: {error}; make it readable on every host") from error
     # Arrow omits a link whose target is gone. Listing it makes that an error.
-    folders = {path, *(file.parent for file in files)}
-    return files + [each for folder in folders for each in folder.glob("[!._]*") if not each.exists()]
+    names = glob.iglob("**/[!_]*", root_dir=path, recursive=True)
+    return files + [path / name for name in names if not (path / name).exists()]
 
 
 def _partitions(files: Sequence[Path]) -> list[dict[str, str | None]]:

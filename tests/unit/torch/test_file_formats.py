@@ -356,7 +356,8 @@ def test_a_table_folder_is_refused_but_its_files_can_be_listed(tmp_path: Path, l
 
 def test_a_broken_link_in_a_folder_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("n\n1\n")
-    (tmp_path / "b.csv").symlink_to(tmp_path / "purged")
+    (tmp_path / "monday").mkdir()
+    (tmp_path / "monday" / "b.csv").symlink_to(tmp_path / "purged")
     with pytest.raises(DataError, match="b.csv: need a regular file"):
         ht.FileDataset(tmp_path)
 
