@@ -108,7 +108,7 @@ def _describe(cell: Any, column: Column) -> str:
     if str(value).strip().lower() in _MISSING and column.fill is None:
         return "is empty, need a value; correct the file, or pass a fill="
     is_float_id = pa.types.is_floating(cell.type) and column.kind in ("int", "hash")
-    if is_float_id and abs(value or 0) >= _EXACT_BELOW[cell.type.bit_width]:
+    if is_float_id and abs(cell.as_py() or 0) >= _EXACT_BELOW[cell.type.bit_width]:
         return f"is {value!r}, a float so large that it has lost digits; write ids as integers or text, even with gaps"
     shown = "empty" if value is None else f"{value!r:.80}"
     return f"is {shown}, need {'a sequence in which each item is ' if column.split else ''}{_NEEDS[column.kind]}"

@@ -55,8 +55,8 @@ class ParquetSource(Source):
             max_rows = len(block.rows)
         with self._open(f"rows {row + 1} to {block.rows.stop} of ") as file:
             for batch in file.iter_batches(max_rows, block.span, names, use_threads=False):
-                columns = partial(list, [batch.column(name) for name in names])
-                yield Rows(len(batch), batch.get_total_buffer_size(), columns, partial(self._place, row))
+                columns = [batch.column(name) for name in names]
+                yield Rows(len(batch), batch.get_total_buffer_size(), columns.copy, partial(self._place, row))
                 row += len(batch)
             if row < block.rows.stop:
                 raise EOFError("a column ends early")

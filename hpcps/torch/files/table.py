@@ -16,7 +16,7 @@ import torch
 from hpcps.kernels.reference.columns import Array
 from hpcps.torch.files.columns import Jagged
 
-__all__ = ["Array", "Arrays", "Table", "concat", "take", "to_table", "to_tensors"]
+__all__ = ["Array", "Arrays", "Table", "concat", "from_buffers", "take", "to_table", "to_tensors"]
 
 Table: TypeAlias = Any
 Arrays: TypeAlias = dict[str, tuple[Array, Array | None]]
@@ -32,10 +32,10 @@ def to_table(columns: Arrays) -> Table:
     arrays, fields = [], []
     for key, (values, lengths) in columns.items():
         if lengths is None:
-            arrays.append(_wrap(pa.binary(values[0].nbytes), len(values), values))
+            arrays.append(from_buffers(pa.binary(values[0].nbytes), len(values), values))
         else:
             arrays.append(
-                _wrap(pa.large_binary(), len(lengths), np.append(0, lengths.cumsum()) * values.itemsize, values)
+                from_buffers(pa.large_binary(), len(lengths), np.append(0, lengths.cumsum()) * values.itemsize, values)
             )
         row = f"{values.shape[1:] or ''}{values.dtype.str}"
         fields.append(pa.field(key, arrays[-1].type, metadata={"row": row}))
@@ -46,7 +46,7 @@ def take(table: Table, rows: Array) -> Table:
     """Copy the samples with some int64 indices."""
     import pyarrow as pa
 
-    return table.take(_wrap(pa.int64(), len(rows), rows))
+    return table.take(from_buffers(pa.int64(), len(rows), rows))
 
 
 def concat(tables: Sequence[Table]) -> Table:
@@ -72,7 +72,7 @@ def to_tensors(table: Table) -> dict[str, Any]:
     return batch
 
 
-def _wrap(stored: Any, length: int, *arrays: Array) -> Any:
+def from_buffers(stored: Any, length: int, *arrays: Array | bytes) -> Any:
     """Make an Arrow array of buffers; ``pa.array`` would load pandas."""
     import pyarrow as pa
 

@@ -29,7 +29,7 @@ from pyarrow import csv
 from hpcps.errors import DataError
 from hpcps.torch.files.columns import Fields, find_name, stored_names
 from hpcps.torch.files.source import MAX_BLOCK_BYTES, Block, Rows, Source
-from hpcps.torch.files.table import Array
+from hpcps.torch.files.table import Array, from_buffers
 
 __all__ = ["TextOptions", "TextSource"]
 
@@ -254,8 +254,8 @@ def _requote(data: bytes, separator: bytes, quoting: str | None) -> bytes:
         cell = opening + rb"[^\r\n%b]*" % re.escape(separator)
         return re.sub(cell, lambda found: b'"%b"' % found[0].replace(b'"', b'""'), data)
     if quoting == "backslash":
-        unescape = partial(re.sub, rb'\\(\\)|\\(")', rb"\1\2\2")
-        return re.sub(opening + rb'(?s:[^"\\]*(?:\\.[^"\\]*)*)"?', lambda found: unescape(found[0]), data)
+        escape = re.compile(rb'\\(\\)|\\(")')
+        return re.sub(opening + rb'(?s:[^"\\]*(?:\\.[^"\\]*)*)"?', lambda found: escape.sub(rb"\1\2\2", found[0]), data)
     return data
 
 
@@ -264,7 +264,7 @@ def _quoted_bounds(data: bytes, separator: bytes, *, may_hold_rows: bool) -> lis
     mark = rb"\x%02x" % ord(separator)
     ending = rb" *\r?[\n%b]" % mark
     simple = rb'\A(?:"(?:[^"\n]|"")*"%b|(?:[^"\n%b][^\n%b]*)?[\n%b])*\z' % (ending, mark, mark, mark)
-    whole = pa.Array.from_buffers(pa.binary(), 1, [None, *map(pa.py_buffer, (np.int32([0, len(data)]), data))])
+    whole = from_buffers(pa.binary(), 1, np.array([0, len(data)], np.int32), data)
     if pc.match_substring_regex(whole, simple)[0].as_py():  # much faster than the loop
         return []
     bounds: list[int] = []
