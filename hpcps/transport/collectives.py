@@ -27,19 +27,6 @@ _REDUCTIONS = {1: (MPI.BYTE, MPI.BOR), 4: (MPI.FLOAT, MPI.SUM), 8: (MPI.DOUBLE, 
 """Datatype and operation by item size."""
 
 
-class _Reduction(MPI.Request):
-    """The request of a reduction, which keeps its buffers alive as mpi4py's other requests do."""
-
-    buffers: tuple[object, ...]
-
-    @classmethod
-    def holding(cls, request: MPI.Request, *buffers: object) -> _Reduction:
-        """Return a request that replaces ``request``."""
-        reduction = cls(request)
-        reduction.buffers = buffers
-        return reduction
-
-
 class Collectives:
     """The bucket reductions of one worker."""
 
@@ -106,9 +93,10 @@ class Collectives:
             request = self._comm.Ireduce(source, own, root=root_index)
         else:
             request = self._comm.Ireduce(own, None, root=root_index)
-        self._requests.add(_Reduction.holding(request, source, own), partial(self._on_complete, scratch, done))
+        self._requests.add(request, partial(self._on_complete, part, scratch, done))
 
-    def _on_complete(self, scratch: Bytes | None, done: Callable[[], None], _: MPI.Status) -> None:
+    def _on_complete(self, _part: Array, scratch: Bytes | None, done: Callable[[], None], _: MPI.Status) -> None:
+        """The callback keeps the buffers alive; mpi4py's request of a reduction does not."""
         self._num_inflight -= 1
         if scratch is not None:
             self._spare.append(scratch)
@@ -138,7 +126,7 @@ class WorkerComms:
         """Start an in-place sum of floats, or bitwise OR of bytes, over the group or over all workers."""
         datatype, op = _REDUCTIONS[buffer.itemsize]
         comm = self._all if everyone else self.group
-        return _Reduction.holding(comm.Iallreduce(MPI.IN_PLACE, [buffer, datatype], op=op), buffer)
+        return comm.Iallreduce(MPI.IN_PLACE, [buffer, datatype], op=op)
 
     def broadcast(self, buffer: Bytes, *, root: int) -> MPI.Request:
         """Start a broadcast to all workers from the worker with index ``root``."""

@@ -288,7 +288,7 @@ class MpiTransport(Transport):
     def _in_pieces(self, buffer: Array, start: Callable[[Array], MPI.Request], done: Callable[[], None]) -> None:
         """Run a collective in pieces. All start together, because other ranks may start the next collective sooner."""
 
-        def finish() -> None:
+        def finish(_kept: Array = buffer) -> None:  # mpi4py's request of a reduction does not keep it alive
             self._num_collectives -= 1
             done()
 
