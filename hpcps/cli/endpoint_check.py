@@ -22,7 +22,7 @@ from hpcps.launch import host_identity
 from hpcps.launch.host_identity import HOSTNAMES_VARIABLE, Identity
 from hpcps.launch.slurm import job_hosts
 
-__all__ = ["check_endpoints"]
+__all__ = ["ask_hosts", "check_endpoints"]
 
 _TIMEOUT_S = 60.0
 """For a login, and Python's start from a cold network file system."""
@@ -65,7 +65,7 @@ def _among_nodes(
     known = set(nodes)
     names = {host: node for host in hosts if (node := match_name(host, known))}
     unknown = [host for host in hosts if host not in names]
-    outputs = _ask(request, environ, nodes if unknown else (), about=unknown)
+    outputs = ask_hosts(request, environ, nodes if unknown else (), "-m", host_identity.__name__, *unknown)
     identities = {node: each for node, output in outputs.items() if (each := Identity.find(output))}
     for host in unknown:
         owners = [node for node, each in identities.items() if host in each.claimed]
@@ -95,7 +95,8 @@ def _by_asking(
     reachable = (host for host in own.claimed if (at := as_address(host)) and at.version == 4 and not at.is_loopback)
     own_name = next(reachable, own.hostname)
     names = {host: own_name if host in own.claimed else _without_ipv6(host) for host in hosts}
-    outputs = _ask(request, environ, list(dict.fromkeys(names[host] for host in used if host not in own.claimed)))
+    others = list(dict.fromkeys(names[host] for host in used if host not in own.claimed))
+    outputs = ask_hosts(request, environ, others, "-m", host_identity.__name__)
     identities = {name: each for name, output in outputs.items() if (each := Identity.find(output))}
     if silent := [name for name in outputs if name not in identities]:
         raise _unreachable(silent, outputs[silent[0]])
@@ -141,13 +142,11 @@ def _excerpt(output: str) -> str:
     return repr(text[:240]) if text else f"no response within {_TIMEOUT_S:.0f} s"
 
 
-def _ask(
-    request: Request, environ: Mapping[str, str], hosts: Sequence[str], *, about: Sequence[str] = ()
-) -> dict[str, str]:
-    """The output of `hpcps.launch.host_identity` on each host, or that of the launcher which failed to start it."""
+def ask_hosts(request: Request, environ: Mapping[str, str], hosts: Sequence[str], *words: str) -> dict[str, str]:
+    """The output of Python with these arguments on each host, or that of the launcher which failed to start it."""
 
     def ask(host: str) -> str:
-        command = host_command(request, environ, host, [sys.executable, "-m", host_identity.__name__, *about])
+        command = host_command(request, environ, host, [sys.executable, *words])
         try:
             output = subprocess.run(
                 command.argv,

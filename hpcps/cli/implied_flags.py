@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import os
-import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from hpcps.cli.launch_command import ALLOCATIONS, host_command
+from hpcps.cli.endpoint_check import ask_hosts
+from hpcps.cli.launch_command import ALLOCATIONS
 from hpcps.cli.options import Request, read_request
 from hpcps.cli.run import with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
@@ -187,5 +187,4 @@ def _gpus_of(hosts: Sequence[str], request: Request, environ: Mapping[str, str])
         return [known.get(host, 0) for host in hosts]
     if not hosts or components(environ):
         return [gpus.count_gpus(environ)] * max(len(hosts), 1)
-    argv = [sys.executable, "-c", gpus.ASK_HOST]
-    return gpus.count_remote_gpus({host: host_command(request, environ, host, argv).argv for host in hosts})
+    return gpus.count_remote_gpus(ask_hosts(request, environ, hosts, "-c", gpus.ASK_HOST))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from hpcps.errors import LaunchError
@@ -18,7 +17,6 @@ _DEVICE_FILES = ("nvidiactl", "kfd", "dri", "dxg", "accel")
 _ASK_TORCH = "from hpcps.torch.device.devices import accelerator as a; print('GPUs:', a().device_count() if a() else 0)"
 ASK_HOST = "import os; from hpcps.launch.gpus import count_gpus; print('GPUs:', count_gpus(os.environ))"
 """The program that `count_remote_gpus` needs on each host."""
-_MAX_PARALLEL = 32
 
 
 def count_gpus(
@@ -34,18 +32,14 @@ def count_gpus(
     return int(found[1]) if found else 0
 
 
-def count_remote_gpus(
-    commands: Mapping[str, Sequence[str]], run: Callable[[Sequence[str]], str] = output_of
-) -> list[int]:
-    """The GPUs of some hosts, given the command that runs `ASK_HOST` on each.
+def count_remote_gpus(outputs: Mapping[str, str]) -> list[int]:
+    """The GPUs of some hosts, given the output of `ASK_HOST` on each.
 
     Raises:
         LaunchError: a host gives no count.
     """
-    with ThreadPoolExecutor(_MAX_PARALLEL) as pool:
-        texts = list(pool.map(run, commands.values()))
     counts = []
-    for host, text in zip(commands, texts, strict=True):
+    for host, text in outputs.items():
         found = re.search(r"^GPUs: (\d+)$", text, re.MULTILINE)
         if found is None:
             raise LaunchError(

@@ -45,7 +45,7 @@ class Network:
         finally:
             self.here = "a"
 
-    def ask(self, request, environ, hosts, *, about=()):
+    def ask(self, request, environ, hosts, _flag, _module, *about):
         self.asked += hosts
         outputs = dict.fromkeys(hosts, "----\nssh: no route\n")
         for name in hosts:
@@ -77,7 +77,7 @@ def network(monkeypatch, tmp_path):
     monkeypatch.setattr(host_identity, "name_of", lambda address: {"2001:db8::2": "b.example"}.get(address, ""))
     monkeypatch.setattr(host_identity, "host_addresses", lambda: ADDRESSES[net.here])
     monkeypatch.setattr(host_identity, "_is_own_address", lambda text: text in (*LOOPBACK, *ADDRESSES[net.here]))
-    monkeypatch.setattr(endpoint_check, "_ask", net.ask)
+    monkeypatch.setattr(endpoint_check, "ask_hosts", net.ask)
     monkeypatch.setattr(
         "hpcps.launch.mpirun.find_launcher", lambda *_, **__: Launcher(kind=net.kind, path="launcher", version="")
     )
