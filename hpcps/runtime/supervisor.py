@@ -146,7 +146,7 @@ class Supervisor:
 
     def disconnect(self, peer: Peer, *, is_silent: bool) -> None:
         """Take the end of a rank's connection. Outside a job a script may exit or ``exec`` as it likes."""
-        if peer not in self._peers:
+        if peer not in self._peers or self.is_overdue:  # the launcher kills the ranks of an overdue job
             return
         peer.has_exited = True
         status = peer.status
@@ -168,7 +168,7 @@ class Supervisor:
 
     def stop_scripts(self, stop: Stop) -> None:
         """Send a signal to all scripts, and start the grace period."""
-        if self.stop is None and self.abort is None:
+        if self.stop is None and self.abort is None and not self.is_overdue:
             self.stop = stop
             self._grace_end_s = self._now_s + GRACE_S
             self._say(f"{stop.reason}; the workers get {signal.Signals(stop.number).name}, and {GRACE_S:.0f} s to end")
@@ -178,13 +178,15 @@ class Supervisor:
         """Let time pass."""
         elapsed_s = min(elapsed_s, _MAX_TICK_S)
         self._now_s += elapsed_s
+        if self.is_overdue:
+            return
         if self.stop is not None and self.abort is None:
             self._check_stop(self.stop)
         if self.abort is None and self._now_s >= self._polled_s + _HANG_POLL_S:
             self._check_hang()
-        if self.abort is None and not self.is_overdue:
+        if self.abort is None:
             self._check_exit(elapsed_s)
-        elif self._now_s >= self._overdue_s and not self.is_overdue:
+        elif self._now_s >= self._overdue_s:
             self.is_overdue = True
             if self.code != LOST:
                 self._say(f"the job was aborted, but did not end {self._stall()}; ending it with exit code {self.code}")

@@ -218,4 +218,6 @@ def test_a_script_that_waits_for_the_job_to_close_is_told_to_go_on(goes_on, code
     for rank in (1, 2) if goes_on else ():
         job.report(rank, role="", stage=Stage.ENDED)
     job.wait(LIMIT_S)
-    assert job.supervisor.is_overdue and job.supervisor.code == code
+    job.supervisor.receive(job.peers[0], Stop(15, 143, "rank 0 received SIGTERM"))
+    job.exit(0)
+    assert job.supervisor.is_overdue and job.supervisor.code == code and len(job.said) == 2
