@@ -246,6 +246,7 @@ class CheckpointClient(LoopHooks):
             decision = self._query(is_final=False)
             loop.num_loaders = max(loop.num_loaders, self._found.first_loader)
             self.replay.begin_script_epoch(number)
+            self._is_closed = False  # also on a worker that gets no batch
             self._save(decision.path, "epoch", exits=decision.exits)
 
     def finish(self) -> None:

@@ -331,7 +331,8 @@ class ScriptState(StepHooks):
                 held[model] = site.update.state_of(model)
 
     def check_step(self, optimizer_index: int) -> None:
-        self._checkpoints.before_step()
+        if any(self._steps.gradients.state.last.computed):  # a batch that all members skip changes nothing
+            self._checkpoints.before_step()
 
     def skip_batch(self) -> None:
         self._checkpoints.has_skipped = True
