@@ -28,13 +28,12 @@ _MAX_CHARS = 400
 def check_schedulers(param_groups: Sequence[object], objects: Mapping[str, Any]) -> None:
     """Raise `ConfigError` if a scheduler of these optimizers' ``param_groups`` is not among the saved objects.
 
-    An optimizer does not know its schedulers, and ``ReduceLROnPlateau`` leaves no trace in it. So they are taken from
-    the live objects, which takes some tens of milliseconds.
+    An optimizer does not know its schedulers, and ``ReduceLROnPlateau`` leaves no trace in it. So they are found as
+    the objects that refer to a scheduler class, which takes about a tenth of a second.
     """
     saved = {id(each) for _, each in _schedulers(objects)}
-    live = gc.get_objects()
-    kinds = set(filter(_is_scheduler, set(map(type, live))))
-    for each in (each for each in live if type(each) in kinds and id(each) not in saved):
+    kinds = [kind for kind in _subclasses(object) if _is_scheduler(kind)]
+    for each in (each for each in gc.get_referrers(*kinds) if type(each) in kinds and id(each) not in saved):
         groups = getattr(getattr(each, "optimizer", None), "param_groups", None)
         if any(groups is own for own in param_groups):
             raise ConfigError(
@@ -101,6 +100,16 @@ def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         if hasattr(each, "state_dict") and not isinstance(each, torch.nn.Module | torch.optim.Optimizer):
             inner = [part for part in walk(getattr(each, "__dict__", {})) if _is_scheduler(type(part))]
             yield from _schedulers({f"part {len(inner) - at} of {name}": part for at, part in enumerate(inner)})
+
+
+def _subclasses(root: type) -> set[type]:
+    found = {root}
+    stack = [root]
+    while stack:
+        new = set(type.__subclasses__(stack.pop())) - found
+        found |= new
+        stack += new
+    return found
 
 
 def _is_scheduler(kind: type) -> bool:
