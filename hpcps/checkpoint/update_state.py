@@ -54,7 +54,7 @@ def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
         return {"optimizers": None, "group": group if is_first else None}
     transfer = update.transfer
     residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
-    remainders = _stage_state(stage, transfer, None if is_local else update.source, with_values=not is_local)
+    remainders = _stage_state(stage, transfer, with_values=not is_local)
     named = _stage_residuals(steps, stage, residuals)
     late = _late_params(steps, transfer)
     return {
@@ -151,14 +151,12 @@ def _stage_residuals(steps: Steps, stage: ShardStage, residuals: Residuals) -> d
     return named
 
 
-def _stage_state(
-    stage: ShardStage, transfer: StateTransfer, source: int | None, *, with_values: bool
-) -> list[dict[str, Any]]:
+def _stage_state(stage: ShardStage, transfer: StateTransfer, *, with_values: bool) -> list[dict[str, Any]]:
     """Stage this worker's shards, and return the remainder of the optimizers' state."""
     stage.has_values = with_values
     stage.has_optimizer = True
     remainders, state_of = transfer.split_state()
-    for shard in transfer.own_shards(source):
+    for shard in transfer.own_shards():
         if with_values:
             stage.add(shard, VALUES, transfer.values.parts(shard))
         large, small = file_layout(shard, state_of(shard))

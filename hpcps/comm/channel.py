@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 
 from hpcps.comm.inbox import BulkMessage, Control, Event, Inbox, PullResponse, Push, RequestHandle
-from hpcps.comm.peer_copies import PeerCopies
 from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
@@ -103,7 +102,6 @@ class Channel(Inbox):
         self._reads_device: bool | None = None
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
-        self._copies = PeerCopies(transport)
         self._sums = InOrder(transport)
         self._small_sums: dict[bool, SmallSums] = {}
         """By ``everyone``."""
@@ -207,10 +205,6 @@ class Channel(Inbox):
     def broadcast(self, buffer: Array, root: int) -> RequestHandle:
         """Broadcast the buffer of the worker with world rank ``root``. Collective over the workers."""
         return self._collective(_bytes(buffer), partial(self.transport.broadcast, root=root), size=len(self._workers))
-
-    def copy(self, buffer: Array, *, source: int, target: int) -> RequestHandle:
-        """Copy a worker's buffer into another's, by world ranks. Only these two call it, in the same order."""
-        return self._collective(_bytes(buffer), partial(self._copies.begin, source=source, target=target), size=2)
 
     # --- pushes, pull responses and bulk messages ------------------------------------------------------
 

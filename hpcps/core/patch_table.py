@@ -98,8 +98,6 @@ PATCHES = (
     Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING | Use.NATIVE,
           "Notices when Python reads values of the local batch (for the initial check of the loss), and when numpy"
           " shares the memory of a parameter or a gradient (to move it out of hpcps's buffer)"),
-    Patch("torch.nn.utils.clip_grad", ("_group_tensors_by_device_and_dtype",), Use.NATIVE,
-          "Lets torch's clipping functions work on the reduced gradient"),
     Patch("torch.optim.swa_utils:AveragedModel", ("update_parameters",), Use.NATIVE,
           "Averages the rows of embedding tables; only in a job with tables"),
     Patch(f"{_LOADER}:DataLoader", ("_index_sampler",), Use.BALANCING,

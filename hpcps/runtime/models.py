@@ -14,7 +14,6 @@ from hpcps.runtime.features import StepFeatures, has_tables, prepare_model
 from hpcps.runtime.job import Job
 from hpcps.torch.device.precision import choose_precision
 from hpcps.torch.gradient.hooks import StepHooks
-from hpcps.torch.intercept.patches import watch_clipping
 from hpcps.torch.model.portability import check_max_norm, for_servers
 from hpcps.torch.model.trained_model import Sharding, TrainedModel, describe_model
 from hpcps.torch.step.first_gradient import FirstGradient
@@ -114,7 +113,6 @@ def _attach(job: Job, steps: Steps) -> None:
     """Attach to the script's losses and layers, once earlier `Steps` have released them."""
     if job.num_workers == 1:
         return
-    watch_clipping(steps.assigned.before_clip, steps.assigned.after_clip)
     steps.gradients.losses.start(is_auto=all(model.loss == "auto" for model in steps.models))
     modules = torch.nn.ModuleList([model.module for model in steps.models]).modules()
     if layers := [module for module in modules if isinstance(module, torch.nn.SyncBatchNorm)]:

@@ -188,15 +188,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def average_gradients(self) -> None:
         """Average ``p.grad`` over the group now, so that later changes to it act as in one process.
 
-        Call it on every worker, after the script has assigned all gradients of a step. With ``loss="sum"`` it sums.
-        A backward pass outside `no_sync` averages by itself, so call `zero_grad` between it and an assignment.
+        Call it on every worker, after the script has assigned all gradients of a step and before it clips them. In a
+        group of several workers, `step` and `clip_grad_norm_` refuse an assigned gradient without it. With
+        ``loss="sum"`` it sums. A backward pass outside `no_sync` averages by itself, and needs no such call.
 
         Raises:
-            DataError: the gradients are assigned and sharded. The next step or `Job.finish` also raises it if the
-                workers have stepped with different gradients.
+            DataError: the gradients are assigned and sharded, or ``p.grad`` has values from a batch without a step.
         """
-        with self._steps.assigned.explicit_reduction(self._model):
-            self._steps.reduce(self._model)
+        self._steps.reduce(self._model, is_explicit=True)
 
     @uncompiled
     def clip_grad_norm_(self, max_norm: float) -> torch.Tensor:

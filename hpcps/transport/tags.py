@@ -14,8 +14,6 @@ class Tag(enum.IntEnum):
     PUSH = 11
     RESPONSE = 12
     BULK = 13
-    COPY = 15
-    """A buffer that one worker copies to another."""
     RELEASE = 16
     """Sequence numbers of the messages whose bodies the receiver has released."""
     PROBE = 17

@@ -17,7 +17,6 @@ Source: A. Douillard et al., Streaming DiLoCo with Overlapping Communication, 20
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import time
@@ -159,19 +158,12 @@ class Merger:
         self._assignments.note_trained(self._parameters.changed(self._parameters.frozen()))
         self.note_values()
 
-    def find_writes(self, source: int | None = None) -> None:
-        """Run before an optimizer's step: what has changed since `note_values` is an assignment.
-
-        Args:
-            source: if some members have skipped the batch, the index of one that has not. Then it is collective.
-        """
+    def find_writes(self) -> None:
+        """Run before an optimizer's step: what has changed since `note_values` is an assignment."""
         fracs = self._parameters.changed()
         written = list(fracs)
         replaced = [each for each in written if fracs[each] > _REPLACED_FRAC]
         frozen = list(self._parameters.frozen())
-        if source is not None:
-            own = json.dumps([written, frozen, replaced]).encode()
-            written, frozen, replaced = json.loads(self._client.broadcast_bytes(own, source=source, everyone=False))
         had_constraints = self._assignments.has_constraints
         self._assignments.record(written, frozen, replaced=replaced)
         if written:

@@ -8,28 +8,29 @@ some steps late.
 
 from __future__ import annotations
 
-import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from hpcps.errors import DataError, early_exit_error
 from hpcps.protocol.batch_messages import StepDropped
 from hpcps.worker.columns import Rows
 
-__all__ = ["UNMEASURED", "StepAgreement", "check_same_batch", "norms_differ"]
+__all__ = ["StepAgreement", "check_same_batch", "check_same_branch"]
 
 _HISTORY_STEPS = 1000
 """A `StepDropped` message is assumed to arrive within this many steps."""
-UNMEASURED = -1.0
-"""In a summary, a norm that the member has not measured."""
-_NORM_TOLERANCE = 1e-3
-"""Relative. Unequal devices round a norm differently."""
 
 
-def norms_differ(norms: Iterable[float]) -> bool:
-    """Whether the members that have measured the norm of a gradient hold different ones."""
-    measured = [each for each in norms if each >= 0]
-    return bool(measured) and not math.isclose(min(measured), max(measured), rel_tol=_NORM_TOLERANCE)
+def check_same_branch(rows: Rows, rank: int, members: Sequence[int]) -> None:
+    """Raise `DataError` if a summary shows that some members have skipped a batch which others have computed."""
+    histories = list(zip((rows["computed"] == 0).tolist(), rows["skipped"].tolist(), strict=True))
+    if len(set(histories)) > 1:
+        who = f"rank {members[histories.index(max(histories))]}" if members else "a worker"
+        raise DataError(
+            f"cannot reduce gradients at rank {rank}: {who} has no gradient for a batch that other workers have"
+            " computed, because it skipped the batch, left its loop or caught an error in backward; all workers must"
+            " take the same branch: decide by job.any(flag)"
+        )
 
 
 def check_same_batch(rows: Rows, rank: int, members: Sequence[int]) -> None:

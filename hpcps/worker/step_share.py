@@ -5,7 +5,7 @@ Servers move a shard by the weighted mean of a window's pushes, times the sum of
 A push has one fraction, but the batches that it accumulates may have several, as when the last one is short. So each
 batch's gradient is multiplied by its fraction over a *base*, which is the fraction of what it adds to. The reduction
 then converts the sum from that base to the push's fraction. With equal fractions, both factors are exactly 1.
-All members need the same base, so it lasts until the reduction, even if one of them skips or discards a batch.
+All members need the same base, so it lasts until the reduction, even if one of them discards a batch.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class StepShare:
         self._own = self._kept() if carries else _Batches(base_frac=self._own.base_frac)
 
     def skip_batch(self) -> None:
-        """Take the base that the current batch gives the other members."""
+        """Take the base from the current batch, although it has no gradient."""
         self._own = self._own._replace(base_frac=self._own.base_frac or self._batch_frac)
 
     def leave_group(self) -> None:
@@ -101,7 +101,6 @@ class StepShare:
         num_new = self._worker.batch.num_unreduced
         self._worker.batch.num_unreduced = 0
         rows = [_Batches(*row) for row in summed.facts["batches"][list(summed.computed)].tolist()]
-        # Some members may have skipped a batch.
         batches = max(rows, key=lambda each: each.num_samples, default=_Batches(frac=self._worker.batch_frac))
         if rows:
             self._reduced = batches
@@ -116,13 +115,12 @@ class StepShare:
         self._is_mean = not summed.is_sum
         self.frac = batches.frac
         self.base_frac = batches.base_frac or self.frac
-        if summed.is_sum and 0 < self.frac < 1:  # it is divided by the fraction, even if some members have skipped
+        if summed.is_sum and 0 < self.frac < 1:  # it is divided by the fraction
             self.weight = self.frac * self.num_samples
         if self.frac == self.base_frac:
             return summed
         ratio = self.frac / self.base_frac
-        divisors = [(first, divisor * ratio) for first, divisor in summed.bucket_divisors]
-        return replace(summed, divisor=summed.divisor * ratio, bucket_divisors=divisors)
+        return replace(summed, divisor=summed.divisor * ratio)
 
     def kept_weight(self, weight: float) -> float:
         """Return this group's part of the weight of an unapplied gradient, which another group may have reduced."""

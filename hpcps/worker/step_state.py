@@ -24,7 +24,7 @@ import numpy.typing as npt
 
 from hpcps.errors import DataError
 from hpcps.worker.columns import Fields, RowFormat, Rows
-from hpcps.worker.step_agreement import check_same_batch
+from hpcps.worker.step_agreement import check_same_batch, check_same_branch
 
 __all__ = ["EMPTY_DENSITY", "Floats", "LocalBatch", "GroupSum", "MicroBatch", "Phase", "StepState"]
 
@@ -32,7 +32,7 @@ Floats = npt.NDArray[np.float64]
 
 EMPTY_DENSITY = 2.0**-60
 """The density of a batch whose targets are all ignored. It is negligible, but a step of such batches is still made."""
-_SHARED_FIELDS = ("computed", "group_weight", "lost_from", "weight", "kept_weight")
+_SHARED_FIELDS = ("computed", "group_weight", "kept_weight")
 """The fields of `_Gradient` that a member puts into its row of the summary."""
 
 
@@ -110,11 +110,9 @@ class GroupSum:
         step_weight: its weight among the gradients of all groups: ``total_weight``, plus the weight of the reduced
             gradients that the script has added it to; 0 if ``total_weight`` is.
         present: per parameter, whether any member had a gradient.
-        computed: per member, whether it contributed.
+        computed: per member, whether it contributed; either all have or none.
         facts: the numbers that each member put into the summary, by name.
         divisor: turns the sum into the mean.
-        bucket_divisors: (first bucket, divisor) pairs from bucket 0 on; a failed backward pass changes the divisor of
-            the buckets that it did not send.
         accumulates: some member accumulated several batches.
         is_sum: the gradient is a sum over the members, not a mean.
     """
@@ -125,32 +123,13 @@ class GroupSum:
     computed: Sequence[bool] = ()
     facts: Rows = field(default_factory=lambda: np.empty(0))
     divisor: float = 1.0
-    bucket_divisors: Sequence[tuple[int, float]] = ((0, 1.0),)
     accumulates: bool = False
     is_sum: bool = False
 
     @property
-    def adds_to_reduced(self) -> bool:
-        """True if the members that computed have added to an earlier reduced gradient."""
-        return self.step_weight > self.total_weight
-
-    @property
-    def is_partial(self) -> bool:
-        """True if some members contributed and others did not."""
-        return any(self.computed) and not all(self.computed)
-
-    @property
     def lead(self) -> int:
-        """The member whose hyperparameters count: of those with a gradient, the one with the most steps.
-
-        A script that skips a batch neither steps its scheduler nor sets this step's learning rate.
-        """
-        num_steps = self.facts["num_steps"]
-        return max(range(len(self.computed)), key=lambda member: (self.computed[member], num_steps[member]))
-
-    def divisor_of(self, bucket: int) -> float:
-        """Return the divisor that turns the sum of one bucket into the mean."""
-        return next(divisor for first, divisor in reversed(self.bucket_divisors) if first <= bucket)
+        """The member whose hyperparameters count: the first of those with the most steps."""
+        return int(self.facts["num_steps"].argmax())
 
 
 @dataclass(slots=True)
@@ -172,7 +151,6 @@ class _Gradient:
         is_sum: the loss of one of its batches was found to be a sum.
         is_scaled: the loss was scaled, so gradients may overflow where unscaled ones would not.
         is_discarded: they did, so the contribution has weight 0.
-        lost_from: the first bucket that a failed backward pass did not send; -1 for none.
         applied: the optimizers that have stepped with it.
     """
 
@@ -190,7 +168,6 @@ class _Gradient:
     is_sum: bool = False
     is_scaled: bool = False
     is_discarded: bool = False
-    lost_from: int = -1
     applied: list[int] = field(default_factory=list)
 
 
@@ -234,6 +211,8 @@ class StepState:
         self.custom_weight: float | None = None
         """The script's weight for the next backward pass, if it set one."""
         self._format = RowFormat()
+        self._skipped = 0.0
+        """The sum of the ids of the batches that the script has skipped since the last reduction."""
         self._aborted_syncs: bool | None = None
         """``syncs`` of the last backward pass, if it failed."""
 
@@ -392,9 +371,13 @@ class StepState:
         """Record that the backward pass raised after ``num_started`` buckets were sent. With 0, `reset` must follow."""
         self.num_gradients -= 1
         self.gradient.computed = False
+        self.gradient.weight = 0.0
         self._aborted_syncs = syncs
         self.phase = Phase.FAILED if num_started else Phase.LOCAL
-        self.gradient.lost_from = num_started or -1
+
+    def skip_batch(self, batch_id: float) -> None:
+        """Record a batch without a gradient, after which the group makes no reduction."""
+        self._skipped += batch_id
 
     def join_without_gradient(self, group_samples: float) -> None:
         """Join a reduction that no backward pass of this worker has started."""
@@ -431,7 +414,8 @@ class StepState:
             num_sums=gradient.is_sum,
         )
         fields = {name: getattr(gradient, name) for name in _SHARED_FIELDS}
-        fields |= {"batch_id": batch_id, **row}
+        fields |= {"batch_id": batch_id, "skipped": self._skipped, **row}
+        self._skipped = 0.0
         if not self._format.fits(fields):  # the facts change with the place of the optimizer and with the group
             self._format = RowFormat.of(fields)
         own = self._format.pack(fields)
@@ -448,7 +432,7 @@ class StepState:
         """Evaluate the all-reduced summary. With the ranks of the ``members``, an error names one that left a loop.
 
         Raises:
-            DataError: the members are at different batches, or only some of them set a batch weight.
+            DataError: the members are at different batches, or only some of them skipped one or set a batch weight.
         """
         totals = _Totals(*summary[: len(_Totals._fields)].tolist())
         weight = totals.weight
@@ -457,27 +441,20 @@ class StepState:
         rows = self._format.unpack(table)
         shared = dict(zip(_SHARED_FIELDS, table[:, : len(_SHARED_FIELDS)].T.tolist(), strict=True))
         check_same_batch(rows, self._rank, members)
+        check_same_branch(rows, self._rank, members)
         if 0 < totals.num_custom < totals.num_weighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: {totals.num_custom:g} of {totals.num_weighted:g}"
                 " workers called set_batch_weight; call it on all of them, in every step, or on none"
             )
-        # A member may have skipped batches; the mean is over the contributions.
         full_weight = 1.0 if totals.num_custom else max(shared["group_weight"])
-
-        def divisor(lost: float) -> float:
-            return (weight - lost) / full_weight if weight > lost and (totals.num_custom or not is_sum) else 1.0
-
-        failures = [(int(at), lost) for at, lost in zip(shared["lost_from"], shared["weight"], strict=True) if at >= 0]
-        firsts = sorted({0, *(first for first, _ in failures)})
         self.last = GroupSum(
             total_weight=weight,
-            step_weight=weight + max(shared["kept_weight"]) if weight > 0 else 0.0,  # an idle member kept nothing
+            step_weight=weight + max(shared["kept_weight"]) if weight > 0 else 0.0,
             present=(summary[len(totals) :][:num_shared] > 0).tolist(),
             computed=[each > 0 for each in shared["computed"]],
             facts=rows,
-            divisor=divisor(0.0),
-            bucket_divisors=[(at, divisor(sum(lost for first, lost in failures if first <= at))) for at in firsts],
+            divisor=weight / full_weight if weight > 0 and (totals.num_custom or not is_sum) else 1.0,
             accumulates=totals.num_accumulating > 0,
             is_sum=is_sum,
         )

@@ -35,14 +35,16 @@ def test_a_batch_that_does_not_fit_is_discarded_and_the_next_are_smaller(mode: s
         data = TensorDataset(torch.ones(BATCH * NUM_BATCHES, 1))
         fits, fails = [], []
         for (x,) in ht.DistributedLoader(data, BATCH, job):
+            has_failed = False
             try:
-                optimizer.zero_grad()
-                need = torch.empty(0 if job.is_first else len(x) * SAMPLE_BYTES, dtype=torch.uint8, device=place)
-                model(x.to(place)).mean().backward()
-                del need
+                torch.empty(0 if job.is_first else len(x) * SAMPLE_BYTES, dtype=torch.uint8, device=place)
             except torch.OutOfMemoryError:
+                has_failed = True
                 fails.append(len(x))
+            if job.any(has_failed):
                 continue
+            optimizer.zero_grad()
+            model(x.to(place)).mean().backward()
             optimizer.step()
             fits.append(len(x))
         job.finish()

@@ -48,26 +48,6 @@ def test_sums_reach_their_root_or_all_members(
     ranks.play(mode, 1, body, hosts=hosts)
 
 
-@pytest.mark.mpi(min_size=3)
-@MODES
-@HOSTS
-def test_copies_between_two_workers_arrive_in_order(ranks: Ranks, mode: str, hosts: int) -> None:
-    source, *_, target = ranks.roles(1).workers
-
-    def body(channel: Channel) -> None:
-        if ranks.rank not in (source, target):
-            return
-        buffers = [channel.allocate(4 * size).view(np.float32) for size in (300_000, 1, 20_000)] + [np.empty(9_000)]
-        for number, buffer in enumerate(buffers):
-            buffer[:] = ranks.rank * 100 + number
-        all_done(channel, [channel.copy(each, source=source, target=target) for each in buffers], "the copies")
-        for number, buffer in enumerate(buffers):
-            assert (buffer == source * 100 + number).all()
-            buffer[:] = -1.0
-
-    ranks.play(mode, 1, body, hosts=hosts)
-
-
 @pytest.mark.mpi(min_size=2)
 @MODES
 def test_sums_wait_for_parts_that_a_device_still_fills(ranks: Ranks, mode: str) -> None:

@@ -113,6 +113,8 @@ def makes_gradients(model: nn.Module, optimizer: torch.optim.Optimizer, batches:
             params = list(model.parameters())
             for param, gradient in zip(params, torch.autograd.grad(loss(model, x, y), params), strict=True):
                 param.grad = gradient
+            if isinstance(optimizer, ht.DistributedOptimizer):
+                optimizer.average_gradients()
             optimizer.step()
 
 

@@ -159,6 +159,8 @@ def test_assigned_gradients_are_pooled_before_they_are_used(way: str, clip: str,
                 (model(x) - y).abs().mean().backward(inputs=params[2:])
             for optimizer, own in zip(optimizers, parts, strict=True):
                 assign((model(x) - y).square().mean(), own[:2] if way == "after_backward" else own)
+                if job:
+                    optimizer.average_gradients()
                 CLIPS[clip](optimizer, own)
                 if way != "before_both_steps":
                     optimizer.step()

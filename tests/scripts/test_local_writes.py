@@ -216,15 +216,14 @@ def test_a_frozen_weight_into_which_the_script_merges_an_adapter_gets_the_groups
     torch.testing.assert_close(scripts[0].model.frozen.data, (scripts[0].own + scripts[3].own) / 2)
 
 
-def train_linear(before_batch=lambda *_: False, before_step=lambda model: None, **changes):
-    """Return the distinct final values of weights that each step lowers by 1. ``before_batch`` may skip a batch."""
+def train_linear(before_batch=lambda *_: None, before_step=lambda model: None, **changes):
+    """Return the distinct final values of weights that each step lowers by 1."""
 
     def worker(job):
         model = nn.ParameterList([torch.zeros(300), torch.zeros(300)])
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
         for step, x in enumerate(ht.DistributedLoader(torch.ones(8 * NUM_STEPS, 300), 8, job)):
-            if before_batch(job, model, optimizer, step):
-                continue
+            before_batch(job, model, optimizer, step)
             optimizer.zero_grad()
             model.requires_grad_(True)
             (x * (model[0] + model[1])).sum(1).mean().backward()
@@ -250,20 +249,6 @@ def test_a_write_of_every_step_that_changes_a_tensor_in_one_group_only_keeps_the
 
     found = train_linear(before_batch, merge={"max_delay_frac": 0})
     assert found == pytest.approx([-(NUM_STEPS - 8) / 2] * len(found), abs=0.05)
-
-
-@pytest.mark.parametrize("period", [4, 12])
-@pytest.mark.parametrize("through_data", [False, True])
-def test_a_member_that_skips_the_batch_of_a_write_takes_it_too(period, through_data):
-    def before_batch(job, model, optimizer, step):
-        if step != 10:
-            return False
-        optimizer.param_groups[0]["lr"] = 0.0
-        for param in model if job.worker_index % 2 == 0 else ():
-            (param.data if through_data else param.detach()).fill_(7)
-        return job.worker_index % 2
-
-    assert train_linear(before_batch, local_steps=period) == [7]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])

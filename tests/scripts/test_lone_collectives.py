@@ -51,7 +51,7 @@ def test_a_collective_in_a_batch_that_one_worker_skips(skipped, moment, call, pl
         skips=lambda job, index: job.worker_index == 1 and index == skipped,
         **{moment: lambda job, index: index == skipped and CALLS[call](job)},
     )
-    with pytest.raises(DataError, match="all workers must follow the same control flow"):
+    with pytest.raises(DataError, match="all workers must (follow the same control flow|take the same branch)"):
         run(script, optimizer_on=place)
 
 

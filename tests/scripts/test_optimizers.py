@@ -153,7 +153,6 @@ def test_incompatible_optimizers_are_refused() -> None:
 
 
 def test_a_batch_that_one_worker_skips_is_an_error() -> None:
-    """The others may make any number of steps of it."""
 
     def worker(job: Job) -> None:
         both = models()
@@ -161,10 +160,7 @@ def test_a_batch_that_one_worker_skips_is_an_error() -> None:
         batches = ht.DistributedLoader(data(), BATCH, job)
         gan(*both, list(optimizers), (x for i, x in enumerate(batches) if i != 2 or job.is_first))
 
-    # either may report first: the worker that skipped it, or the one that continues
-    with pytest.raises(
-        DataError, match=r"a batch has no gradient on some workers|another worker skipped a batch of it"
-    ):
+    with pytest.raises(DataError, match=r"has no gradient for a batch .* job\.any"):
         run_ranks(worker, num_workers=2)
 
 

@@ -22,47 +22,32 @@ from hpcps.worker.step_agreement import StepAgreement
 pytestmark = pytest.mark.usefixtures("both_places")
 
 
-def test_a_batch_that_one_worker_skips_counts_for_the_others() -> None:
-    """Worker 1 leaves out its fourth batch; the step's mean is then over worker 0's samples, as in one process."""
-
-    def worker(job: Job) -> list[float]:
-        model, optimizer = made(job)
-        seen = []
-        for _ in job.epochs(1):
-            for index, (x,) in enumerate(ht.DistributedLoader(ones(40), 4, job)):
-                if job.worker_index == 1 and index == 3:
-                    continue
-                optimizer.zero_grad()
-                model(x).mean().backward()
-                optimizer.step()
-                seen.append(model.weight.item())
-        return [*seen, model.weight.item()]
-
-    outcome = run_ranks(worker, num_workers=2)
-    assert [len(seen) for seen in outcome.results] == [11, 10]
-    assert outcome.results[0][-1] == outcome.results[1][-1] == pytest.approx(-1.0)
+LONE_SKIP = r"rank 2 has no gradient for a batch that other workers have computed.* job\.any"
 
 
 @pytest.mark.parametrize("gradients", ["whole", "owned"])
-@pytest.mark.parametrize("skipped", [3, 9])
-def test_a_step_without_a_backward_is_that_batchs_step(skipped: int, gradients: str) -> None:
-    """Worker 1 leaves out the backward alone, once in the middle and once at the end."""
+@pytest.mark.parametrize(("skipped", "steps"), [(0, False), (3, True), (9, False)])
+def test_a_batch_that_one_worker_skips_is_refused_before_its_update(skipped: int, steps: bool, gradients: str) -> None:
+    """Worker 1 leaves out the backward pass, and the step unless it ``steps``."""
+    models = []
 
-    def worker(job: Job) -> tuple[float, int]:
+    def worker(job: Job) -> None:
         model = torch.nn.Linear(1, 1, bias=False)
         torch.nn.init.zeros_(model.weight)
+        models.append(model)
         wrapped = torch.optim.SGD(model.parameters(), lr=0.1)
         optimizer = ht.DistributedOptimizer(wrapped, model, job, gradients=gradients)  # type: ignore[arg-type]
-        for _ in job.epochs(1):
-            for index, (x,) in enumerate(ht.DistributedLoader(ones(40), 4, job)):
-                loss = model(x).mean() * (float("nan") if job.worker_index == 1 and index == skipped else 1.0)
-                optimizer.zero_grad()
-                if loss.isfinite():
-                    loss.backward()
+        for index, (x,) in enumerate(ht.DistributedLoader(ones(40), 4, job)):
+            computes = job.worker_index != 1 or index != skipped
+            optimizer.zero_grad()
+            if computes:
+                model(x).mean().backward()
+            if computes or steps:
                 optimizer.step()
-        return model.weight.item(), job.num_steps
 
-    assert run_ranks(worker, num_workers=2, timeout_s=10).results == [(pytest.approx(-1.0), 10)] * 2
+    with pytest.raises(DataError, match=LONE_SKIP):
+        run_ranks(worker, num_workers=2, timeout_s=10)
+    assert [model.weight.item() for model in models] == pytest.approx([-0.1 * skipped] * 2)
 
 
 def test_a_step_without_its_last_backward_is_the_mean_of_what_was_accumulated() -> None:
@@ -160,10 +145,9 @@ def skip_alone(skipped: int, num_batches: int, *, first: int = 1, every: int = 2
     return run_ranks(worker, num_workers=num_workers, config=config, timeout_s=10).results
 
 
-def test_one_worker_may_skip_a_batch_that_the_others_accumulate() -> None:
-    """It has a smaller part in the mean of that step, as with DDP."""
-    for found in skip_alone(skipped=2, num_batches=4):
-        assert found == pytest.approx(-0.4)
+def test_a_batch_that_one_worker_skips_and_the_others_accumulate_is_refused() -> None:
+    with pytest.raises(DataError, match=LONE_SKIP):
+        skip_alone(skipped=2, num_batches=4)
 
 
 def test_the_first_accumulated_batch_does_not_announce_later_ones() -> None:
@@ -196,23 +180,7 @@ def test_that_error_is_also_raised_if_the_skipping_worker_finishes_first(monkeyp
         skip_alone(4, 5, first=0, every=4)
 
 
-def test_one_worker_may_skip_a_batch_that_is_computed_in_parts() -> None:
-    def worker(job: Job) -> float:
-        model, optimizer = made(job)
-        for index, (x,) in enumerate(ht.DistributedLoader(ones(40), 4, job)):
-            if job.worker_index != 1 or index != 3:
-                with optimizer.no_sync():
-                    (model(x[:1]).mean() / 2).backward()
-                (model(x[1:]).mean() / 2).backward()
-                optimizer.step()
-                optimizer.zero_grad()
-        job.finish()
-        return model.weight.item()
-
-    assert run_ranks(worker, num_workers=2, timeout_s=10).results == pytest.approx([-1.0] * 2)
-
-
-def test_one_worker_may_skip_a_batch_while_it_accumulates() -> None:
+def test_a_single_worker_may_skip_a_batch_while_it_accumulates() -> None:
     def worker(job: Job) -> float:
         model, optimizer = made(job)
         for index, (x,) in enumerate(ht.DistributedLoader(ones(16), 4, job)):
@@ -317,30 +285,27 @@ class Fails(torch.autograd.Function):
 @pytest.mark.parametrize("gradients", ["whole", "owned"])
 @pytest.mark.parametrize("place", [0, 1, 2, 3], ids=["at once", "halfway", "late", "at the end"])
 @pytest.mark.parametrize("forgets", [False, True])
-@pytest.mark.parametrize("loss", ["mean", "sum"])
-def test_a_backward_that_fails_on_one_worker_is_discarded_for_that_worker(
-    gradients: str, place: int, forgets: bool, loss: str
+def test_a_backward_that_fails_is_discarded_if_it_fails_on_all_workers(
+    gradients: str, place: int, forgets: bool
 ) -> None:
-    """All samples are alike, so the mean gradient is the same whoever has a part in it."""
-
-    def worker(job: Job) -> torch.Tensor:
+    def worker(job: Job, failing: tuple[int, ...] = (0, 1)) -> torch.Tensor:
         torch.manual_seed(1)
         layers = [torch.nn.Linear(20, 20, bias=False, dtype=torch.float64) for _ in range(3)]
         model = torch.nn.Sequential(*layers)
         for layer in layers:
             torch.nn.init.eye_(layer.weight)
         wrapped = torch.optim.SGD(model.parameters(), lr=0.001)
-        settings: dict[str, Any] = {"gradients": gradients, "loss": loss}
+        settings: dict[str, Any] = {"gradients": gradients, "loss": "mean"}
         optimizer = ht.DistributedOptimizer(wrapped, model, job, **settings)
         data = TensorDataset(torch.ones(64, 20, dtype=torch.float64))
         for index, (x,) in enumerate(ht.DistributedLoader(data, 4, job)):
-            fails = job.worker_index == 1 and index in (0, 5, 6, 11)
+            fails = job.worker_index in failing and index in (5, 6, 11)
             try:
                 optimizer.zero_grad()
                 x = Fails.apply(x.requires_grad_(), fails and place == 3)
                 for number, layer in enumerate(layers):
                     x = Fails.apply(layer(x), fails and number == 2 - place)
-                (x.mean() if loss == "mean" else x.mean(1).sum()).backward()
+                x.mean().backward()
             except torch.OutOfMemoryError:
                 if forgets:
                     optimizer.zero_grad()
@@ -351,7 +316,6 @@ def test_a_backward_that_fails_on_one_worker_is_discarded_for_that_worker(
 
     config = RunConfig(comm=CommConfig(shard_bytes=1024))
     results = run_ranks(worker, num_workers=2, config=config, timeout_s=20).results
-    torch.testing.assert_close(results[0], results[1])
-    if loss == "mean":
-        (alone,) = run_ranks(worker, num_workers=1, config=config).results
-        torch.testing.assert_close(results[0], alone, rtol=0, atol=1e-12)
+    torch.testing.assert_close(results, run_ranks(worker, num_workers=1, config=config).results * 2, rtol=0, atol=1e-12)
+    with pytest.raises(DataError, match=LONE_SKIP):
+        run_ranks(lambda job: worker(job, failing=(1,)), num_workers=2, config=config, timeout_s=20)

@@ -68,10 +68,6 @@ CHANGES = CLEARS | {
     "decay": each(lambda param: param.grad.data.add_(param.data, alpha=0.1)),
     "zero and add": each(lambda param: param.grad.zero_().add_(0.1)),
 }
-CLIPS = {
-    "norm": lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.05),
-    "value": lambda model: nn.utils.clip_grad_value_(model.parameters(), 0.01),
-}
 
 
 def train(job, *, change, habit="mean"):
@@ -100,6 +96,8 @@ def train(job, *, change, habit="mean"):
         if accumulates or habit == "every pass":
             change(model)
         if index % 2:
+            if job and habit == "never reduces":
+                optimizer.average_gradients()
             optimizer.step()
             if habit == "after the step":
                 change(model)
@@ -148,12 +146,6 @@ def test_own_zeros_are_refused_where_the_token_count_matters():
         run(partial(train, change=CHANGES["own zeros"], habit="ignored targets"))
 
 
-@pytest.mark.parametrize("habit", ["mean", "never reduces"])
-@pytest.mark.parametrize("clip", CLIPS)
-def test_torch_clips_the_gradient_of_the_group(clip, habit):
-    check(change=CLIPS[clip], habit=habit)
-
-
 @pytest.mark.parametrize("change", ["set to None", "zero in place", "scale", "read"])
 def test_compiled_functions_see_the_gradient(change):
     """Dynamo does not support ranks as threads. Micro-batches give a single worker a weighted gradient too."""
@@ -185,19 +177,6 @@ def test_a_saved_gradient_keeps_its_values():
     for index, saved in enumerate(run(worker)):
         expected = torch.autograd.grad(MODEL(DATA[index][0]).mean(), list(MODEL.parameters()))
         torch.testing.assert_close(saved, list(expected))
-
-
-def test_clipping_refuses_a_norm_that_would_differ_between_workers():
-    def worker(job):
-        model = copy.deepcopy(MODEL)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
-        with optimizer.no_sync():
-            (model if job.worker_index else model[0])(DATA[0][0]).mean().backward()
-        CLIPS["norm"](model)
-        optimizer.step()
-
-    with pytest.raises(DataError, match=r"call optimizer\.clip_grad_norm_"):
-        run(worker)
 
 
 def one_weight(job, **options):

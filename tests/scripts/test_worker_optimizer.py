@@ -408,35 +408,6 @@ class Optimistic(torch.optim.Optimizer):
                 param.copy_(state["master"])
 
 
-@pytest.mark.parametrize("skipped", [0, 2, 4])
-def test_a_worker_that_skips_a_batch_takes_all_that_the_step_changed(skipped: int) -> None:
-    """In the last batch, also what the script does to the weights after the step."""
-
-    def script(job: Job | None) -> tuple[list[torch.Tensor], Any]:
-        model = make_model().float()
-        wrapped = Optimistic(model.parameters())
-        optimizer = ht.DistributedOptimizer(wrapped, model, job) if job else wrapped
-        for index, (x, y) in enumerate(
-            ht.DistributedLoader(DATA, 12, job, shuffle=False) if job else DataLoader(DATA, 12)
-        ):
-            if index == skipped and job and job.is_first:
-                continue
-            first = 6 if index == skipped and not job else 0
-            optimizer.zero_grad()
-            (model(x[first:]) - y[first:]).square().mean().backward()
-            optimizer.step()
-            model[3].weight.data.mul_(0.5 if index == 4 else 1)
-        if job:
-            job.finish()
-        counts = wrapped.num_steps, wrapped.param_groups[0]["k"], wrapped.state[model[3].bias]["master"].dtype
-        return [param.detach() for param in model.parameters()], counts
-
-    expected, counts = script(None)
-    for params, found in run_ranks(script, num_workers=2).results:
-        torch.testing.assert_close(params, expected)
-        assert found == counts
-
-
 def test_a_skipped_batch_is_refused_where_the_optimizer_calls_the_closure() -> None:
     def worker(job: Job) -> None:
         model = make_model()
@@ -445,7 +416,7 @@ def test_a_skipped_batch_is_refused_where_the_optimizer_calls_the_closure() -> N
             if job.is_first:
                 optimizer.step(lambda x=x: model(x).sum().backward())
 
-    with pytest.raises(DataError, match="how often the optimizer calls its closure; skip a batch on all workers"):
+    with pytest.raises(DataError, match=r"has no gradient for a batch .* job\.any"):
         run_ranks(worker, num_workers=2, timeout_s=10)
 
 

@@ -52,25 +52,4 @@ def zero_data_and_add(param, gradient):
     param.grad += gradient
 
 
-@assigning
-def assign_slice(param, gradient):
-    param.grad[:] = gradient
-
-
-@assigning
-def compute_into(param, gradient):
-    torch.mul(gradient, 1, out=param.grad)
-
-
-@assigning
-def copy_into_view(param, gradient):
-    param.grad.view(-1).copy_(gradient.flatten())
-
-
-@assigning
-def replace_like(param, gradient):
-    param.grad = torch.zeros_like(param.grad) + gradient.flatten().view_as(param.grad).to(param.grad)
-
-
 OVERWRITING = [replace, replace_data, copy_into, zero_and_add, zero_data_and_add]
-FURTHER_OVERWRITING = [assign_slice, compute_into, copy_into_view, replace_like]

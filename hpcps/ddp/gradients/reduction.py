@@ -179,9 +179,9 @@ class Reduction:
         rows = row_format.unpack(table)
         divisor = self._scale * len(workers) if is_divided else float(rows["batch_frac"].sum()) or 1.0
         is_used = (summary[: len(present)] > 0).tolist()
-        summed = GroupSum(present=is_used, facts=rows, divisor=divisor, bucket_divisors=((0, divisor),))
+        summed = GroupSum(present=is_used, facts=rows, divisor=divisor)
         pairs: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
-        for index, is_present in enumerate(reducer.finish(summed, computed=True)):
+        for index, is_present in enumerate(reducer.finish(summed)):
             param = reducer.params[index]
             if is_present and param.grad is None:
                 param.grad = torch.empty_like(param)

@@ -17,7 +17,6 @@ from torch.utils.weak import TensorWeakRef
 
 from hpcps.errors import DataError
 from hpcps.torch.gradient.exposed import resolved
-from hpcps.torch.gradient.reads import is_watched
 from hpcps.torch.intercept.patches import watch_arrays
 from hpcps.torch.intercept.storage import CAN_MOVE_STORAGE, count_uses, move_storage
 
@@ -161,7 +160,7 @@ class GradientAliases:
 def _move_before_array(tensor: torch.Tensor) -> None:
     """A numpy array keeps its address, so a gradient must leave the buffer before it becomes one."""
     held = resolved(tensor)
-    if (type(held) is torch.Tensor or is_watched(held)) and torch._C._has_storage(held):
+    if type(held) is torch.Tensor and torch._C._has_storage(held):
         alias = _on_host.get(id(held.untyped_storage()))
         if alias is not None:
             alias.move()

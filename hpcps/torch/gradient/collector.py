@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 import torch
 
 from hpcps.torch.gradient.aliases import GradientAliases
-from hpcps.torch.gradient.discarded import is_discarded
 from hpcps.torch.gradient.exposed import Exposed
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.gradient.sparse import SparseGradients
@@ -85,7 +84,7 @@ class Collector:
             is_unweighted = reducer.keeps_autograd_gradient and not gradient.is_plain and index in self.exposed.tensors
             if gradient.present[index] and not is_unweighted:
                 continue
-            is_left = param.grad is not None and not is_discarded(param.grad)  # by an earlier backward
+            is_left = param.grad is not None  # by an earlier backward
             if gradient.computed and not self.sharded and is_left:
                 is_sum = self.state.sums_loss and index in self.exposed.kept
                 self.take(index, param, 1 / num_members if is_sum else gradient.scale)

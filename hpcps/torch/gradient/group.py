@@ -139,7 +139,6 @@ class GroupGradients:
         is_dropped = self.state.phase is Phase.REDUCED
         if is_dropped:
             self._worker.client.drop_step(self.state.num_reduced, adds=kept)
-        self.reducer.decisions.end(commits=False)
         self.reducer.reset(discarded=is_dropped and not kept)
         kept_weight = self.share.kept_weight(self.state.last.step_weight) if carries else 0.0
         self.share.start(carries=carries)
@@ -330,12 +329,6 @@ class GroupGradients:
 
     def _add_to_unapplied(self, kept: Collection[int]) -> None:
         """Begin a gradient after a reduced or restored one that no step has applied."""
-        if kept and self.state.is_reduced and not all(self.state.last.computed):
-            raise DataError(
-                f"cannot add to the gradient at rank {self._worker.rank}: another worker skipped a batch of it; put all"
-                " backward calls of a step but the last into optimizer.no_sync(), or skip a batch on all workers"
-                " with job.any(flag)"
-            )
         self.start_step(kept=bool(kept), carries=self._carries(bool(kept)))
 
     def _find_kept(self) -> set[int]:
@@ -468,8 +461,7 @@ class GroupGradients:
         summed = self.share.note_reduction(state.on_summary(summary, members=members, **sizes))
         self.losses.on_summary(summed.facts["losses"])
         reducer.note_present(state.gradient.present)
-        self.present = reducer.finish(summed, computed=state.gradient.computed)
-        reducer.decisions.begin(num_computing=sum(summed.computed), computes=state.gradient.computed)
+        self.present = reducer.finish(summed)
         if not (state.gradient.is_plain and reducer.keeps_autograd_gradient):
             self.collector.expose_means(self.present)
         if summed.facts["has_sparse"].any():

@@ -23,7 +23,7 @@ from hpcps.torch.intercept.autograd import add_weighted_, uncompiled
 from hpcps.worker.step_share import StepShare
 from hpcps.worker.step_state import Phase
 
-__all__ = ["LocalGradient", "LocalGradients", "is_buffered", "source_of"]
+__all__ = ["LocalGradient", "LocalGradients", "is_buffered"]
 
 _ALIASES = (torch.Tensor.detach, torch.Tensor.data.__get__)  # type: ignore[attr-defined]
 _ZEROED = "_hpcps_zeroed"
@@ -38,8 +38,6 @@ class LocalGradient(GradientProxy):
     read: Callable[[], torch.Tensor]
     is_buffered = True
     """It stands for the reducer's buffer. False in a proxy that the script has kept beyond that."""
-    source: torch.Tensor | None = None
-    """The proxy from which ``detach()`` or ``data`` has made it."""
 
     @cached_property
     def held(self) -> torch.Tensor:
@@ -58,7 +56,6 @@ class LocalGradient(GradientProxy):
             alias = torch.Tensor._make_subclass(cls, args[0].held)  # with memory, which ``other.data = alias`` takes
             alias.held = args[0].held.detach()
             alias.is_buffered = False
-            alias.source = source_of(args[0])
             return alias
         name = operation_name(function)
         operands = (*args, *(kwargs or {}).values())
@@ -77,11 +74,6 @@ class LocalGradient(GradientProxy):
 
 def _is_zeros(tensor: torch.Tensor) -> bool:
     return tensor in _ZEROS and _ZEROS[tensor] == tensor._version
-
-
-def source_of(gradient: torch.Tensor) -> torch.Tensor:
-    """Return the proxy of which a tensor is an alias, or else the tensor."""
-    return gradient.source if isinstance(gradient, LocalGradient) and gradient.source is not None else gradient
 
 
 def is_buffered(gradient: torch.Tensor) -> bool:

@@ -1,4 +1,4 @@
-"""Recognizes the calls that clear or overwrite a gradient, for the tensor subclasses whose values cannot show it."""
+"""Recognizes the calls that clear a gradient, for the tensor subclasses whose values cannot show it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,8 @@ from typing import Any
 
 import torch
 
-__all__ = ["OVERWRITING", "assigns_all", "is_in_place", "operation_name", "yields_zeros"]
+__all__ = ["is_in_place", "operation_name", "yields_zeros"]
 
-OVERWRITING = ("zero_", "_foreach_zero_", "fill_", "copy_", "_foreach_copy_")
-"""The operations that discard all values of their first operand."""
 _ZEROING = ("zero_", "_foreach_zero_", "zeros_like", "new_zeros")
 _ZEROING_BY_ZERO = ("fill_", "mul_", "__imul__", "mul", "__mul__", "__rmul__", "_foreach_mul_", "copy_", "constant_")
 _IN_PLACE_OPERATORS = ("__iadd__", "__isub__", "__imul__", "__itruediv__", "__setitem__")
@@ -27,7 +25,7 @@ def is_in_place(name: str) -> bool:
     return name in _IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
 
 
-def assigns_all(name: str, operands: tuple[Any, ...]) -> bool:
+def _assigns_all(name: str, operands: tuple[Any, ...]) -> bool:
     """Whether a call is ``tensor[:] = value`` or ``tensor[...] = value``."""
     index = operands[1] if name == "__setitem__" else None
     return index is Ellipsis or (isinstance(index, slice) and index == slice(None))
@@ -37,7 +35,7 @@ def yields_zeros(name: str, operands: tuple[Any, ...], is_zero: Callable[[torch.
     """Whether a call makes all elements of its result 0, whatever they were. ``is_zero`` judges a tensor operand."""
     if name in _ZEROING:
         return True
-    if len(operands) < 2 or not (assigns_all(name, operands) or name in (*_ZEROING_BY_ZERO, "data")):
+    if len(operands) < 2 or not (_assigns_all(name, operands) or name in (*_ZEROING_BY_ZERO, "data")):
         return False
     value = operands[-1]
     return is_zero(value) if isinstance(value, torch.Tensor) else isinstance(value, int | float) and value == 0

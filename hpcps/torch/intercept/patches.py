@@ -25,7 +25,6 @@ __all__ = [
     "watch_backward",
     "watch_backward_return",
     "watch_batch_samplers",
-    "watch_clipping",
     "watch_ddp",
     "watch_exhaustion",
     "watch_exports",
@@ -35,7 +34,6 @@ __all__ = [
 ]
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], None]
-ClipWatcher: TypeAlias = Callable[[list[torch.Tensor]], list[torch.Tensor]]
 GatherWatcher: TypeAlias = Callable[[str, Any, torch.Tensor, Any], bool]
 
 _GATHERS = ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather")
@@ -50,8 +48,6 @@ class _Watchers(threading.local):
 
     current: BackwardWatcher | None = None
     on_return: Callable[[], None] | None = None
-    clipping: ClipWatcher | None = None
-    on_clipped: Callable[[], None] | None = None
     on_export: Callable[[torch.Tensor], None] | None = None
     on_array: frozenset[Callable[[torch.Tensor], None]] = frozenset()
     is_fetching = False
@@ -90,36 +86,6 @@ def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False
 def watch_backward_return(watcher: Callable[[], None]) -> None:
     """Let the patch of `watch_backward` call a function after each outermost backward pass of any thread."""
     _Watchers.on_return = staticmethod(watcher)
-
-
-class _ClipGroups(dict[Any, Any]):
-    """The gradients by device and dtype. torch's clipping functions do their work in a loop over its items."""
-
-    def items(self) -> Any:
-        yield from super().items()
-        if _watchers.on_clipped is not None:
-            _watchers.on_clipped()
-
-
-def watch_clipping(watcher: ClipWatcher | None, on_clipped: Callable[[], None] | None = None) -> None:
-    """Let torch's clipping functions in this thread use ``watcher(gradients)`` for their gradients; None ends that.
-
-    They call ``on_clipped`` after each pass over those, which computes their norms or clips them. The patch is in a
-    helper that they all call, so it holds however the script has imported them.
-    """
-    _watchers.clipping = None if watcher is None else uncompiled(watcher)
-    _watchers.on_clipped = None if on_clipped is None else uncompiled(on_clipped)
-    module: Any = torch.nn.utils.clip_grad
-    original = module._group_tensors_by_device_and_dtype
-    if watcher is None or is_patched(module, "_group_tensors_by_device_and_dtype"):
-        return
-
-    def group(lists: list[list[torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling() or _watchers.clipping is None:
-            return original(lists, *args, **kwargs)
-        return _ClipGroups(original([_watchers.clipping(lists[0]), *lists[1:]], *args, **kwargs))
-
-    patch(module, "_group_tensors_by_device_and_dtype", lambda _: group)
 
 
 @functools.cache

@@ -171,7 +171,7 @@ class ChunkReducer(Reducer):
     def note_present(self, present: Sequence[bool]) -> None:
         self._present = present
 
-    def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
+    def finish(self, summed: GroupSum) -> Sequence[bool]:
         wants_plan = self._exchange.end_round(summed.facts["exchange"])
         digests = summed.facts["new_params"]
         self._check_shared(digests)
@@ -308,15 +308,9 @@ class ChunkReducer(Reducer):
         return [bool(each) for each in present]
 
     def _divide(self, summed: GroupSum) -> None:
-        plan = self._exchange.plan
-        (_, last) = summed.bucket_divisors[-1]
-        has_failed = len(summed.bucket_divisors) > 1 and plan is not None
-        is_on_host = self._exchange.use.is_sharded
-        sums = [segment.buffer.host if is_on_host else segment.flat for segment in self._segments]
-        for flat in sums[self._num_planned if has_failed else 0 :] if last != 1.0 else ():
-            flat.div_(last)
-        for number, chunk in enumerate(plan.chunks if has_failed and plan is not None else ()):
-            sums[chunk.segment][chunk.begin : chunk.end].div_(summed.divisor_of(number))
+        if summed.divisor != 1.0:
+            for segment in self._segments:
+                (segment.buffer.host if self._exchange.use.is_sharded else segment.flat).div_(summed.divisor)
 
     def _replan(self) -> None:
         """Make a plan for all segments, in the gradient order of the last backward. Collective over the group."""

@@ -9,7 +9,7 @@ import torch
 
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.model.flat import wire_dtype
-from hpcps.torch.reduce.group_decisions import Decisions
+from hpcps.torch.reduce.group_decisions import ShardedDecisions
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import RequestHandle, WorkerClient
 from hpcps.worker.columns import Fields
@@ -25,17 +25,17 @@ class Reducer(abc.ABC):
         params: the trainable parameters; grows with ``add``.
         num_shared: how many leading ``params`` all members are known to train.
         buckets: the bucket layout from the next step on.
-        decisions: the group's decisions about the gradient.
     """
 
     keeps_autograd_gradient = False
     """Whether a gradient that needs no weighting stays in ``p.grad`` as autograd produced it."""
+    decisions: ShardedDecisions
+    """Only a reducer that can shard the gradient has them."""
 
     def __init__(self, params: Sequence[torch.nn.Parameter], client: WorkerClient) -> None:
         self.params = list(params)
         self.num_shared = len(self.params)
         self.buckets = Buckets()
-        self.decisions = Decisions(client)
         self._client = client
 
     @property
@@ -87,13 +87,8 @@ class Reducer(abc.ABC):
         return False
 
     @abc.abstractmethod
-    def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
-        """Turn the sums into means. Returns, per parameter, whether any member had a gradient. Collective.
-
-        Args:
-            summed: the group's summary of the step.
-            computed: whether this member contributed to the gradient.
-        """
+    def finish(self, summed: GroupSum) -> Sequence[bool]:
+        """Turn the sums into means. Returns, per parameter, whether any member had a gradient. Collective."""
 
     def note_present(self, present: Sequence[bool]) -> None:  # noqa: B027
         """Record which parameters have a gradient on this worker. Called before ``finish``."""
@@ -141,7 +136,7 @@ class LocalReducer(Reducer):
             read_together([(each.coalesce().values() if each.is_sparse else each).isfinite().all() for each in held])
         )
 
-    def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
+    def finish(self, summed: GroupSum) -> Sequence[bool]:
         if summed.divisor != 1.0:
             for view in self._views.values():
                 view.div_(summed.divisor)

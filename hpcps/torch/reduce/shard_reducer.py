@@ -76,16 +76,15 @@ class ShardReducer(ChunkReducer):
         param = self.params[index]
         return self.view(index).to(param.device, param.dtype)
 
-    def finish(self, summed: GroupSum, *, computed: bool) -> Sequence[bool]:
+    def finish(self, summed: GroupSum) -> Sequence[bool]:
         is_sharded = self._exchange.use.is_sharded
         if is_sharded and self._is_alone:
             self.flat.fetch_gradients(range(len(self.shards)))
         transfers = self._transfers
         is_on_host = transfers is not None and transfers.is_sum_on_host and self._libraries.nccl is None
-        is_mean = all(divisor == 1.0 for _, divisor in summed.bucket_divisors)
         if not (is_sharded or self._is_alone):
-            self.flat.note_summed(is_host_current=is_on_host and is_mean)
-        return super().finish(summed, computed=computed)
+            self.flat.note_summed(is_host_current=is_on_host and summed.divisor == 1.0)
+        return super().finish(summed)
 
     def wait_free(self) -> None:
         began_s = time.monotonic()

@@ -18,19 +18,15 @@ import torch
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.device.devices import DeviceClock
 from hpcps.torch.device.precision import Precision
-from hpcps.torch.gradient.discarded import DiscardedGradient
 from hpcps.torch.gradient.exposed import SavedGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.patches import watch_clipping
 from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.assigned_gradients import AssignedGradients, has_gradient
 from hpcps.torch.step.micro_loops import MicroLoops
-from hpcps.torch.step.overwrite_check import OverwriteCheck
-from hpcps.torch.step.uncleared_gradients import UnclearedGradients, has_values
 from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
@@ -93,9 +89,7 @@ class Steps:
             sharded=models[0].sharded,
             sums_loss=models[0].sums_loss,
         )
-        self._overwrites = OverwriteCheck(self.gradients, worker.client, num_optimizers=len(models))
-        self.assigned = AssignedGradients(self.gradients, self.models, self._overwrites, worker.client)
-        self.uncleared = UnclearedGradients(self.gradients, worker.rank)
+        self.assigned = AssignedGradients(self.gradients, self.models, worker)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
         self._keep_sparse()
 
@@ -109,18 +103,18 @@ class Steps:
         if len(self.models) == 1:
             self._drop_gradients()
         elif not gradients.abort_failed_backward():
-            indices = self.indices_of(model)
-            gradients.zero_grad(self.models.index(model), indices)
-            self.assigned.zero_grad(indices)
+            gradients.zero_grad(self.models.index(model), self.indices_of(model))
         if gradients.state.phase is Phase.APPLIED:
             gradients.release_cleared()
-        self.uncleared.forget_reads()
+        self.assigned.after_zero_grad(self.models.index(model))
         self.find_parameters()
 
-    def reduce(self, model: TrainedModel) -> None:
-        """Make sure that a model's gradient is reduced."""
+    def reduce(self, model: TrainedModel, *, is_explicit: bool = False) -> None:
+        """Make sure that a model's gradient is reduced. ``is_explicit``: the script asks for it, as it must after an
+        assignment.
+        """
         self._check_not_lost()
-        if not self._take_gradient(model):
+        if not self._take_gradient(model, is_explicit=is_explicit):
             self.gradients.finish_backward()
 
     def clip(self, model: TrainedModel, max_norm: float) -> torch.Tensor:
@@ -138,12 +132,11 @@ class Steps:
         index = self.models.index(model)
         is_reduced = self._take_gradient(model)
         self._metrics.begin_update()
-        if is_reduced or self.assigned.is_final(model):
-            self._overwrites.measure_step(filter(has_gradient, model.all_params))
-        if is_reduced or self._finish_gradient():
-            if max_grad_norm is not None and gradients.state.gradient.computed:
-                self.clip(model, max_grad_norm)
-            self._apply(index, run)
+        if not is_reduced:
+            gradients.finish_backward()
+        if max_grad_norm is not None and gradients.state.gradient.computed:
+            self.clip(model, max_grad_norm)
+        self._apply(index, run)
         if not gradients.state.gradient.computed:
             self._miss_batch()
         self.num_steps += 1
@@ -155,12 +148,6 @@ class Steps:
         gradients = self.gradients
         self._take_gradient(model)
         gradients.finish_backward()
-        self._overwrites.reduction_point.before_step(filter(has_gradient, model.all_params))
-        if gradients.state.last.is_partial:
-            raise DataError(
-                f"cannot make this step at rank {self._rank}: a batch has no gradient on some workers, which cannot"
-                " know how often the optimizer calls its closure; skip a batch on all workers with job.any(flag)"
-            )
         if max_grad_norm is not None:
             self.clip(model, max_grad_norm)
         if loss is None or self.worker.num_workers == 1:
@@ -223,8 +210,7 @@ class Steps:
     def begin_reduce(self) -> Fields:
         """Check the control flow, and return this member's numbers for the summary, among them `Update.facts`."""
         self.worker.flow.begin_step(self.num_steps, self._options)
-        facts = {**self.site.update.facts(), **self.uncleared.facts(), **self._overwrites.take_facts()}
-        return {"num_steps": self.num_steps, **facts}
+        return {"num_steps": self.num_steps, **self.site.update.facts()}
 
     # --- called by Job, TrainingLoop and DistributedLoader ---------------------------------------------
 
@@ -244,18 +230,18 @@ class Steps:
         return self.gradients.state.num_gradients
 
     def begin_batch(self) -> None:
-        """Record the gradients that remain from earlier batches."""
+        """Run before the script gets a training batch."""
         self.assigned.begin_batch()
-        self.uncleared.watch()
 
     def end_batch(self, gradients_before: int) -> None:
-        """End a batch. If `num_gradients` has not grown since it began, join the group's step with weight 0."""
+        """End a batch. If `num_gradients` has not grown since it began, all members must have skipped it."""
         self.gradients.abort_failed_backward()
         self.gradients.local.take_changes()
         if self.num_gradients <= gradients_before or self.gradients.state.owes_reduction:
             for hook in self.hooks:
                 hook.skip_batch()
             self._miss_batch()
+            self.assigned.skip_batch()
             self._idle_step()
 
     def leave_loop(self) -> None:
@@ -269,11 +255,9 @@ class Steps:
             self._drop_gradients()
 
     def before_barrier(self) -> None:
-        """End an open step: members without samples wait for its outcome, and would never reach the barrier."""
+        """Join a reduction in which the other members wait, or they would never reach the barrier."""
         self.site.before_collective()
         self.micro_loops.join_reduction()
-        if self.gradients.reducer.decisions.is_open:
-            self.gradients.discard_reduced()
 
     def leave_group(self, *, stays: bool, num_groups: int) -> None:
         """Prepare for a new generation of ``num_groups`` groups; ``stays`` means that the membership is unchanged.
@@ -294,7 +278,6 @@ class Steps:
             gradients.discard_reduced()
             gradients.state.leave_group()
             gradients.share.leave_group()
-            self._overwrites.leave_group()
         self._settle()
         self.site.leave_group(num_groups, gradients, stays=stays)
 
@@ -314,7 +297,6 @@ class Steps:
     def enter_group(self) -> None:
         """Start stepping in the new groups. Collective over the workers."""
         self.site.enter_group(self.gradients)
-        self._overwrites.check_last_step()
 
     def flush(self) -> None:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
@@ -323,13 +305,11 @@ class Steps:
     def before_close(self, *, is_interrupted: bool) -> None:
         """Run before the worker leaves the job. Collective over the workers."""
         self.site.before_close(is_interrupted=is_interrupted)
-        self._overwrites.before_close()
         for hook in self.hooks:
             hook.before_close()
 
     def finish(self, *, merges_buffers: bool) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""
-        self.assigned.clear_discarded()
         self._drop_gradients()
         if self.site.may_push_gradients:  # a merge waits for its responses, once no window waits for this group
             self._client.wait_responses()
@@ -337,7 +317,6 @@ class Steps:
         for hook in self.hooks:
             hook.invalidate()
         self.site.update.finish()
-        self._overwrites.check_last_step()
         if merges_buffers:
             self.buffers.finish()
         self._client.barrier()
@@ -346,77 +325,65 @@ class Steps:
         """Detach from the models."""
         self.is_closed = True
         self.site.close()
-        watch_clipping(None)
-        self.assigned.close()
-        self.uncleared.close()
         self.gradients.detach()
         for hook in self.hooks:
             hook.close()
 
     # --- internals -------------------------------------------------------------------------------------
 
-    def _take_gradient(self, model: TrainedModel) -> bool:
+    def _take_gradient(self, model: TrainedModel, *, is_explicit: bool = False) -> bool:
         """Take any assigned gradients; return True if another optimizer has stepped with the model's gradient."""
         if not self.gradients.abort_failed_backward():
             self.gradients.local.take_changes()
             self.micro_loops.check_complete(model)
-            self.assigned.take(model)
+            self.assigned.take(model, is_explicit=is_explicit)
         return self.gradients.state.can_apply(self.models.index(model))
 
     def _idle_step(self) -> None:
-        """Take part in the group's step without samples."""
+        """Make the group's step for a skipped batch, which other groups wait for, and leave ``p.grad`` as it was.
+
+        The reduction raises `DataError` on all members unless all of them have skipped the batch.
+        """
         gradients = self.gradients
+        state = gradients.state
+        params = gradients.reducer.params
         saved = SavedGradient()
-        untaken = []
         if not gradients.abort_failed_backward():
-            if not gradients.state.awaits_sum:
+            if not state.awaits_sum:
+                state.skip_batch(self.worker.batch.global_id)
                 gradients.share.skip_batch()
-                self._client.skip_batch(gradients.state.num_reduced, self.worker.batch.global_id)
+                self._client.skip_batch(state.num_reduced, self.worker.batch.global_id)
                 return
-            untaken = self.assigned.find_untaken()
             saved = gradients.save_unapplied()
-        uncleared = self.uncleared.set_aside()
+        uncleared = [
+            (index, param.grad, gradients.collector.is_exposed(index))
+            for index, param in enumerate(params)
+            if state.phase in (Phase.APPLIED, Phase.EMPTY) and param.grad is not None and has_gradient(param)
+        ]
+        for index, _, _ in uncleared:
+            params[index].grad = None
         self._drop_gradients()
-        if self._finish_gradient():
-            if gradients.state.last.adds_to_reduced:
-                saved.restore_features()  # the other members have a copy of p.grad, but not of these
-            self._apply(0, None)
-            if any(gradients.state.last.computed) and not untaken and has_values(uncleared):
-                return  # the script does not clear gradients after its steps, so it may add to this one
-        # The script never saw this gradient. It may clear gradients only after its own steps.
-        for param in gradients.reducer.params:
+        gradients.finish_backward()
+        self._apply(0, None)
+        for param in params:
             param.grad = None
-        if any(gradients.state.last.computed):
-            return
-        if saved.is_empty:
-            self.uncleared.put_back(uncleared)
-        else:
+        if not saved.is_empty:
             gradients.restore(saved)
-        for param in untaken:
-            param.grad = DiscardedGradient(param)
+            return
+        for index, gradient, is_exposed in uncleared:
+            if is_exposed:
+                gradients.collector.expose(index, gradient)
+            else:
+                params[index].grad = gradient
+        state.forget_applied()  # a further optimizer must not step with the empty reduction instead
 
     def _drop_gradients(self) -> None:
         """Drop the gradients that no step has applied, including accumulated ones."""
         if not (self.gradients.abort_failed_backward() or self.gradients.state.phase is Phase.APPLIED):
             self.gradients.start_step()
 
-    def _finish_gradient(self) -> bool:
-        """Complete the reduction; return False if the other members drop the step."""
-        gradients = self.gradients
-        gradients.finish_backward()
-        if len(self.models) > 1 and gradients.state.last.is_partial:
-            raise DataError(
-                f"cannot make this step at rank {self._rank}: a batch has no gradient on some workers, which cannot"
-                f" know how many steps {len(self.models)} optimizers make of it; skip a batch on all workers with"
-                " job.any(flag)"
-            )
-        if gradients.state.gradient.computed or gradients.reducer.decisions.follow():
-            return True
-        gradients.start_step()
-        return False
-
     def _apply(self, index: int, run: Callable[[], object] | None) -> None:
-        """Step an optimizer with the reduced gradient; ``run`` is None if this worker's script skipped the batch."""
+        """Step an optimizer with the reduced gradient; ``run`` is None if the script skipped the batch."""
         gradients = self.gradients
         began_s = time.monotonic()
         self._check_step(index)
@@ -428,8 +395,7 @@ class Steps:
         for param in self.models[index].all_params if gradients.state.sums_loss else ():
             param.grad = None  # a member cannot accumulate its own gradient onto the group's sum
         self.site.after_step(gradients)
-        self.assigned.after_step()
-        self.uncleared.watch()
+        self.assigned.after_step(index)
         fields: dict[str, float] = {}
         waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient
         for hook in self.hooks:
@@ -446,9 +412,6 @@ class Steps:
         )
 
     def _check_step(self, index: int) -> None:
-        self.uncleared.check_step()
-        self._overwrites.check_step()
-        self._overwrites.before_apply(filter(has_gradient, self.models[index].all_params), self.site.on_servers)
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
@@ -484,7 +447,7 @@ class Steps:
         self._metrics.miss_batch()
         if not self._warned_unused:
             logger.warning(
-                "the script computed no gradient for a batch, so this worker has weight 0 in that step. A script that"
+                "the script computed no gradient for a batch, so that batch makes no update. A script that"
                 " prefetches must fetch after optimizer.step(), or its gradients get the weight of the wrong batch,"
                 " and it is saved only between epochs"
             )

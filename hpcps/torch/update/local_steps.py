@@ -146,8 +146,8 @@ class LocalUpdate(WorkerUpdate):
                 " after the last step (job.epochs calls it after the last epoch)"
             )
 
-    def _after_repair(self, source: int | None) -> None:
-        self.merger.find_writes(source)
+    def _after_repair(self) -> None:
+        self.merger.find_writes()
 
     def _level_replicas(self) -> None:
         """As in sync mode, weights that the script has loaded on the first worker replace all."""

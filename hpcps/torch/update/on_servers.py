@@ -120,22 +120,12 @@ class ServerUpdate:
         summed = self._last = gradients.state.last
         changed = self._find_edits(before_push=True)
         self._has_pushed = True
-        if not all(self._client.owns(key) for key in changed):
-            raise DataError(
-                f"cannot step at rank {self._worker.rank}: the script changed weights by itself after a batch that had"
-                " no samples for another worker, which missed the change; use drop_last=True or a global batch that"
-                " divides the dataset"
-            )
         self._flat.wait_uploads()
         edits = self._client.overwrite(changed, self._values, self._options())
         gradients.collector.aliases.move_cleared(self._params)
         present = self._gather(summed.present, computed=gradients.state.gradient.computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)
-        reducer.decisions.end(commits=True)
-        if summed.is_partial:
-            self._send_to_idle()
-            present = self._share_present(present)
         contribution = Contribution(
             weight=gradients.share.weight,
             share_frac=gradients.share.frac,
@@ -239,7 +229,7 @@ class ServerUpdate:
         """Return the payloads that the device encodes, by shard key, and copy the other own shards to the host."""
         client = self._client
         keys = range(len(self._values))
-        if self._sharded or self._last.is_partial or self._last.total_weight <= 0:
+        if self._sharded or self._last.total_weight <= 0:
             if not self._sharded:
                 self._flat.fetch_gradients(keys)
             return {}
@@ -251,30 +241,6 @@ class ServerUpdate:
         }
         self._flat.fetch_gradients({shard.key for shard in own} - on_device.keys())
         return client.compression.encode_on_device(on_device)
-
-    def _send_to_idle(self) -> None:
-        """Send the members without samples the shards that they push, including the other scripts' changes to them."""
-        if self._sharded:
-            return
-        idle, first = self._idle()
-        copies = []
-        for shard in self._client.route.shards:
-            owner = self._client.owner(shard.key)
-            if owner in idle and self._worker.rank in (first, owner):
-                copies.append(self._client.channel.copy(self.reducer.shards[shard.key], source=first, target=owner))
-        self._client.control.wait("the gradients of the group", handles=copies)
-
-    def _share_present(self, present: Sequence[bool]) -> list[bool]:
-        """Tell the members without samples which gradients the other scripts have not set to None. Collective."""
-        rows = self._client.gather(present, "the gradients of the group", everyone=False)
-        return [bool(each) for each in rows[list(self._last.computed).index(True)]]
-
-    def _idle(self) -> tuple[list[int], int]:
-        """Return the members without samples, and the first member with samples, which stands in for them."""
-        members = self._client.group.workers
-        computed = self._last.computed
-        idle = [rank for rank, has_part in zip(members, computed, strict=True) if not has_part]
-        return idle, members[list(computed).index(True)]
 
     def _wrap_inflight(self, gradients: GroupGradients, optimizer_index: int) -> None:
         """Wrap the gradients that a push is still reading, because the script may use them after the step."""
@@ -303,17 +269,9 @@ class ServerUpdate:
         self._edits.note(self._watched())
 
     def _watched(self) -> Iterator[int]:
-        """Return the shards whose edits by the script this worker reports; none if server and model share memory.
-
-        A member without samples does not run its script, so another member covers its shards.
-        """
-        rank = self._worker.rank
-        computed = self._last.computed
-        members = {rank} if not self._worker.roles.is_single_process else set()
-        if members and len(computed) == len(self._client.group.workers) and any(computed):
-            idle, first = self._idle()
-            members = set() if rank in idle else {rank, *(idle if first == rank else ())}
-        return (key for key in range(len(self._values)) if self._client.owner(key) in members)
+        """Return the shards whose edits by the script this worker reports; none if server and model share memory."""
+        is_shared = self._worker.roles.is_single_process
+        return (key for key in range(len(self._values)) if not is_shared and self._client.owns(key))
 
     def _find_edits(self, *, before_push: bool = False) -> list[int]:
         """Return the shards whose weights the script has changed since the last pull responses."""
@@ -336,7 +294,7 @@ class ServerUpdate:
                 "the script changes weights differently on each worker, so the servers get a mix of their changes; make"
                 " the same change on all workers, from values that they share, such as those of job.mean"
             )
-        is_comparable = len(self._client.grouping.groups) == 1 and not self._last.is_partial
+        is_comparable = len(self._client.grouping.groups) == 1
         self._comparison.note(is_comparable=is_comparable, is_written=is_written, is_found=is_found)
 
     # --- optimizer -------------------------------------------------------------------------------------
@@ -362,13 +320,13 @@ class ServerUpdate:
         return split_optimizer_state(by_tensor, self._client.route.shards, dict(enumerate(model.params, first)))
 
     def _group_options(self, optimizer_index: int) -> tuple[float, ...]:
-        """Return the hyperparameters of `GroupSum.lead`. Collective over the group once a member has skipped a batch.
+        """Return the hyperparameters of `GroupSum.lead`. Collective over the group if its step counts differ.
 
         They cannot travel with the gradient, because a script may set them between backward and step.
         """
         summed = self._last
         own = self._models[optimizer_index].options
-        if not (summed.is_partial or np.ptp(summed.facts["num_steps"])):
+        if not np.ptp(summed.facts["num_steps"]):
             return own
         rows = self._client.gather(own, "the other members' hyperparameters", everyone=False)
         return tuple(rows[summed.lead].tolist())

@@ -1,7 +1,6 @@
 """The update on the workers: every member has the group's gradient, and the script's own optimizer steps with it.
 
-Parameters keep their storage and are not sent. They are copied only to repair replicas (``replicas.py``), and to a
-worker whose script skipped a batch: it makes no step, and takes another worker's result.
+Parameters keep their storage and are not sent. They are copied only to repair replicas (``replicas.py``).
 """
 
 from __future__ import annotations
@@ -42,7 +41,6 @@ class WorkerUpdate:
 
     Attributes:
         transfer: moves the state to and from the servers.
-        source: if some members skipped the last step, the index of one that made it.
     """
 
     def __init__(
@@ -55,7 +53,6 @@ class WorkerUpdate:
         self.reducer = reducer
         self._replicas = Replicas(worker.client, models, reducer.params)
         self.transfer = StateTransfer(worker, models, reducer)
-        self.source: int | None = None
 
     def begin(self, *, params: bool = True) -> None:
         """Give all workers the first worker's optimizer state, and its parameters. Collective over the workers."""
@@ -65,7 +62,6 @@ class WorkerUpdate:
 
     def share_state(self) -> None:
         """Give all members of a new group the first one's optimizer state. Collective over the group."""
-        self.source = None
         self._replicas.restart_checks()
         if not self._is_alone:
             self._replicas.copy_from(params=False)
@@ -115,28 +111,20 @@ class WorkerUpdate:
             return 0.0
         began_s = time.monotonic()
         replicas = self._replicas
-        self.reducer.decisions.end(commits=True)
         if summed.total_weight <= 0:
             return time.monotonic() - began_s
         was_edited = bool(summed.facts["was_edited"].any())
-        source = list(summed.computed).index(True)
-        replicas.before_step(source=source, was_edited=was_edited, was_partial=self.source is not None)
-        self._after_repair(source if summed.is_partial else None)
+        replicas.before_step(was_edited=was_edited)
+        self._after_repair()
         with self._options_of(summed.lead) if np.ptp(summed.facts["options_digest"]) else contextlib.nullcontext():
             waited_s = time.monotonic() - began_s
-            before = self._options() if summed.is_partial else []
             if run is not None and gradients.state.gradient.computed:
                 metrics.resume()  # the step is compute time, and takes longer on a slower device
                 self._step(run)
                 metrics.pause()
             began_s = time.monotonic()
-            after = self._options() if summed.is_partial else []
-        self.source = source if summed.is_partial else None
-        if summed.is_partial:
-            self._copy_changed_options(before, after, source)
-            replicas.copy_from(source)
-        elif replicas.have_diverged and replicas.differ():
-            replicas.repair(source)
+        if replicas.have_diverged and replicas.differ():
+            replicas.repair()
         replicas.note_step()
         return waited_s + time.monotonic() - began_s
 
@@ -158,13 +146,12 @@ class WorkerUpdate:
             # After a mistake of the script, another member may still be in a reduction on the group's communicator.
             self._client.wait_for_workers("the other workers to end training")
         if not self._is_alone and self._replicas.differ():
-            self._replicas.copy_from(self.source or 0)
-        self.source = None  # from here on, the first worker's edits count
+            self._replicas.copy_from()
 
     def hand_over(self) -> None:
         """Move parameters, optimizer state and residuals to the servers. Collective over the workers."""
         if not self._is_alone:
-            self._replicas.copy_from(self.source or 0)
+            self._replicas.copy_from()
         self.transfer.hand_over()
 
     def take_over(self) -> None:
@@ -174,23 +161,13 @@ class WorkerUpdate:
             restore_numbers_(model.optimizer.state.values(), model.rule.numbers)
         self._replicas.copy_from(params=False)
 
-    def _after_repair(self, source: int | None) -> None:
-        """Run on all members before a step. If some skip it, ``source`` is the member whose result they take."""
+    def _after_repair(self) -> None:
+        """Run on all members before a step."""
 
     def _step(self, run: Callable[[], object]) -> None:
         began_s = time.monotonic()
         run()
         self._client.channel.timeline.add("apply", began_s, what="the optimizer step")
-
-    def _copy_changed_options(self, before: list[dict[str, Any]], after: list[dict[str, Any]], source: int) -> None:
-        """Broadcast what the step changed in the parameter groups, where some optimizers keep counters. Collective."""
-        changed = [
-            {name: value for name, value in new.items() if old.get(name) != value}
-            for old, new in zip(before, after, strict=True)
-        ]
-        groups = [group for model in self._models for group in model.param_groups]
-        for group, theirs in zip(groups, self._broadcast(changed, source), strict=True):
-            group.update({name: _like(group.get(name), value) for name, value in theirs.items()})
 
     def _broadcast(self, tree: object, source: int) -> Any:
         return unpack_tree(self._client.broadcast_bytes(pack_tree(tree), source=source, everyone=False))
@@ -209,9 +186,7 @@ class WorkerUpdate:
 
     @contextlib.contextmanager
     def _options_of(self, lead: int) -> Iterator[None]:
-        """Use the ``lead`` worker's hyperparameters: a script that skipped a batch did not step its scheduler.
-        Collective.
-        """
+        """Use the ``lead`` worker's hyperparameters: a scheduler may follow each worker's own loss. Collective."""
         groups = [group for model in self._models for group in model.param_groups]
         own = self._options()
         theirs = self._broadcast(own, lead)

@@ -3,7 +3,7 @@
 All workers apply the same gradient, so replicas diverge only if hardware rounds differently or the script treats
 workers differently. Checksums are compared at steps 1, 2, 4, 8 and every 16th, and whenever the script writes to a
 parameter. A rounding difference is repaired at most every 256 steps. Any other difference is repaired at once, with a
-warning, and from then on every step is checked. A repair broadcasts one worker's parameters and optimizer state.
+warning, and from then on every step is checked. A repair broadcasts the first worker's parameters and optimizer state.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from hpcps.core.units import MiB
-from hpcps.errors import ConfigError, DataError
+from hpcps.errors import ConfigError
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
@@ -78,28 +78,13 @@ class Replicas:
         """Record the parameter versions after an optimizer step."""
         self._versions = self._count_versions()
 
-    def before_step(self, *, source: int, was_edited: bool, was_partial: bool) -> None:
-        """Compare the replicas if a check is due, and repair them if they differ.
-
-        Args:
-            source: the index of the member whose replica is kept.
-            was_edited: whether the script wrote to a parameter on any worker.
-            was_partial: whether some worker's script skipped the previous step.
-
-        Raises:
-            DataError: that worker missed a change that the other workers' scripts made.
-        """
+    def before_step(self, *, was_edited: bool) -> None:
+        """Compare the replicas, and repair them, if a check is due or the script has written to a parameter."""
         self._num_steps += 1
         number = self._num_steps
         is_due = number % CHECK_STEPS == 0 or (number < CHECK_STEPS and number & (number - 1) == 0)
-        if (is_due or was_edited or was_partial or self.have_diverged) and self.differ():
-            if was_partial:
-                raise DataError(
-                    f"cannot continue training at rank {self.client.rank}: the script modified weights after a batch"
-                    " in which another worker had no samples, so that worker missed the change; use drop_last=True or a"
-                    " global batch size that divides the dataset size"
-                )
-            self.repair(source)
+        if (is_due or was_edited or self.have_diverged) and self.differ():
+            self.repair()
 
     def differ(self) -> bool:
         """Whether the checksum of any parameter differs between workers."""
@@ -109,7 +94,7 @@ class Replicas:
         checksum = hash(tuple(self._checksums)) % (1 << 52)
         return bool(np.ptp(self._gather(checksum)))
 
-    def repair(self, source: int) -> None:
+    def repair(self) -> None:
         """Make the replicas equal after `differ` returned True, unless it is rounding and the last repair is recent."""
         if not self.have_diverged and not self._is_rounding():
             self.have_diverged = True
@@ -120,22 +105,22 @@ class Replicas:
         if self.have_diverged or self._num_steps >= self._repaired + REPAIR_STEPS:
             logger.info("the workers' parameters differ at step %d; synchronizing them", self._num_steps)
             self._repaired = self._num_steps
-            self.copy_from(source, only=self._differing(source) if self.have_diverged else None)
+            self.copy_from(only=self._differing() if self.have_diverged else None)
 
-    def copy_from(self, source: int = 0, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
-        """Broadcast the optimizer state and parameters (all, or ``only`` some) of the worker with index ``source``."""
+    def copy_from(self, *, params: bool = True, only: Sequence[torch.Tensor] | None = None) -> None:
+        """Broadcast the optimizer state and parameters (all, or ``only`` some) of the first worker."""
         if params:
-            self._broadcast_tensors(self.trained if only is None else only, source)
+            self._broadcast_tensors(self.trained if only is None else only)
         for model in self.models:
-            self._copy_state(model, source, None if only is None else set(map(id, only)))
+            self._copy_state(model, None if only is None else set(map(id, only)))
             if model.has_custom_optimizer:  # third-party optimizers may keep counters in attributes
                 own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
-                vars(model.optimizer).update(unpack_tree(self._broadcast_bytes(pack_tree(own), source)))
+                vars(model.optimizer).update(unpack_tree(self._broadcast_bytes(pack_tree(own))))
         self.note_step()
 
-    def _differing(self, source: int) -> list[torch.Tensor]:
+    def _differing(self) -> list[torch.Tensor]:
         theirs = np.array(self._checksums, np.int64)
-        self.client.broadcast(theirs, source=source, everyone=self.everyone)
+        self.client.broadcast(theirs, everyone=self.everyone)
         differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
         self.client.control.wait(
             "the other workers to compare their parameters",
@@ -143,7 +128,7 @@ class Replicas:
         )
         return [param for param, each in zip(self.trained, differs, strict=True) if each]
 
-    def _copy_state(self, model: TrainedModel, source: int, only: set[int] | None) -> None:
+    def _copy_state(self, model: TrainedModel, only: set[int] | None) -> None:
         """Broadcast optimizer state: in place if its structure matches, otherwise by loading it."""
         tensors: list[torch.Tensor] = []
         own = {name: value for name, value in model.optimizer.state_dict().items() if name != "param_groups"}
@@ -155,15 +140,15 @@ class Replicas:
         except ConfigError as error:
             structure = b""
             self._warn(f"workers cannot copy each other's optimizer state: {error}")
-        theirs = self._broadcast_bytes(structure, source)
+        theirs = self._broadcast_bytes(structure)
         if not theirs:
             return
         if theirs == structure:
-            self._broadcast_tensors(tensors, source)
+            self._broadcast_tensors(tensors)
             return
         tensors.clear()
         made = _map_tensors(unpack_tree(theirs), lambda meta: _from_meta(meta, tensors))
-        self._broadcast_tensors(tensors, source)
+        self._broadcast_tensors(tensors)
         model.load_state(kept | made.pop("state"), made)
 
     def _is_rounding(self) -> bool:
@@ -182,11 +167,11 @@ class Replicas:
     def _gather(self, number: float) -> Array:
         return self.client.gather([number], "the other workers to compare their parameters", everyone=self.everyone)
 
-    def _broadcast_tensors(self, tensors: Sequence[torch.Tensor], source: int) -> None:
-        broadcast_tensors(self.client, tensors, source=source, everyone=self.everyone)
+    def _broadcast_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
+        broadcast_tensors(self.client, tensors, everyone=self.everyone)
 
-    def _broadcast_bytes(self, data: bytes, source: int) -> bytes:
-        return self.client.broadcast_bytes(data, source=source, everyone=self.everyone)
+    def _broadcast_bytes(self, data: bytes) -> bytes:
+        return self.client.broadcast_bytes(data, everyone=self.everyone)
 
     def _count_versions(self) -> int:
         return sum(param._version for param in self.trained)
@@ -197,14 +182,12 @@ class Replicas:
         self._warned = True
 
 
-def broadcast_tensors(
-    client: WorkerClient, tensors: Sequence[torch.Tensor], *, source: int = 0, everyone: bool = True
-) -> None:
-    """Broadcast one worker's tensors in place to all workers or to its group, through a small buffer. Collective."""
+def broadcast_tensors(client: WorkerClient, tensors: Sequence[torch.Tensor], *, everyone: bool = True) -> None:
+    """Broadcast the first worker's tensors in place to all workers or to its group, in small parts. Collective."""
     ranks = client.roles.workers if everyone else client.group.workers
     if len(ranks) == 1:
         return
-    is_source = client.rank == ranks[source]
+    is_source = client.rank == ranks[0]
     for some in _batches([tensor.data for tensor in tensors if tensor.numel()]):
         ends = np.cumsum([-(-tensor.nbytes // 16) * 16 for tensor in some]).tolist()
         staged = torch.empty(ends[-1], dtype=torch.uint8, device="cpu")
@@ -214,7 +197,7 @@ def broadcast_tensors(
         ]
         for view, tensor in zip(views, some, strict=True) if is_source else ():
             view.copy_(tensor)
-        client.broadcast(staged.numpy(), source=source, everyone=everyone)
+        client.broadcast(staged.numpy(), everyone=everyone)
         for view, tensor in zip(views, some, strict=True) if not is_source else ():
             tensor.copy_(view)
 

@@ -65,7 +65,7 @@ class StateTransfer:
     def _upload(self) -> None:
         """Its references to the state must end before `TrainedModel.release_state`, or that could not free it."""
         _, state_of = self.split_state()
-        states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards(None))
+        states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards())
         upload_shards(self._client, states)
 
     def take_over(self) -> None:
@@ -82,12 +82,10 @@ class StateTransfer:
         """Return the shards that may have an error-feedback residual."""
         return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
 
-    def own_shards(self, source: int | None) -> list[Shard]:
-        """Return the shards that this worker uploads; if there is a ``source``, that worker uploads all."""
+    def own_shards(self) -> list[Shard]:
+        """Return the shards that this worker uploads."""
         shards = self._client.route.shards
-        if source is None:
-            return [shard for shard in shards if self._client.owns(shard.key)]
-        return list(shards) if source == self._worker.worker_index else []
+        return [shard for shard in shards if self._client.owns(shard.key)]
 
     def split_state(self) -> tuple[list[dict[str, Any]], Callable[[Shard], dict[str, Array]]]:
         """Split the optimizer state by shard. Not collective.

@@ -47,41 +47,6 @@ def test_closures_loaded_state_and_a_changing_rate_act_as_in_one_process(kind, o
     torch.testing.assert_close(got, train(model, kind(model.parameters(), lr=0.1), BATCHES))
 
 
-@pytest.mark.parametrize("place", ["workers", "servers", "sharded"])
-@pytest.mark.parametrize("when", ["before backward", "before step", "in a hook"])
-@pytest.mark.parametrize("skipper", [0, 1])
-def test_a_worker_that_skips_a_batch_does_not_keep_the_old_rate(place, when, skipper):
-    def run(model, optimizer, batches, skipped=None):
-        def set_rate(now):
-            if now == when:
-                optimizer.param_groups[0]["lr"] = 0.5 / (1 + step)
-
-        optimizer.register_step_pre_hook(lambda *_: set_rate("in a hook"))
-        for step, (ids,) in enumerate(batches):
-            if step == skipped:
-                continue
-            set_rate("before backward")
-            optimizer.zero_grad()
-            (model[0](ids) * model[1](ids) - 1).square().mean().backward()
-            set_rate("before step")
-            optimizer.step()
-        return model.state_dict()
-
-    def worker(job):
-        model = make_model(ht.ServerEmbedding)
-        options = {"gradients": "sharded"} if place == "sharded" else {}
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job, **options)
-        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(BATCHES.flatten()), 8, job, shuffle=False)
-        return [run(model, optimizer, loader, 2 if job.worker_index == skipper else 3) for _ in job.epochs(1)]
-
-    config = RunConfig(optimizer_on=place.replace("sharded", "servers"))
-    model = make_model(nn.Embedding)
-    remaining = {2: 1 - skipper, 3: skipper}
-    batches = [(ids.chunk(2)[remaining[step]] if step in remaining else ids,) for step, ids in enumerate(BATCHES)]
-    expected = run(model, torch.optim.SGD(model.parameters(), lr=0.1), batches)
-    torch.testing.assert_close(run_ranks(worker, num_workers=2, config=config).results, [[expected]] * 2)
-
-
 def test_a_table_cannot_be_added_later():
     def worker(job):
         model = make_model(ht.ServerEmbedding)

@@ -139,21 +139,6 @@ def test_the_table_may_have_its_own_optimizer(skipped):
 
 
 @pytest.mark.parametrize("is_dense", [True, False])
-@pytest.mark.parametrize("script", ["bbbsbbbs", "bb-sbbbs"])
-def test_a_worker_that_skips_the_last_batch_alone_keeps_its_earlier_rows(script, is_dense):
-    batches = list(DataLoader(DATA, BATCH))
-    batches[3] = [each[: BATCH // 2] for each in batches[3]]  # the first worker's part
-    check([script, f"{script[:3]}-{script[4:]}"], batches, script, is_dense=is_dense)
-
-
-@pytest.mark.parametrize("is_dense", [True, False])
-def test_a_worker_that_skips_alone_drops_the_rows_that_the_others_clear(is_dense):
-    batches = list(DataLoader(DATA, BATCH))
-    batches[3] = [each[: BATCH // 2] for each in batches[3]]
-    check(["sb-Zssss", "sb--ssss"], batches, "sb-Zssss", is_dense=is_dense)
-
-
-@pytest.mark.parametrize("is_dense", [True, False])
 @pytest.mark.parametrize("clear", ["z", "m"])
 def test_a_gradient_that_is_cleared_after_a_skipped_batch_delays_no_checkpoint(tmp_path, clear, is_dense):
     def worker(job):

@@ -68,26 +68,21 @@ def train(
     every: int = 1,
     no_sync: bool = False,
     batch: int = BATCH,
-    skips: Callable[[torch.Tensor], bool] = lambda ids: False,
     rate: float = 0.05,
     backward: Callable[[Job, torch.Tensor], None] = lambda job, value: value.backward(),
     options: dict[str, Any] | None = None,
 ) -> torch.Tensor:
-    """Train as a worker, or without a job as one process, which leaves out the samples that ``skips`` selects."""
+    """Train as a worker, or without a job as one process."""
     model = nn.Linear(4, CLASSES).double()
     model.weight.data, model.bias.data = X[0, :CLASSES].clone(), X[1, 0, :CLASSES].clone()
     optimizer: Any = torch.optim.SGD(model.parameters(), lr=rate, momentum=0.5)
     batches: Any = [(ids,) for ids in torch.arange(num_samples).split(batch)]
-    if job is None:
-        batches = [(torch.tensor([at for at in ids if not skips(at[None])]),) for (ids,) in batches]
-    else:
+    if job is not None:
         optimizer = ht.DistributedOptimizer(optimizer, model, job, **options or {})
         batches = ht.DistributedLoader(
             torch.utils.data.TensorDataset(torch.arange(num_samples)), batch, job, shuffle=False
         )
     for index, (ids,) in enumerate(batches):
-        if skips(ids):
-            continue
         is_last = (index + 1) % every == 0
         with optimizer.no_sync() if job and no_sync and not is_last else contextlib.nullcontext():
             value = loss(model, X[ids], y[ids])
@@ -255,15 +250,6 @@ def test_a_global_batch_without_targets_is_a_step_with_zero_gradient() -> None:
     y = Y.clone()
     y[BATCH : 2 * BATCH] = -100
     assert_exact(tokens, y=y)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("loss", [tokens, summed])
-@pytest.mark.parametrize("first", [0, BATCH])
-@pytest.mark.usefixtures("both_places")
-def test_a_worker_may_skip_a_batch(loss: Loss, first: int, caplog: pytest.LogCaptureFixture) -> None:
-    assert_exact(loss, skips=lambda ids: first <= ids[0] < first + 6)
-    assert findings(caplog) == []
 
 
 @pytest.mark.slow

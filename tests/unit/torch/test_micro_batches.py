@@ -236,7 +236,7 @@ def test_a_script_pattern_is_exact(body: Body, num_workers: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("weighs", [False, True])
-@pytest.mark.parametrize("skipped", [{0, 20}, {7, 11, 13}, {12, 13, 27}])
+@pytest.mark.parametrize("skipped", [{0, 20}, {7, 11, 13}, {12, 27}])
 @pytest.mark.usefixtures("both_places")
 def test_a_skipped_micro_batch_is_left_out(skipped: set[int], weighs: bool) -> None:
     def body(model: nn.Module, optimizer: Any, step: Any, job: Job | None) -> None:
@@ -254,7 +254,7 @@ def test_a_skipped_micro_batch_is_left_out(skipped: set[int], weighs: bool) -> N
 
 @pytest.mark.parametrize("fails_in", ["forward", "backward"])
 @pytest.mark.usefixtures("both_places")
-def test_a_worker_that_abandons_a_step_has_no_part_in_it(fails_in: str) -> None:
+def test_a_worker_that_abandons_a_step_alone_is_refused(fails_in: str) -> None:
     lost: set[int] = set()
 
     def fail(*_: object) -> None:
@@ -273,8 +273,8 @@ def test_a_worker_that_abandons_a_step_has_no_part_in_it(fails_in: str) -> None:
             return
         optimizer.step()
 
-    assert_exact(body, sizes=(1, 1, 1), keeps=lambda index: int(index) not in lost)
-    assert len(lost) > 3
+    with pytest.raises(DataError, match=r"has no gradient for a batch .* job\.any"):
+        assert_exact(body, sizes=(1, 1, 1))
 
 
 class Numbers(IterableDataset):

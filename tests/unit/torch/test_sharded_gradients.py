@@ -193,24 +193,3 @@ def test_reading_a_sharded_gradient_is_an_error(num_workers: int) -> None:
 def test_an_unknown_value_of_gradients_is_refused() -> None:
     with pytest.raises(ConfigError, match="cannot use gradients='half'; need 'replicated' or 'sharded'"):
         train("half", plain, num_workers=1)
-
-
-@pytest.mark.parametrize("skipping", [0, 1])
-def test_a_worker_that_skips_a_batch_pushes_the_gradient_that_the_others_changed(skipping: int) -> None:
-    def worker(job: Job) -> torch.Tensor:
-        model = torch.nn.Linear(3000, 1, bias=False)
-        torch.nn.init.zeros_(model.weight)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
-        loader = ht.DistributedLoader(torch.utils.data.TensorDataset(torch.ones(18, 3000)), 6, job)
-        for step, (x,) in enumerate(loader):
-            if step == 1 and job.worker_index == skipping:
-                continue
-            optimizer.zero_grad()
-            model(x).mean().backward()
-            model.weight.grad.mul_(0.25)
-            optimizer.step()
-        return model.weight.detach().clone()
-
-    config = CONFIG.replace(optimizer_on="servers")
-    for weight in run_ranks(worker, num_workers=3, num_servers=2, config=config).results:
-        torch.testing.assert_close(weight, torch.full_like(weight, -0.75))

@@ -141,15 +141,6 @@ def test_a_batch_that_one_worker_skips_is_an_error(skipped: str, first: int) -> 
         run_ranks(lambda job: train(job, backward), num_workers=3, config=UNEVEN)
 
 
-def test_one_worker_may_skip_while_the_statistics_are_frozen() -> None:
-    def backward(job: Job, optimizer: Any, model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> None:
-        model.eval()
-        if not torch.equal(x[0], X[BATCH]):
-            mean(job, optimizer, model, x, y)
-
-    run_ranks(lambda job: train(job, backward), num_workers=3, config=UNEVEN)
-
-
 def test_one_worker_may_evaluate_in_training_mode_without_gradients() -> None:
     def worker(job: Job) -> None:
         model, optimizer = wrap(job)

@@ -44,22 +44,21 @@ def test_a_step_goes_through_its_phases() -> None:
     assert (first.phase, first.gradient.present, first.num_gradients) == (Phase.EMPTY, [False, False], 1)
 
 
-def test_the_mean_is_over_the_members_that_contributed() -> None:
+def test_a_member_without_a_gradient_is_refused() -> None:
     states = members(2, 2, 4)
     states[2].abort_backward(syncs=True, num_started=0)
     states[2].reset()
     states[2].join_without_gradient(8)
-    found = summed(states)
-    assert (found.divisor, found.computed, found.is_partial) == (0.5, [True, True, False], True)
+    with pytest.raises(DataError, match=r"has no gradient for a batch .* job\.any"):
+        summed(states)
 
 
-def test_a_failed_backward_counts_in_the_buckets_that_had_left() -> None:
-    states = members(2, 2, 4)
-    states[1].abort_backward(syncs=True, num_started=5)
-    states[2].abort_backward(syncs=True, num_started=3)
-    assert states[2].phase is Phase.FAILED and states[2].awaits_sum
-    found = summed(states)
-    assert [found.divisor_of(bucket) for bucket in (0, 2, 3, 4, 5, 9)] == [1, 1, 0.5, 0.5, 0.25, 0.25]
+def test_a_backward_that_fails_on_all_members_has_no_weight() -> None:
+    states = members(2, 4)
+    states[0].abort_backward(syncs=True, num_started=5)
+    states[1].abort_backward(syncs=True, num_started=3)
+    assert states[1].phase is Phase.FAILED and states[1].awaits_sum
+    assert summed(states).total_weight == 0
 
 
 def test_an_overflow_takes_the_weight_of_one_member() -> None:
