@@ -71,7 +71,7 @@ def test_counts_of_another_sign_or_size_have_other_ids(tmp_path: Path) -> None:
         (line() + "\n" + line("many"), "line 3 of .*: column 'I1' is 'many', need a number"),
         (line() + line(click="label"), "line 2 of .*: column 'label' is 'label', need 0 or 1"),
         (line(click="-1"), "line 1 of .*: column 'label' is '-1'"),
-        (gzip.compress(PLAIN.encode())[:-20], r"line \d+ of .*: Compressed file ended .*; copy the file again"),
+        (gzip.compress(PLAIN.encode())[:-20], r"clicks.txt: Compressed file ended .*; copy the file again"),
     ],
     ids=["cut", "colons", "count", "second header", "click", "cut gzip"],
 )
