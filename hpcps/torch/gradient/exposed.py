@@ -1,8 +1,8 @@
 """What the script can see of a gradient, and a saved gradient that it has not applied yet.
 
-A worker whose script skips a batch cannot know whether the other members skip it too, so it joins their reduction with
-an empty gradient. A loop that the script leaves early ends the group's step too. Both would discard the gradient of the
-step's earlier batches, which one process keeps, so it is saved before and restored after.
+A skipped batch ends with the reduction of an empty gradient, which shows whether all members have skipped it.
+A loop that the script leaves early ends the group's step too. Both would discard the gradient of the step's
+earlier batches, which one process keeps, so it is saved before and restored after.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class AssignedGradients(GradientHooks):
             begins = bool(local) or (is_explicit and is_shared)  # averaging an average does not change it
         else:
             held = gradients.reducer.params if state.is_restored else model.all_params
-            begins = not (state.is_lost and not state.is_restored) and any(map(has_gradient, held))
+            begins = not state.is_lost and any(map(has_gradient, held))
         if begins:
             gradients.begin_assigned()
         if has_values or is_explicit:
