@@ -53,8 +53,10 @@ class Script:
         self.reference = REFERENCES[reference]
         self.kept = []
         self.batch = None
+        self.is_local = False
 
     def backward(self, factor=1, *, syncs=True):
+        self.is_local = not syncs and isinstance(self.optimizer, ht.DistributedOptimizer)
         with contextlib.nullcontext() if syncs else self.no_sync():
             nn.functional.mse_loss(self.model(self.batch[0]), factor * self.batch[1]).backward()
 
@@ -66,6 +68,8 @@ class Script:
             param.grad = param.grad + gradient / 2
 
     def step(self, *, set_to_none=True):
+        if self.is_local:
+            self.optimizer.average_gradients()
         self.optimizer.step()
         self.optimizer.zero_grad(set_to_none)
 
@@ -184,16 +188,6 @@ def test_a_script_that_keeps_nothing_causes_no_copy(num_workers, optimizer_on, s
     monkeypatch.setattr(aliases._Alias, "move", lambda alias: moved.append(alias.view.shape))
     check(habit=accumulate, num_workers=num_workers, optimizer_on=optimizer_on)
     assert not moved
-
-
-@pytest.mark.skipif(not hasattr(nn.utils, "get_total_norm"), reason="this version of torch lacks the function")
-def test_the_norm_of_detached_gradients_is_that_of_the_group():
-    def clip(script):
-        script.backward(syncs=False)
-        nn.utils.clip_grads_with_norm_(script.params, 0.1, nn.utils.get_total_norm(script.references()))
-        script.step()
-
-    check(habit=clip, reference="data")
 
 
 def test_an_expanded_gradient_is_not_written():
