@@ -92,7 +92,6 @@ class ServerLoad(ControlMessage, frozen=True, kw_only=True):
         memory_bytes: available memory; 0: unknown.
         num_pushes: pushes admitted to windows.
         num_late: admitted pushes that missed the window of their own step.
-        offset_s: median time from the opening of a window to a push.
         staleness: mean staleness of the pushes, in versions.
         agreement: mean cosine similarity of the gradients in a window; 1 if none were compared.
     """
@@ -111,7 +110,6 @@ class ServerLoad(ControlMessage, frozen=True, kw_only=True):
     memory_bytes: Natural
     num_pushes: Natural
     num_late: Natural
-    offset_s: NonNegative
     staleness: NonNegative
     agreement: Finite
 

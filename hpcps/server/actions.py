@@ -26,15 +26,14 @@ class Load:
 class Accumulate:
     """Add the frame's payload times ``weight`` to the shard's window, then release the frame.
 
-    The other fields are metrics: ``staleness`` is how many versions the gradient lagged the shard at admission,
-    ``offset_s`` the seconds since its intended window opened, and ``late`` whether it missed that window.
+    The other fields are metrics: ``staleness`` is how many versions the gradient lagged the shard at admission, and
+    ``late`` whether it missed the window of its own step.
     """
 
     key: int
     token: Token
     weight: float
     staleness: int
-    offset_s: float = 0.0
     late: bool = False
 
 

@@ -9,15 +9,15 @@ Every length, name and dtype is validated. Nothing is unpickled or evaluated.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from typing import Annotated, Any
 
 import msgspec
+from msgspec.structs import replace
 
-from hpcps.comm.channel import Array, Bytes
+from hpcps.comm.channel import Bytes
 from hpcps.errors import ProtocolError, version_error
 from hpcps.protocol.arrays import pack_arrays, unpack_arrays
+from hpcps.protocol.control_base import Finite, Natural
 from hpcps.protocol.messages import BulkKind
 from hpcps.server.key_state import KeyState
 
@@ -32,12 +32,11 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShardArrays:
+class ShardArrays(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a migrating shard that the state machine does not hold.
 
     Args:
-        arrays: the values, the optimizer state, and the sum of the open window if there is one.
+        arrays: the values, the optimizer state, and the sum of the open window if there is one. They travel in the body.
         presence: for each piece, whether the open window has a gradient for it.
         options: the latest optimizer options.
         options_clock: clock of the push that carried them, -1 for none.
@@ -45,16 +44,19 @@ class ShardArrays:
         assigned_at: by piece, the generation and the clock of the last assignment of local steps.
     """
 
-    arrays: Mapping[str, Array]
+    arrays: dict[str, Any]
     presence: list[int]
-    options: list[float]
-    options_clock: int
-    window_bytes: int
-    assigned_at: dict[int, tuple[int, int]] = field(default_factory=dict)
+    options: list[Finite]
+    options_clock: Annotated[int, msgspec.Meta(ge=-1)]
+    window_bytes: Natural
+    assigned_at: dict[Natural, tuple[int, int]] = msgspec.field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if max(self.assigned_at, default=-1) >= len(self.presence):
+            raise ValueError(f"pieces {list(self.assigned_at)} are not below {len(self.presence)}")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShardTransfer:
+class ShardTransfer(msgspec.Struct, frozen=True, kw_only=True):
     """A migrating shard.
 
     Args:
@@ -65,31 +67,14 @@ class ShardTransfer:
         data: the store's part.
     """
 
-    key: int
-    epoch: int
-    spent_s: float
+    key: Natural
+    epoch: Natural
+    spent_s: Finite
     state: KeyState
     data: ShardArrays
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Head:
-    """The header fields of a shard message, apart from the `KeyState`."""
-
-    key: int
-    epoch: int
-    began_s: float
-    presence: list[int]
-    options: list[float]
-    options_clock: int
-    window_bytes: int
-    assigned_at: dict[int, tuple[int, int]]
-    names: list[str]
-    dtypes: list[str]
-    shapes: list[list[int]]
-
-
-_HEADS = msgspec.msgpack.Decoder(tuple[_Head, KeyState])
+_HEADS = msgspec.msgpack.Decoder(tuple[ShardTransfer, list[str], list[str], list[list[int]]])
 
 
 def pack_frame(head: bytes) -> bytes:
@@ -99,22 +84,9 @@ def pack_frame(head: bytes) -> bytes:
 
 def pack_shard(bulk: ShardTransfer) -> tuple[bytes, Bytes]:
     """Return the header and body of a shard message."""
-    given = bulk.data
-    names, dtypes, shapes, body = pack_arrays(given.arrays)
-    head = _Head(
-        key=bulk.key,
-        epoch=bulk.epoch,
-        began_s=bulk.spent_s,
-        presence=given.presence,
-        options=given.options,
-        options_clock=given.options_clock,
-        window_bytes=given.window_bytes,
-        assigned_at=given.assigned_at,
-        names=names,
-        dtypes=dtypes,
-        shapes=shapes,
-    )
-    return bytes([BulkKind.SHARD]) + msgspec.msgpack.encode((head, bulk.state)), body
+    *described, body = pack_arrays(bulk.data.arrays)
+    head = replace(bulk, data=replace(bulk.data, arrays={}))
+    return bytes([BulkKind.SHARD]) + msgspec.msgpack.encode((head, *described)), body
 
 
 def unpack_head(head: bytes) -> tuple[BulkKind, bytes]:
@@ -133,26 +105,13 @@ def unpack_shard(head: bytes, body: Bytes) -> ShardTransfer:
     """Parse the output of `pack_shard`, without the kind byte. The arrays are views of the body.
 
     Raises:
-        ProtocolError: a field is missing, extra, of the wrong type, or inconsistent with the body.
+        ProtocolError: a field is missing, of the wrong type, or inconsistent with the body.
     """
     try:
-        found, state = _HEADS.decode(head)
-        arrays = unpack_arrays(found.names, found.dtypes, found.shapes, body)
-        is_valid = min(found.key, found.epoch, found.window_bytes, found.options_clock + 1) >= 0
-        is_valid &= all(0 <= piece < len(found.presence) for piece in found.assigned_at)
-        if not is_valid or not all(math.isfinite(number) for number in (found.began_s, *found.options)):
-            raise ValueError(f"a number is out of range in {found}")
-    except (ValueError, TypeError, RecursionError) as error:
+        bulk, names, dtypes, shapes = _HEADS.decode(head)
+        return replace(bulk, data=replace(bulk.data, arrays=unpack_arrays(names, dtypes, shapes, body)))
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise unreadable_header(head, f"{error}") from error
-    given = ShardArrays(
-        arrays=arrays,
-        presence=found.presence,
-        options=found.options,
-        options_clock=found.options_clock,
-        window_bytes=found.window_bytes,
-        assigned_at=found.assigned_at,
-    )
-    return ShardTransfer(key=found.key, epoch=found.epoch, spent_s=found.began_s, state=state, data=given)
 
 
 def unreadable_header(head: bytes, why: str) -> ProtocolError:

@@ -6,17 +6,16 @@ server, so they do not count as received.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from typing import Annotated
 
-from hpcps.errors import version_error
+from msgspec import Meta, Struct, field
+
+from hpcps.protocol.control_base import Natural, NonNegative
 
 __all__ = ["KeyState"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class KeyState:
+class KeyState(Struct, frozen=True, kw_only=True):
     """Versions, clocks and the open window of a shard.
 
     Args:
@@ -40,44 +39,26 @@ class KeyState:
         idle_frac: the part of ``share_frac`` from pushes without weight.
     """
 
-    version: int
-    generation: int
-    num_groups: int
-    since_clock: int
-    received: list[list[int]]
-    window: list[list[int]]
-    weight: float
-    decayed: float
-    share_frac: float
-    window_age_s: float
-    missed: list[int]
-    missed_age_s: float
-    offsets_s: list[float] = field(default_factory=list)
-    staleness: list[int] = field(default_factory=list)
-    deficit_frac: float = 0.0
-    ended: list[list[int]] = field(default_factory=list)
+    version: Annotated[int, Meta(ge=-1)]
+    generation: Natural
+    num_groups: Natural
+    since_clock: Annotated[int, Meta(ge=1)]
+    received: list[tuple[Natural, Natural]]
+    window: list[tuple[Natural, Natural, Natural]]
+    weight: NonNegative
+    decayed: NonNegative
+    share_frac: NonNegative
+    window_age_s: NonNegative
+    missed: list[Natural]
+    missed_age_s: NonNegative
+    offsets_s: list[NonNegative] = field(default_factory=list)
+    staleness: list[Natural] = field(default_factory=list)
+    deficit_frac: NonNegative = 0.0
+    ended: list[tuple[Natural, Natural, Natural]] = field(default_factory=list)
     is_change: bool = False
-    idle_frac: float = 0.0
+    idle_frac: NonNegative = 0.0
 
     def __post_init__(self) -> None:
-        amounts = (self.weight, self.decayed, self.share_frac, self.idle_frac, self.window_age_s, self.missed_age_s)
-        _require(self.version >= -1, "version", self.version)
-        _require(self.generation >= 0, "generation", self.generation)
-        _require(self.num_groups >= 0, "num_groups", self.num_groups)
-        _require(self.since_clock >= 1, "since_clock", self.since_clock)
-        for name, rows, length in (("received", self.received, 2), ("window", self.window, 3)):
-            _require(all(len(row) == length and min(row) >= 0 for row in rows), name, rows)
-            _require(self._are_groups([row[0] for row in rows]), name, rows)
-        _require(self._are_groups(self.missed), "missed", self.missed)
-        _require(min(self.staleness, default=0) >= 0, "staleness", self.staleness)
-        for amount in (*amounts, *self.offsets_s, self.deficit_frac):
-            _require(math.isfinite(amount) and amount >= 0, "a weight or time", amount)
-        _require(all(len(end) == 3 and min(end) >= 0 for end in self.ended), "ended", self.ended)
-
-    def _are_groups(self, groups: Sequence[int]) -> bool:
-        return len(set(groups)) == len(groups) and all(0 <= group < self.num_groups for group in groups)
-
-
-def _require(is_valid: bool, field_name: str, got: object) -> None:
-    if not is_valid:
-        raise version_error(f"cannot take over a shard: its state has {field_name} {got!r}, which is out of range")
+        for groups in ([row[0] for row in self.received], [row[0] for row in self.window], self.missed):
+            if len(set(groups)) < len(groups) or max(groups, default=-1) >= self.num_groups:
+                raise ValueError(f"groups {groups} repeat, or are not below {self.num_groups}")

@@ -6,7 +6,6 @@ evaluates the reports (`hpcps.coordinator.router`, `hpcps.policy.rebalance`).
 
 from __future__ import annotations
 
-import statistics
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass
@@ -26,8 +25,6 @@ _TRIAL_ELEMS = 4 * MiB // 4
 _TRIAL_S = 0.03
 """Time limit of the benchmark; a pass that has started runs to its end."""
 _MAX_PASSES = 12
-_MAX_OFFSETS = 512
-"""Arrival offsets kept for the median: the newest of an interval."""
 
 
 def measure_throughput(emulated_bytes_per_s: float = 0.0) -> float:
@@ -87,7 +84,6 @@ class LoadMeter:
         self._raw_bytes = self._queue = 0
         self._pushes: dict[int, int] = {}
         self._num_pushes = self._num_late = self._staleness_sum = 0
-        self._offsets_s: list[float] = []
         self._agreement_sum = 0.0
         self._num_compared = 0
 
@@ -116,21 +112,16 @@ class LoadMeter:
         self._raw_bytes += times * raw_bytes
         self._pushes[key] = self._pushes.get(key, 0) + times
 
-    def admitted(self, *, staleness: int, offset_s: float, late: bool) -> None:
+    def admitted(self, *, staleness: int, late: bool) -> None:
         """Record a push that was admitted to a window.
 
         Args:
             staleness: versions between the gradient's parameters and the shard's.
-            offset_s: time since the window opened; 0 for the push that opens it.
             late: the push missed the window of its own step.
         """
         self._num_pushes += 1
         self._num_late += late
         self._staleness_sum += staleness
-        if len(self._offsets_s) < _MAX_OFFSETS:
-            self._offsets_s.append(offset_s)
-        else:
-            self._offsets_s[self._num_pushes % _MAX_OFFSETS] = offset_s
 
     def compared(self, cosine: float) -> None:
         """Record a cosine similarity between gradients of one window."""
@@ -170,7 +161,6 @@ class LoadMeter:
             memory_bytes=self.memory(),
             num_pushes=self._num_pushes,
             num_late=self._num_late,
-            offset_s=statistics.median(self._offsets_s) if self._offsets_s else 0.0,
             staleness=self._staleness_sum / max(1, self._num_pushes),
             agreement=self._agreement_sum / self._num_compared if self._num_compared else 1.0,
         )

@@ -107,7 +107,7 @@ def restore_shard_state(shard: Shard, given: KeyState, *, now_s: float) -> Shard
         shard,
         version=given.version,
         is_change=given.is_change,
-        received={row[0]: row[1] for row in given.received},
+        received=dict(given.received),
         window=Window(
             opened_s=now_s - given.window_age_s,
             groups={group: (sender, clock) for group, sender, clock in given.window},

@@ -161,7 +161,7 @@ class ShardStore:
         frame = action.token
         header = frame.header
         self.stats.count_applied(header, staleness=action.staleness, weight=action.weight)
-        self.meter.admitted(staleness=action.staleness, offset_s=action.offset_s, late=action.late)
+        self.meter.admitted(staleness=action.staleness, late=action.late)
         state.lookahead.note_push(action.staleness, num_groups=header.num_groups)
         if header.clock > state.options_clock:
             state.options = frame.options

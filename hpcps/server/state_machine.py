@@ -202,8 +202,8 @@ class ServerProtocol:
             generation=self.generation,
             num_groups=self._num_groups,
             since_clock=self._since_clock,
-            received=[[group, clock - num_held[group]] for group, clock in sorted(state.received.items())],
-            window=[[group, *push] for group, push in sorted(window.groups.items())],
+            received=[(group, clock - num_held[group]) for group, clock in sorted(state.received.items())],
+            window=[(group, *push) for group, push in sorted(window.groups.items())],
             weight=window.weight,
             decayed=window.decayed,
             share_frac=window.share_frac,
@@ -214,7 +214,7 @@ class ServerProtocol:
             offsets_s=list(state.offsets_s),
             staleness=list(state.staleness),
             deficit_frac=state.deficit_frac,
-            ended=[list(end) for end in sorted(ended)],
+            ended=sorted(ended),
             is_change=state.is_change,
         )
         waiting = [*state.held, *state.assignments.values()]
@@ -328,9 +328,8 @@ class ServerProtocol:
             window.opened_s = now_s
             state.is_change = header.is_change
         late = bool(had) and header.group not in had
-        offset_s = now_s - (late_since_s if late else window.opened_s)
         if (late or window.groups) and not waited:
-            state.offsets_s.append(offset_s)
+            state.offsets_s.append(now_s - (late_since_s if late else window.opened_s))
         counts.admit(decision.factor, late=late)
         state.staleness.append(staleness)
         factor = decision.factor + state.credit(header.share_frac, lost_frac=1.0 - decision.factor)
@@ -341,7 +340,7 @@ class ServerProtocol:
         window.decayed += weight * factor
         window.share_frac += header.share_frac
         window.idle_frac += 0.0 if weight else header.share_frac
-        return [Accumulate(header.key, token, weight * factor, staleness, offset_s, late)]
+        return [Accumulate(header.key, token, weight * factor, staleness, late)]
 
     def _close_due(self, state: ShardState, *, now_s: float) -> list[Action]:
         """Close the window and admit held pushes, repeatedly while a window is due."""

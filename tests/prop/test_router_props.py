@@ -100,7 +100,6 @@ class Routing(RuleBasedStateMachine):
                     memory_bytes=self.memory(server),
                     num_pushes=1,
                     num_late=0,
-                    offset_s=0.0,
                     staleness=0.0,
                     agreement=1.0,
                 )

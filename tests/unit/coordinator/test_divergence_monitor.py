@@ -124,10 +124,8 @@ def test_queued_pushes_give_no_arrival_time() -> None:
     server.push(0, 1, 5.0)
     server.push(0, 2, 5.1)
     actions = server.push(1, 1, 5.5)
-    assert [(action.token, action.offset_s) for action in actions if isinstance(action, Accumulate)] == [
-        ("1.1", 0.5),
-        ("0.2", 0.0),
-    ]
+    assert [action.token for action in actions if isinstance(action, Accumulate)] == ["1.1", "0.2"]
+    assert server.protocol.hand_over(0, now_s=5.5)[0].offsets_s == [0.5]
 
 
 # --- levels ---------------------------------------------------------------------------------------------
@@ -272,7 +270,6 @@ def load(server: int, *, agreement: float, pushes: int = 10, late: int = 0, stal
         memory_bytes=0,
         num_pushes=pushes,
         num_late=late,
-        offset_s=0.0,
         staleness=staleness,
         agreement=agreement,
     )

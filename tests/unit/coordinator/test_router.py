@@ -69,7 +69,6 @@ class Cluster:
             memory_bytes=0,
             num_pushes=len(keys) * STEPS,
             num_late=0,
-            offset_s=0.0,
             staleness=0.0,
             agreement=1.0,
         )

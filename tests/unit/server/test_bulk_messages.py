@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 import random
 from typing import Any
 
 import msgspec
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from hpcps.checkpoint.replicas import FileTransfer, pack_file, unpack_file
 from hpcps.errors import ProtocolError
@@ -29,8 +29,8 @@ STATE = KeyState(
     generation=0,
     num_groups=2,
     since_clock=1,
-    received=[[0, 3], [1, 4]],
-    window=[[1, 3, 4]],
+    received=[(0, 3), (1, 4)],
+    window=[(1, 3, 4)],
     weight=2.0,
     decayed=1.0,
     share_frac=0.5,
@@ -52,7 +52,7 @@ ARRAYS: dict[str, np.ndarray] = {
 def bulk_message_of(arrays: dict[str, np.ndarray], **fields: Any) -> ShardTransfer:
     given = ShardArrays(arrays=arrays, presence=[1, 0], options=[0.1, 1e-300], options_clock=4, window_bytes=80)
     made = ShardTransfer(key=2, epoch=7, spent_s=0.25, state=STATE, data=given)
-    return dataclasses.replace(made, **fields)
+    return replace(made, **fields)
 
 
 def test_a_shard_round_trips() -> None:
@@ -65,10 +65,7 @@ def test_a_shard_round_trips() -> None:
     for name, array in ARRAYS.items():
         assert (got.data.arrays[name].dtype, got.data.arrays[name].shape) == (array.dtype, array.shape)
         assert got.data.arrays[name].tobytes() == array.tobytes(), name
-    bare = dataclasses.replace(sent.data, arrays={})
-    assert dataclasses.replace(got, data=dataclasses.replace(got.data, arrays={})) == dataclasses.replace(
-        sent, data=bare
-    )
+    assert replace(got, data=replace(got.data, arrays={})) == replace(sent, data=replace(sent.data, arrays={}))
 
 
 def test_array_slices_round_trip() -> None:
@@ -108,13 +105,13 @@ def test_an_unsupported_array_is_refused() -> None:
 
 # field of the head, or of the state; its value; the message
 DAMAGE: list[tuple[str, Any, str]] = [
-    ("key", -1, "out of range"),
-    ("epoch", -1, "out of range"),
-    ("window_bytes", -1, "out of range"),
-    ("options_clock", -2, "out of range"),
-    ("assigned_at", {2: [1, 1]}, "out of range"),
-    ("began_s", float("nan"), "out of range"),
-    ("options", [0.1, float("inf")], "out of range"),
+    ("key", -1, "Expected .* at .*key"),
+    ("epoch", -1, "Expected .* at .*epoch"),
+    ("window_bytes", -1, "Expected .* at .*window_bytes"),
+    ("options_clock", -2, "Expected .* at .*options_clock"),
+    ("assigned_at", {2: [1, 1]}, r"pieces \[2\] are not below 2"),
+    ("spent_s", float("nan"), "Expected .* at .*spent_s"),
+    ("options", [0.1, float("inf")], "Expected .* at .*options"),
     ("names", ["values"], "1 names, 7 dtypes and 7 shapes"),
     ("names", ["values"] * 7, "7 names, 7 dtypes"),
     ("dtypes", ["object"] * 7, "array 'values' of object"),
@@ -122,23 +119,23 @@ DAMAGE: list[tuple[str, Any, str]] = [
     ("shapes", [[5], [5], [], [17], [1], [2], [-1]], "array 'rule/1/empty' of float64"),
     ("shapes", [[5], [5], [], [17], [1], [2], [1 << 60]], "ends at byte"),
     ("shapes", [[5, 1 << 40], [5], [], [17], [1], [2], [0]], "array 'values' ends at byte"),
-    ("version", -5, "its state has version -5"),
+    ("version", -5, "Expected `int` >= -1"),
     ("received", 3, "Expected `array`, got `int`"),
-    ("received", [[0, 3], [0, 4]], "its state has received"),
-    ("window", [[1, 3]], "its state has window"),
-    ("presence", ["1"], r"Expected `int`, got `str` - at `\$\[0\]\.presence"),
+    ("received", [[0, 3], [0, 4]], r"groups \[0, 0\] repeat"),
+    ("window", [[1, 3]], "Expected `array` of length 3"),
+    ("presence", ["1"], r"Expected `int`, got `str` - at `\$\[0\]\.data\.presence"),
 ]
 
 
 @pytest.mark.parametrize(("field", "value", "message"), DAMAGE)
 def test_corruption_is_refused(field: str, value: Any, message: str) -> None:
     head, body = pack_shard(bulk_message_of(ARRAYS))
-    first, second = msgspec.msgpack.decode(head[1:])
-    target = first if field in first else second
-    assert field in target
+    bulk, *lists = msgspec.msgpack.decode(head[1:])
+    described = dict(zip(("names", "dtypes", "shapes"), lists, strict=True))
+    (target,) = (each for each in (bulk, bulk["state"], bulk["data"], described) if field in each)
     target[field] = value
     with pytest.raises(ProtocolError, match=message):
-        unpack_shard(msgspec.msgpack.encode([first, second]), body)
+        unpack_shard(msgspec.msgpack.encode([bulk, *described.values()]), body)
 
 
 @pytest.mark.parametrize("text", [b"", b"[]", b"{}", b"[1, 2]", b"\xff\xfe", b"[" * 100_000])

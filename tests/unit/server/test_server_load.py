@@ -46,9 +46,9 @@ def test_a_report_holds_what_was_counted() -> None:
         meter.queued(frames)
     for key in (2, 1, 2, 5):  # shard 5 has left since
         meter.arrived(key, 1000)
-    meter.admitted(staleness=0, offset_s=0.0, late=False)
-    meter.admitted(staleness=3, offset_s=0.25, late=True)
-    meter.admitted(staleness=0, offset_s=0.5, late=False)
+    meter.admitted(staleness=0, late=False)
+    meter.admitted(staleness=3, late=True)
+    meter.admitted(staleness=0, late=False)
     meter.compared(0.5)
     meter.compared(0.0)
     load = meter.report(10, {2: "b", 1: "a"})
@@ -65,7 +65,6 @@ def test_a_report_holds_what_was_counted() -> None:
         memory_bytes=77,
         num_pushes=3,
         num_late=1,
-        offset_s=0.25,
         staleness=1.0,
         agreement=0.25,
     )
@@ -84,7 +83,7 @@ def test_a_report_is_due_once_per_interval_and_resets() -> None:
     load = meter.report(23, (1,))
     assert load is not None
     assert (load.seconds, load.busy_s, load.raw_bytes, load.pushes, load.queue) == (1.0, 0.0, 0, [0], 0)
-    assert (load.num_pushes, load.staleness, load.offset_s, load.agreement) == (0, 0.0, 0.0, 1.0)
+    assert (load.num_pushes, load.staleness, load.agreement) == (0, 0.0, 1.0)
 
 
 def test_an_interval_begins_with_the_first_shard() -> None:
@@ -111,16 +110,6 @@ def test_if_the_newest_shard_has_left_an_interval_begins_with_the_remaining_ones
     assert meter.report(3008, (1,)) is None
     assert meter.report(3017, (1,)) is None
     assert meter.report(3018, (1,)) is not None
-
-
-def test_the_median_offset_is_that_of_the_newest() -> None:
-    meter = make_meter(Clock(), interval_steps=1)
-    for _ in range(2000):
-        meter.admitted(staleness=0, offset_s=5.0, late=False)
-    for _ in range(600):
-        meter.admitted(staleness=0, offset_s=1.0, late=False)
-    load = meter.report(1, (1,))
-    assert load is not None and load.offset_s == 1.0 and load.num_pushes == 2600
 
 
 def test_a_forwarded_push_counts_at_its_new_server() -> None:

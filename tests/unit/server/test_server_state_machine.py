@@ -225,7 +225,8 @@ def test_staleness_for_the_metrics_is_that_of_the_admission() -> None:
     protocol.on_push(push("a", 0, 1), "a1", now_s=5.0)
     protocol.on_timer(now_s=6.0)
     actions = protocol.on_push(push("b", 1, 1), "b1", now_s=6.5)
-    assert actions == [Accumulate(0, "b1", 1.0, 1, offset_s=1.5, late=True)]
+    assert actions == [Accumulate(0, "b1", 1.0, 1, late=True)]
+    assert protocol.hand_over(0, now_s=6.5)[0].offsets_s == [1.5]
 
 
 def test_a_window_without_weight_still_advances_the_version() -> None:

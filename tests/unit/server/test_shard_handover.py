@@ -87,7 +87,7 @@ def test_an_open_window_continues_at_the_new_server() -> None:
     source, target = server(SHARD), server()
     source.on_push(push(0, 1), "a1", now_s=5.0)
     state, waiting = source.hand_over(0, now_s=5.25)
-    assert (state.window, state.weight, state.window_age_s, waiting) == ([[0, 1, 1]], 2.0, 0.25, [])
+    assert (state.window, state.weight, state.window_age_s, waiting) == ([(0, 1, 1)], 2.0, 0.25, [])
     assert not source.holds(0)
     assert source.next_deadline_s is None
     assert short(source.on_push(push(1, 1), "b1", now_s=5.3)) == [("no", "b1", "wrong route: shard 0 is not here")]
@@ -129,7 +129,7 @@ def test_a_window_that_is_due_by_now_closes_at_once() -> None:
     source, target = server(SHARD), server(OTHER)
     source.on_push(push(0, 1), "a1", now_s=5.0)
     state, _ = source.hand_over(0, now_s=5.5)
-    late = dataclasses.replace(state, window_age_s=1.5)
+    late = msgspec.structs.replace(state, window_age_s=1.5)
     assert short(target.take_over(THERE, late, now_s=0.0)) == [
         ("close", 0, 1, 2.0, 1),
         ("tell", 0, 1, ((0, 1),)),
@@ -185,7 +185,7 @@ def test_a_target_that_is_ahead_treats_the_old_grouping_as_settled() -> None:
     source.on_end_of_data(0, 3, generation=1, now_s=0.0)
     source.on_end_of_data(0, 9, generation=0, now_s=0.0)
     state, _ = source.hand_over(0, now_s=0.0)
-    assert state.ended == [[0, 0, 9], [1, 0, 3]]
+    assert state.ended == [(0, 0, 9), (1, 0, 3)]
     assert short(target.take_over(THERE, over_the_wire(state), now_s=0.0)) == [
         ("close", 0, 1, 2.0, 1),
         ("tell", 0, 1, ((0, 1),)),
@@ -219,7 +219,7 @@ def test_groups_of_an_older_grouping_missed_nothing() -> None:
     source.on_push(push(1, 1), "b1", now_s=0.0)
     source.on_push(push(0, 2, key=1, groups=1, generation=1, since=2), "a2", now_s=0.0)
     state, _ = source.hand_over(0, now_s=5.0)
-    assert (state.received, state.missed, state.missed_age_s) == ([[0, 1]], [], 0.0)
+    assert (state.received, state.missed, state.missed_age_s) == ([(0, 1)], [], 0.0)
 
 
 def test_a_shard_that_is_here_is_not_taken_again() -> None:
@@ -252,8 +252,8 @@ FINE = KeyState(
     generation=1,
     num_groups=2,
     since_clock=4,
-    received=[[0, 5], [1, 5]],
-    window=[[1, 2, 5]],
+    received=[(0, 5), (1, 5)],
+    window=[(1, 2, 5)],
     weight=2.0,
     decayed=1.0,
     share_frac=0.5,
@@ -263,7 +263,7 @@ FINE = KeyState(
     offsets_s=[0.25],
     staleness=[1, 0],
     deficit_frac=0.25,
-    ended=[[1, 0, 5]],
+    ended=[(1, 0, 5)],
 )
 WRONG: list[tuple[str, Any]] = [
     ("version", -2),
@@ -293,17 +293,17 @@ WRONG: list[tuple[str, Any]] = [
 
 @pytest.mark.parametrize(("field", "value"), WRONG)
 def test_a_state_out_of_range_is_refused(field: str, value: Any) -> None:
-    fields = {**dataclasses.asdict(over_the_wire(FINE)), field: value}
-    with pytest.raises(ProtocolError, match="cannot take over a shard: its state has"):
+    fields = {**msgspec.to_builtins(over_the_wire(FINE)), field: value}
+    with pytest.raises(msgspec.ValidationError, match=f"{field}|repeat, or are not below"):
         msgspec.convert(fields, KeyState)
 
 
 SHAPELESS: list[tuple[object, str]] = [
     ([], "Expected `object`, got `array`"),
     ({"version": 1}, "missing required field `generation`"),
-    ({**dataclasses.asdict(FINE), "version": 1.5}, r"Expected `int`, got `float` - at `\$\.version`"),
-    ({**dataclasses.asdict(FINE), "received": [[0, 1.5]]}, "Expected `int`, got `float`"),
-    ({**dataclasses.asdict(FINE), "offsets_s": ["a"]}, r"Expected `float`, got `str` - at `\$\.offsets_s"),
+    ({**msgspec.to_builtins(FINE), "version": 1.5}, r"Expected `int`, got `float` - at `\$\.version`"),
+    ({**msgspec.to_builtins(FINE), "received": [[0, 1.5]]}, "Expected `int`, got `float`"),
+    ({**msgspec.to_builtins(FINE), "offsets_s": ["a"]}, r"Expected `float`, got `str` - at `\$\.offsets_s"),
 ]
 
 

@@ -361,13 +361,13 @@ def test_arrays_that_do_not_fit_the_shard_are_refused() -> None:
     shard = dataclasses.replace(SHARDS[0], server=1)
     values = np.zeros(NUMEL, np.float32)
     cases: list[tuple[ShardArrays, str]] = [
-        (dataclasses.replace(good, arrays={}), "need values of 4 float32"),
-        (dataclasses.replace(good, arrays={"values": values[1:]}), "need values of 4 float32"),
-        (dataclasses.replace(good, arrays={"values": np.zeros(NUMEL)}), "need values of 4 float32"),
-        (dataclasses.replace(good, arrays={"values": values, "other": values}), r"got \['other', 'values'\]"),
-        (dataclasses.replace(good, presence=[]), "0 presence flags"),
-        (dataclasses.replace(good, arrays={"values": values, "sum": values[1:]}), "cannot restore a sum"),
-        (dataclasses.replace(good, arrays={"values": values, "rule/7/x": values}), "cannot restore an optimizer"),
+        (msgspec.structs.replace(good, arrays={}), "need values of 4 float32"),
+        (msgspec.structs.replace(good, arrays={"values": values[1:]}), "need values of 4 float32"),
+        (msgspec.structs.replace(good, arrays={"values": np.zeros(NUMEL)}), "need values of 4 float32"),
+        (msgspec.structs.replace(good, arrays={"values": values, "other": values}), r"got \['other', 'values'\]"),
+        (msgspec.structs.replace(good, presence=[]), "0 presence flags"),
+        (msgspec.structs.replace(good, arrays={"values": values, "sum": values[1:]}), "cannot restore a sum"),
+        (msgspec.structs.replace(good, arrays={"values": values, "rule/7/x": values}), "cannot restore an optimizer"),
     ]
     for given, message in cases:
         with pytest.raises(ProtocolError, match=message):
