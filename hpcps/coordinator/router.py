@@ -147,10 +147,10 @@ class Router:
         self._waiting.clear()
         return self._apply(self._policy.decide(self._facts())) if self.is_idle else []
 
-    def on_moved(self, message: Moved) -> tuple[list[RouteChange], list[tuple[int, Move]]]:
+    def on_moved(self, message: Moved) -> tuple[RouteChange, list[tuple[int, Move]]]:
         """Record that a shard has arrived at its new server.
 
-        Returns: the route changes for all workers, and further migrations.
+        Returns: the route change for all workers, and further migrations.
 
         Raises:
             ProtocolError: no such migration is in flight.
@@ -178,11 +178,11 @@ class Router:
                 seconds=message.seconds,
             )
         )
-        change = RouteChange(epoch=epoch, keys=[pending.key], servers=[pending.target])
+        change = RouteChange(epoch=epoch, key=pending.key, server=pending.target)
         if not self.is_idle:
-            return [change], self._start_moves()
+            return change, self._start_moves()
         # Drained servers may hold shards that were in flight to them.
-        return [change], self._apply(self._policy.decide(self._facts(timed=False)))
+        return change, self._apply(self._policy.decide(self._facts(timed=False)))
 
     # --- internals -----------------------------------------------------------------------------------
 

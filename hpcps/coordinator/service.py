@@ -49,7 +49,6 @@ from hpcps.protocol.control import (
     DecisionReport,
     Done,
     DrainTo,
-    Move,
     Moved,
     ServerFacts,
     ServerLoad,
@@ -105,10 +104,8 @@ class CoordinatorService:
         self._pauses = Pauses(len(roles.workers))
         self._rebalance = policies.rebalance
         self._ssp = config.staleness.ssp
-        self._own_level: int | None = None
         self._facts: dict[int, ServerFacts] = {}
         self._router: Router | None = None
-        self._own_moves: list[Move] = []
         self._num_migrations = 0
         self._done: set[int] = set()
         self._route: Route | None = None
@@ -154,23 +151,11 @@ class CoordinatorService:
         if route.num_servers > 1:
             self._router = Router(self._config, route, facts=announced, rebalance=self._rebalance, report=self._report)
 
-    def take_own_moves(self) -> list[Move]:
-        """Take the migrations whose source is this server."""
-        moves = self._own_moves
-        self._own_moves = []
-        return moves
-
     def take_own_messages(self) -> list[ControlMessage]:
-        """Take this server's copies of the messages that were sent to all servers."""
+        """Take the messages that the coordinator has sent to its own server."""
         own = self._own_messages
         self._own_messages = []
         return own
-
-    def take_own_level(self) -> int | None:
-        """Take the new sync level for this server; None: it is unchanged."""
-        level = self._own_level
-        self._own_level = None
-        return level
 
     def on_done(self, message: Done) -> None:
         """A worker is done. No further migration starts, because the servers exit soon."""
@@ -244,9 +229,8 @@ class CoordinatorService:
             )
         if isinstance(message, Moved):
             self._num_migrations -= 1
-            changes, moves = router.on_moved(message)
-            for change in changes:
-                self._send_to_workers(change)
+            change, moves = router.on_moved(message)
+            self._send_to_workers(change)
         elif isinstance(message, ServerLoad):
             moves = router.on_load(message)
         else:
@@ -254,7 +238,7 @@ class CoordinatorService:
         for server, move in moves if not self._done else ():
             self._num_migrations += 1
             if server == 0:
-                self._own_moves.append(move)
+                self._own_messages.append(move)
             else:
                 self._channel.send(self.roles.servers[server], encode_control(move))
 
@@ -304,9 +288,7 @@ class CoordinatorService:
 
     def _set_sync_level(self, level: int) -> list[Response]:
         """Apply a new level of the divergence monitor; returns assignments for workers that no longer have to wait."""
-        self._own_level = level
-        for rank in self.roles.servers[1:]:
-            self._channel.send(rank, encode_control(SyncLevel(level=level)))
+        self.send_to_servers(SyncLevel(level=level))
         self.state.set_single_group(is_single_group(level))
         self._ssp = ssp_bound(self._config.staleness.ssp, level)
         return self._apply_ssp()

@@ -161,22 +161,19 @@ class Moved(ControlMessage, frozen=True, kw_only=True):
 
 
 class RouteChange(ControlMessage, frozen=True, kw_only=True):
-    """Coordinator to workers: the new locations of shards.
+    """Coordinator to workers: a shard has moved.
 
     Args:
-        epoch: the first route epoch in which they apply.
-        keys: the shards that moved.
-        servers: index of the new server of each shard.
+        epoch: the first route epoch in which that applies.
+        key: the shard.
+        server: index of its new server.
     """
 
     sender = Sender.COORDINATOR
 
     epoch: Natural
-    keys: list[Natural]
-    servers: list[Natural]
-
-    def __post_init__(self) -> None:
-        check_lengths(self.keys, self.servers)
+    key: Natural
+    server: Natural
 
 
 class SyncLevel(ControlMessage, frozen=True, kw_only=True):

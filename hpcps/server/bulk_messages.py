@@ -36,7 +36,7 @@ class ShardArrays(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a migrating shard that the state machine does not hold.
 
     Args:
-        arrays: the values, the optimizer state, and the sum of the open window if there is one. They travel in the body.
+        arrays: the values, the optimizer state, and the sum of the open window if there is one; sent in the body.
         presence: for each piece, whether the open window has a gradient for it.
         options: the latest optimizer options.
         options_clock: clock of the push that carried them, -1 for none.

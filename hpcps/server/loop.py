@@ -211,19 +211,17 @@ class ServerLoop:
         self._meter.iteration_ended(worked=bool(events) or due)
         if parts is not None:
             self._report_load(parts)
-            self._migrate(parts)
             parts.optimizer_state.serve()
         for feature in self._features:
             feature.poll()
         if self._coordinator is not None:
-            level = self._coordinator.take_own_level()
-            if level is not None:
-                self._set_sync_level(level)
             self._coordinator.idle()
             while own := self._coordinator.take_own_messages():
                 for message in own:
                     self._dispatch(message, self.channel.rank)
             self._finish_if_done(self._coordinator)
+        if parts is not None:
+            self._migrate(parts)
         return bool(events)
 
     # --- control messages --------------------------------------------------------------------------
@@ -413,10 +411,8 @@ class ServerLoop:
     def _migrate(self, parts: ServerParts) -> None:
         """Send away the shards that the coordinator has reassigned, including this turn's pushes.
 
-        Runs after the load report, which may make the coordinator move a shard of this very server.
+        Runs after the coordinator's own messages, because a load report may move a shard of this very server.
         """
-        if self._coordinator is not None:
-            self._moves += [(move, self.clock()) for move in self._coordinator.take_own_moves()]
         moves = self._moves
         self._moves = []
         for move, began_s in moves:

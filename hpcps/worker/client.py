@@ -448,5 +448,4 @@ class WorkerClient(WorkerCollectives):
             self._agreement.on_dropped(message)
         else:
             self._route = rerouted(self.route, message)
-            for key in message.keys:
-                self.compression.reroute(self._route.shards[key])
+            self.compression.reroute(self._route.shards[message.key])

@@ -120,13 +120,10 @@ def rerouted(route: Route, change: RouteChange) -> Route:
     Raises:
         ProtocolError: a shard or server does not exist.
     """
-    moves = list(zip(change.keys, change.servers, strict=True))
-    if not all(0 <= key < len(route.shards) and 0 <= server < route.num_servers for key, server in moves):
+    if not (0 <= change.key < len(route.shards) and 0 <= change.server < route.num_servers):
         raise version_error(
             f"cannot apply a route change: {change}, need shards below {len(route.shards)} and servers below"
             f" {route.num_servers}",
             op="move",
         )
-    for key, server in moves:
-        route = route.with_shard_on(key, server=server, epoch=change.epoch)
-    return route
+    return route.with_shard_on(change.key, server=change.server, epoch=change.epoch)

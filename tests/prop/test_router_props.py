@@ -126,16 +126,14 @@ class Routing(RuleBasedStateMachine):
         self.held[key] = move.target
         self.free[source] += 1
         self.free[move.target] -= 1
-        changes, messages = self.router.on_moved(
+        change, messages = self.router.on_moved(
             Moved(key=key, epoch=move.epoch, server=move.target, num_bytes=1, seconds=0.0)
         )
-        for change in changes:
-            self.tell_workers(change)
+        self.tell_workers(change)
         self.take(messages)
 
     def tell_workers(self, change: RouteChange) -> None:
-        for key, server in zip(change.keys, change.servers, strict=True):
-            self.worker_route = self.worker_route.with_shard_on(key, server=server, epoch=change.epoch)
+        self.worker_route = self.worker_route.with_shard_on(change.key, server=change.server, epoch=change.epoch)
 
     @rule()
     def finish_all(self) -> None:

@@ -61,14 +61,14 @@ def test_moves_go_to_the_source_server_and_route_changes_to_the_workers() -> Non
     coordination = bench.coordination
     assert coordination.is_quiescent
     coordination.on_message(DrainTo(rank=3, servers=[2]))
-    own = coordination.take_own_moves()
+    own = coordination.take_own_messages()
     assert [move.key for move in own] == [0, 1], "two at once, both of this server"
-    assert (coordination.take_own_moves(), bench.take(), coordination.is_quiescent) == ([], [], False)
+    assert (coordination.take_own_messages(), bench.take(), coordination.is_quiescent) == ([], [], False)
     coordination.on_message(moved(own[0]))
     sent = bench.take()
     assert [(rank, type(message)) for rank, message in sent] == [(3, RouteChange), (4, RouteChange), (1, Move)]
     change, last = sent[0][1], sent[2][1]
-    assert change == sent[1][1] == RouteChange(epoch=own[0].epoch, keys=[0], servers=[2])
+    assert change == sent[1][1] == RouteChange(epoch=own[0].epoch, key=0, server=2)
     assert isinstance(last, Move)
     assert (last.key, last.target) == (2, 2)
     coordination.on_message(moved(own[1]))
@@ -82,13 +82,13 @@ def test_no_move_begins_once_a_worker_is_done() -> None:
     bench.open()
     coordination = bench.coordination
     coordination.on_message(DrainTo(rank=3, servers=[2]))
-    moves = [*coordination.take_own_moves(), *(message for _, message in bench.take() if isinstance(message, Move))]
+    moves = [*coordination.take_own_messages(), *(message for _, message in bench.take() if isinstance(message, Move))]
     assert len(moves) == 2
     coordination.on_done(Done(rank=4))
     for move in moves:
         coordination.on_message(moved(move))
     assert coordination.is_quiescent, "the third shard stays"
-    assert coordination.take_own_moves() == []
+    assert coordination.take_own_messages() == []
     assert {rank for rank, _ in bench.take()} == {3}, "who is done needs no route"
     coordination.on_message(DrainTo(rank=3, servers=[0]))
     assert bench.take() == []

@@ -352,17 +352,17 @@ def test_a_level_goes_to_all_servers_and_into_the_progress_line(
     shown = capsys.readouterr().err
     assert "loss 0.5000, staleness up to 3" in shown
     assert "sync level" not in shown
-    assert coordination.take_own_level() is None
+    assert coordination.take_own_messages() == []
     work(9)
     coordination.idle()
     assert "staleness up to 1, sync level 2, ETA" in capsys.readouterr().err
-    assert coordination.take_own_level() == 2
-    assert coordination.take_own_level() is None, "it is taken once"
+    assert coordination.take_own_messages() == [SyncLevel(level=2)]
+    assert coordination.take_own_messages() == [], "it is taken once"
     levels = [(rank, message) for rank, message in line.sent if isinstance(message, SyncLevel)]
     assert levels == [(1, SyncLevel(level=2)), (2, SyncLevel(level=2))]
     for index in range(10, 24):
         work(index)
-    assert coordination.take_own_level() == 3
+    assert coordination.take_own_messages() == [SyncLevel(level=3)]
     orders = [message for _, message in line.sent if isinstance(message, BatchAssignment)]
     assert orders[0].generation == 1
     assert orders[-1].generation == 2, "from level 3 on all workers are one group"

@@ -82,7 +82,7 @@ class Cluster:
                 messages += self.load(server, rate)
         return messages
 
-    def finish(self, move: Move) -> tuple[list[RouteChange], list[tuple[int, Move]]]:
+    def finish(self, move: Move) -> tuple[RouteChange, list[tuple[int, Move]]]:
         return self.router.on_moved(
             Moved(key=move.key, epoch=move.epoch, server=move.target, num_bytes=4 * SHARD_BYTES, seconds=0.01)
         )
@@ -112,12 +112,12 @@ def test_a_slow_server_is_relieved_step_by_step() -> None:
     assert cluster.router.route.shards[1].server == 1  # until it has arrived
     # the second is there first
     change, further = cluster.finish(messages[1][1])
-    assert change == [RouteChange(epoch=2, keys=[3], servers=[0])]
+    assert change == RouteChange(epoch=2, key=3, server=0)
     assert further == [(1, Move(key=7, epoch=3, target=0))]
     shard = cluster.router.route.shards[3]
     assert (shard.server, shard.epoch, cluster.router.route.epoch) == (0, 2, 2)
     change, further = cluster.finish(messages[0][1])
-    assert change == [RouteChange(epoch=1, keys=[1], servers=[0])]
+    assert change == RouteChange(epoch=1, key=1, server=0)
     assert further == [] and not cluster.router.is_idle
     assert cluster.finish_all([(1, Move(key=7, epoch=3, target=0))]) == 1
     assert (cluster.counts(), cluster.router.route.epoch) == ([7, 1], 3)
@@ -226,7 +226,7 @@ def test_a_new_drain_request_during_a_migration() -> None:
     assert [(move.key, move.target) for _, move in messages] == [(2, 0), (5, 1)]
     assert cluster.router.on_drain(DrainTo(rank=5, servers=[1, 2])) == []  # two are on their way
     first, further = cluster.finish(messages[0][1])
-    assert (first[0].servers, further) == ([0], [])  # the others of server 2 stay now
+    assert (first.server, further) == (0, [])  # the others of server 2 stay now
     _, further = cluster.finish(messages[1][1])
     assert {source for source, _ in further} == {0}
     assert cluster.finish_all(further) == 7

@@ -17,7 +17,6 @@ from hpcps.protocol.control import (
     Move,
     Register,
     RegisterResponse,
-    RouteChange,
     ServerFacts,
     SyncLevel,
 )
@@ -120,7 +119,6 @@ OUT_OF_RANGE = [
     (MESSAGES[4], {"cost_weights": [-math.inf]}, "Expected .* at `..cost_weights"),
     (MESSAGES[8], {"logged": ["loss"]}, "differ in length"),
     (MESSAGES[5], {"clock": -1}, "Expected .* at `..clock"),
-    (RouteChange(epoch=1, keys=[0], servers=[1]), {"servers": []}, "differ in length"),
     (MESSAGES[6], {"index": 2**63}, "Expected .* at `..index"),
     (MESSAGES[9], {"bytes_per_s": math.inf}, "Expected .* at `..bytes_per_s"),
     (MESSAGES[4], {"cost_weights": [math.nan]}, "Expected .* at `..cost_weights"),

@@ -77,27 +77,17 @@ def test_one_process_keeps_each_dtype_in_one_shard_as_it_is() -> None:
 
 def test_a_route_change_says_where_shards_are() -> None:
     route = place_shards(TENSORS, config=CONFIG, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
-    change = RouteChange(epoch=4, keys=[0, 5], servers=[1, 0])
-    after = rerouted(route, change)
+    after = rerouted(rerouted(route, RouteChange(epoch=4, key=0, server=1)), RouteChange(epoch=4, key=5, server=0))
     assert after.epoch == 4
     assert [(shard.server, shard.epoch) for shard in (after.shards[0], after.shards[5])] == [(1, 4), (0, 4)]
     assert after.shards[1:5] == route.shards[1:5]
 
 
-WRONG = [
-    ([6], [0]),
-    ([-1], [0]),
-    ([0], [3]),
-    ([0], [-1]),
-    ([7, 0], [1, 1]),
-]
-
-
-@pytest.mark.parametrize(("keys", "servers"), WRONG)
-def test_a_change_that_does_not_fit_is_refused(keys: list[int], servers: list[int]) -> None:
+@pytest.mark.parametrize(("key", "server"), [(6, 0), (-1, 0), (0, 3), (0, -1)])
+def test_a_change_that_does_not_fit_is_refused(key: int, server: int) -> None:
     route = place_shards(TENSORS, config=CONFIG, roles=ROLES, facts=facts(1e9, 1e9, 1e9), num_moments=0)
     with pytest.raises(ProtocolError, match="cannot apply a route change"):
-        rerouted(route, RouteChange(epoch=1, keys=keys, servers=servers))
+        rerouted(route, RouteChange(epoch=1, key=key, server=server))
 
 
 def test_without_moves_only_pinned_shards_may_lie_elsewhere() -> None:
