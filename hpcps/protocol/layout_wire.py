@@ -19,11 +19,7 @@ _T = TypeVar("_T")
 
 def frame_shape(shard: Shard, rule: RuleSpec) -> FrameShape:
     """Return the sizes of a shard's frames."""
-    return FrameShape(
-        num_options=len(rule.option_names) * len(rule.options),
-        num_pieces=len(shard.pieces),
-        payload_bytes=shard.num_bytes,
-    )
+    return FrameShape(num_options=len(rule.option_names) * len(rule.options), num_pieces=len(shard.pieces))
 
 
 def to_json(value: Route | tuple[TensorSpec, ...]) -> str:

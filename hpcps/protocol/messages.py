@@ -18,9 +18,13 @@ import dataclasses
 import enum
 import struct
 from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
 
 from hpcps.core.codecs import Codec
 from hpcps.errors import ProtocolError, version_error
+from hpcps.protocol.control_base import Natural, NonNegative
 
 __all__ = [
     "CURRENT",
@@ -115,21 +119,21 @@ class PushHeader:
 
     kind: Kind
     codec: Codec = Codec.NONE
-    key: int
+    key: Natural
     route_epoch: int
-    generation: int
-    group: int
+    generation: Natural
+    group: Natural
     num_groups: int
-    sender: int
-    clock: int
+    sender: Natural
+    clock: Natural
     since_clock: int = 1
     base_version: int
-    weight: float
-    share_frac: float
-    sample_cost: float = 1.0
-    numel: int
-    meta_bytes: int
-    payload_bytes: int
+    weight: NonNegative
+    share_frac: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    sample_cost: NonNegative = 1.0
+    numel: Natural
+    meta_bytes: Natural
+    payload_bytes: Natural
     checksum: int = 0
     is_change: bool = False
     assigns: bool = False
@@ -146,44 +150,23 @@ class PushHeader:
         Raises:
             ProtocolError: the data is too short, has the wrong magic or version, or a field is out of range.
         """
-        if len(data) < _LAYOUT.size:
-            raise ProtocolError(
-                f"cannot read a push header: got {len(data)} bytes, need {_LAYOUT.size}; the frame is truncated"
-            )
-        magic, version, *fields = _LAYOUT.unpack_from(data)
-        if magic != MAGIC or version != PROTOCOL_VERSION:
-            raise version_error(
-                f"cannot read a push header: got magic {magic:#x} version {version}, need {MAGIC:#x} version"
-                f" {PROTOCOL_VERSION}"
-            )
-        values = dict(zip(_NAMES, fields, strict=True))
         try:
-            values["kind"], values["codec"] = Kind(values["kind"]), Codec(values["codec"])
-        except ValueError as error:
-            raise version_error(f"cannot read a push header: {error}") from error
-        header = PushHeader(**values)
-        header._check()
+            magic, version, *fields = _LAYOUT.unpack_from(data)
+            if (magic, version) != (MAGIC, PROTOCOL_VERSION):
+                raise ValueError(f"got magic {magic:#x} version {version}, need {MAGIC:#x} version {PROTOCOL_VERSION}")
+            header = msgspec.convert(dict(zip(_NAMES, fields, strict=True)), PushHeader)
+            if not header._is_consistent():
+                raise ValueError(f"the fields of {header} contradict each other")
+        except (struct.error, msgspec.ValidationError, ValueError) as error:
+            raise version_error(f"cannot read a push header: {error}", op="push") from error
         return header
 
-    def _check(self) -> None:
-        counts = (self.key, self.generation, self.group, self.sender, self.clock, self.numel, self.meta_bytes)
-        is_valid = (
-            min(counts) >= 0
-            and self.group < self.num_groups
-            and 0 <= self.weight < float("inf")
-            and 0 <= self.share_frac <= 1
-            and 0 <= self.sample_cost < float("inf")
-            and self.payload_bytes >= 0
+    def _is_consistent(self) -> bool:
+        return (
+            self.group < self.num_groups
             and (not self.assigns or (self.is_change and self.codec is Codec.NONE))
             and (1 <= self.since_clock <= self.clock if self.kind is Kind.GRADIENT else self.codec is Codec.NONE)
         )
-        if not is_valid:
-            raise version_error(
-                f"cannot accept a push header: {self} has a field out of range",
-                rank=self.sender,
-                key=self.key,
-                op="push",
-            )
 
 
 _NAMES = tuple(field.name for field in dataclasses.fields(PushHeader))
@@ -255,12 +238,10 @@ class FrameShape:
     Args:
         num_options: float64 option values (parameter groups times numeric options).
         num_pieces: pieces of the shard, with one presence byte each.
-        payload_bytes: size of the largest payload.
     """
 
     num_options: int
     num_pieces: int
-    payload_bytes: int
 
     @property
     def meta_bytes(self) -> int:

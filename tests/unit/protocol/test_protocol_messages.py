@@ -43,7 +43,7 @@ def test_a_header_round_trips() -> None:
 
 @pytest.mark.parametrize("length", [0, 1, 40, 95])
 def test_a_truncated_header_is_refused(length: int) -> None:
-    with pytest.raises(ProtocolError, match=f"cannot read a push header: got {length} bytes, need "):
+    with pytest.raises(ProtocolError, match=f"cannot read a push header: .*actual buffer size is {length}"):
         PushHeader.unpack(HEADER.pack()[:length])
 
 
@@ -52,8 +52,8 @@ def test_a_truncated_header_is_refused(length: int) -> None:
     [
         (0, "<I", MAGIC + 1, "got magic 0x48505332 version 4, need 0x48505331 version 4"),
         (4, "<H", PROTOCOL_VERSION + 1, "got magic 0x48505331 version 5"),
-        (6, "<B", 9, "9 is not a valid Kind"),
-        (7, "<B", 9, "9 is not a valid Codec"),
+        (6, "<B", 9, "Invalid enum value 9 - at `..kind"),
+        (7, "<B", 9, "Invalid enum value 9 - at `..codec"),
     ],
 )
 def test_magic_version_kind_and_codec_are_checked(at: int, code: str, value: int, match: str) -> None:
@@ -90,7 +90,7 @@ def test_magic_version_kind_and_codec_are_checked(at: int, code: str, value: int
 )
 def test_fields_out_of_range_are_refused(field: str, value: float) -> None:
     data = dataclasses.replace(HEADER, **{field: value}).pack()
-    with pytest.raises(ProtocolError, match="cannot accept a push header: .* has a field out of range") as caught:
+    with pytest.raises(ProtocolError, match=f"cannot read a push header: .*(at `..{field}`|contradict)") as caught:
         PushHeader.unpack(data)
     assert caught.value.op == "push"
 
@@ -133,7 +133,7 @@ SHAPES = [(0, 0, 0), (0, 1, 1), (7, 8, 64), (8, 1, 65)]
 
 @pytest.mark.parametrize(("options", "pieces", "meta"), SHAPES)
 def test_options_and_presence_round_trip(options: int, pieces: int, meta: int) -> None:
-    shape = FrameShape(num_options=options, num_pieces=pieces, payload_bytes=4)
+    shape = FrameShape(num_options=options, num_pieces=pieces)
     assert shape.meta_bytes == meta
     values, presence = tuple(float(n) for n in range(options)), bytes(n % 2 for n in range(pieces))
     packed = shape.pack_meta(values, presence)
@@ -142,7 +142,7 @@ def test_options_and_presence_round_trip(options: int, pieces: int, meta: int) -
 
 
 def test_metas_that_do_not_fit_are_refused() -> None:
-    shape = FrameShape(num_options=2, num_pieces=1, payload_bytes=4)
+    shape = FrameShape(num_options=2, num_pieces=1)
     with pytest.raises(ProtocolError, match="got 1 options and 1 presence bytes, need 2 and 1"):
         shape.pack_meta((1.0,), b"\1")
     with pytest.raises(ProtocolError, match="got 2 options and 2 presence bytes, need 2 and 1"):

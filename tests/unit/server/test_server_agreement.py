@@ -265,7 +265,7 @@ def served(num_windows: int) -> tuple[list[RealArray], LoadMeter]:
         num_workers=4,
         adaptive=(),
     )
-    shape = FrameShape(num_options=1, num_pieces=0, payload_bytes=4 * NUMEL)
+    shape = FrameShape(num_options=1, num_pieces=0)
     rng = np.random.default_rng(3)
     half = CodecSpec.parse("fp16")
 

@@ -51,7 +51,7 @@ SPEC = RuleSpec(
     options=((0.5, 0.9, 0.0, 0.0),),
     flags=((),),
 )
-SHAPE = FrameShape(num_options=4, num_pieces=1, payload_bytes=4 * NUMEL)
+SHAPE = FrameShape(num_options=4, num_pieces=1)
 
 
 def make_rule(shard: Shard) -> Rule:
