@@ -26,7 +26,6 @@ from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
 from hpcps.exchange.small_sums import MAX_BYTES, MAX_MEMBERS, SmallSums
 from hpcps.transport.base import Array, Bytes, Message, Transport
-from hpcps.transport.in_order import InOrder
 from hpcps.transport.link import LinkMeter, LinkUse
 from hpcps.transport.tags import Tag
 
@@ -54,7 +53,6 @@ class Counters:
 
     pushes: int = 0
     pushed_bytes: int = 0
-    responses: int = 0
     response_bytes: int = 0
     control_messages: int = 0
     bulk_messages: int = 0
@@ -102,7 +100,6 @@ class Channel(Inbox):
         self._reads_device: bool | None = None
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
-        self._sums = InOrder(transport)
         self._small_sums: dict[bool, SmallSums] = {}
         """By ``everyone``."""
         if 1 < len(workers) <= MAX_MEMBERS and all(map(self._is_local, workers)):
@@ -176,21 +173,6 @@ class Channel(Inbox):
             self.transport.regroup(groups, done)
 
         self._run(regroup, "the other workers to regroup")
-
-    def sum(
-        self, buffer: Array, root: int, *, all_members: bool, is_ready: Callable[[], bool] | None = None
-    ) -> RequestHandle:
-        """Sum floats over the group by MPI, into all buffers or only into that of the world rank ``root``.
-
-        The sum starts once ``is_ready`` says that a device has filled the buffer.
-        Collective: all members start their sums in the same order, while no gradient is being exchanged.
-        """
-        handle = RequestHandle(self.timeline.begin("reduce", to=root, num_bytes=buffer.nbytes))
-        start = partial(self.finish, handle)
-        if buffer.size and len(self._group) > 1:
-            start = partial(self.transport.reduce, buffer, start, root=None if all_members else root)
-        self.transport.call(partial(self._sums.call, start, when=is_ready))
-        return handle
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Sum floats in place: a small buffer over the group, or one of any size over all workers.

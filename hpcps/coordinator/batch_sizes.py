@@ -266,10 +266,6 @@ class BatchSizer:
             self._behind |= behind
         return changed
 
-    def caps(self, total: int) -> list[int]:
-        """Each worker's maximum local batch size for a global batch of ``total`` samples; 0: no cap."""
-        return self.limits.caps(Loader(total, total, trains=True))
-
     def check(self, message: LoaderOpen) -> None:
         """Raise `PlanError` if the configured caps cannot hold a loader's global batch."""
         partition = self.config.partition

@@ -291,5 +291,4 @@ class Router:
 
 def _unmeasured(byte_s: float) -> RateEstimate:
     """The estimate for a server that has done no work yet, with unbounded uncertainty."""
-    reason = "from its start-up benchmark"
-    return RateEstimate(byte_s=byte_s, error_frac=1.0, low_s=0.0, high_s=math.inf, num_samples=0, reason=reason)
+    return RateEstimate(byte_s=byte_s, error_frac=1.0, low_s=0.0, high_s=math.inf, num_samples=0)

@@ -14,7 +14,6 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.config import PartitionConfig
-from hpcps.core.units import format_seconds
 from hpcps.errors import PlanError
 
 __all__ = ["Floats", "AssignSamples", "Assignment"]
@@ -29,16 +28,10 @@ class Assignment:
     Args:
         members: the member of each sample, in the order of the costs, shape [num_samples].
         counts: number of samples per member.
-        work: total cost per member.
-        finish_s: predicted time of the slowest member.
-        reason: the slowest and the mean finish time.
     """
 
     members: npt.NDArray[np.int64]
     counts: tuple[int, ...]
-    work: tuple[float, ...]
-    finish_s: float
-    reason: str
 
 
 class AssignSamples:
@@ -79,19 +72,7 @@ class AssignSamples:
         order = np.argsort(-costs, kind="stable")
         members = np.empty(len(costs), dtype=np.int64)
         members[order] = _place(costs[order].tolist(), fixed_s, unit_s, free_slots=free_slots, least=least)
-        work = np.bincount(members, weights=costs, minlength=len(unit_s))
-        counts = np.bincount(members, minlength=len(unit_s))
-        times = [a + b * w if n else 0.0 for a, b, w, n in zip(fixed_s, unit_s, work, counts, strict=True)]
-        finish_s = max(times)
-        mean_s = math.fsum(times) / len(times)
-        return Assignment(
-            members=members,
-            counts=tuple(counts.tolist()),
-            work=tuple(work.tolist()),
-            finish_s=float(finish_s),
-            reason=f"{len(costs)} samples, longest first: the slowest of {len(times)} members finishes in"
-            f" {format_seconds(finish_s)}, the mean is {format_seconds(mean_s)}",
-        )
+        return Assignment(members=members, counts=tuple(np.bincount(members, minlength=len(unit_s)).tolist()))
 
 
 def _place(

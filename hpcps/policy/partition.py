@@ -224,11 +224,11 @@ def equal_batch_sizes(total: int, num_workers: int) -> tuple[int, ...]:
 
 
 def even_within(
-    total: int, high: Sequence[int], *, weights: Sequence[int] = (), least: int = 0, multiples: Multiples | None = None
+    total: int, high: Sequence[int], *, weights: Sequence[int] = (), multiples: Multiples | None = None
 ) -> tuple[int, ...]:
     """Split a batch as evenly as the bounds and the multiples allow, or in proportion to positive weights."""
     fits = [CapacityFit(fixed_s=0.0, per_sample_s=1 / weight) for weight in weights] or [_UNIFORM] * len(high)
-    counts = _min_max(fits, total, low=[least] * len(high), high=high)
+    counts = _min_max(fits, total, low=[0] * len(high), high=high)
     return multiples.round(fits, counts, low=[min(1, n) for n in counts], high=high) if multiples else counts
 
 

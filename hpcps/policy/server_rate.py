@@ -68,7 +68,6 @@ class RateEstimate:
         low_s: the smaller of the two latest samples; 0 with fewer than two.
         high_s: the larger of them; infinite with fewer than two.
         num_samples: number of samples in the estimate, all since the last change.
-        reason: how it was obtained.
     """
 
     byte_s: float
@@ -76,7 +75,6 @@ class RateEstimate:
     low_s: float
     high_s: float
     num_samples: int
-    reason: str
 
 
 class EstimateRate:
@@ -112,7 +110,6 @@ class EstimateRate:
             low_s=min(samples[-2:]) if known else 0.0,
             high_s=max(samples[-2:]) if known else math.inf,
             num_samples=count,
-            reason=f"{count} of {len(samples)} load samples, noise {noise:.0%}",
         )
 
 

@@ -86,15 +86,11 @@ class AutoCodecs:
         config: the compression settings.
         events: records codec switches.
         clock: monotonic seconds.
-
-    Attributes:
-        pinned: a codec that replaces the choice, for benchmarks; measurements pause meanwhile.
     """
 
     def __init__(
         self, channel: Channel, config: CompressionConfig, *, events: EventLog, clock: Callable[[], float]
     ) -> None:
-        self.pinned: CodecSpec | None = None
         self._channel = channel
         self._config = config
         self._events = events
@@ -114,11 +110,11 @@ class AutoCodecs:
         # A shard that has joined the link since the choice was not part of the check of the error bound.
         trial = state.trials.get(link.spec)
         is_accurate = link.tuner.is_accurate(math.inf if trial is None else trial.error)
-        return self.pinned or (link.spec if is_accurate and not link.is_probing else NONE)
+        return link.spec if is_accurate and not link.is_probing else NONE
 
     def is_trial_due(self, state: ShardState) -> bool:
         """Return whether the shard should be benchmarked in this step."""
-        return state.shard.codec == AUTO and self.pinned is None and self._step >= state.next_trial_step
+        return state.shard.codec == AUTO and self._step >= state.next_trial_step
 
     def run_trials(self, state: ShardState, gradient: Array, device: Device | None) -> None:
         """Benchmark all candidates on a gradient. If it is not finite, the next step tries again."""
@@ -139,9 +135,7 @@ class AutoCodecs:
             if state.shard.codec == AUTO:
                 by_link[state.shard.server, state.shard.dtype].append(state)
         for key in by_link:
-            self._links[key].monitor.poll(self._channel.link_use(key[0]), number=self._step, counts=self.pinned is None)
-        if self.pinned is not None:
-            return
+            self._links[key].monitor.poll(self._channel.link_use(key[0]), number=self._step)
         is_timed = self._last_trial_step != self._step and not any(self._links[key].is_probing for key in by_link)
         if is_timed:
             self._compute_s.append(max(0.0, step_s - exchange_s))

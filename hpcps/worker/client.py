@@ -429,7 +429,6 @@ class WorkerClient(WorkerCollectives):
             self.control.send_to_coordinator(message)
 
     def _on_response(self, response: PullResponse) -> None:
-        self.channel.counters.responses += 1
         self.channel.counters.response_bytes += response.body.size
         self.responses.add(response)
 

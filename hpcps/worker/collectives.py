@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.comm.channel import Array, Bytes, Channel, RequestHandle
+from hpcps.comm.channel import Array, Channel, RequestHandle
 from hpcps.core.config import RunConfig
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
 from hpcps.core.layout import Group, Grouping, Roles
@@ -67,10 +67,6 @@ class WorkerCollectives:
         if len(self.grouping.groups) > 1 and (is_scripts or not self.spans_hosts(self.group.workers)):
             return "servers"
         return chosen
-
-    def allocate(self, num_bytes: int) -> Bytes:
-        """Allocate a zeroed send buffer."""
-        return self.channel.allocate(num_bytes)
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Start an in-place sum: of a small buffer over the group, or of any buffer over all workers."""

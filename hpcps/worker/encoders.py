@@ -171,13 +171,6 @@ class Compression:
         with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
         return np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
 
-    def pin(self, spec: CodecSpec | None) -> None:
-        """Force one codec on all ``auto`` shards and pause the measurements; None resumes the automatic choice.
-
-        A shard that the codec does not fit is sent uncompressed.
-        """
-        self._auto.pinned = spec
-
     def reroute(self, shard: Shard) -> None:
         """Follow a shard to another server, and keep its residual."""
         if (state := self._states.get(shard.key)) is not None:

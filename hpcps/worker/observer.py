@@ -237,17 +237,16 @@ class LinkMonitor:
         self.estimate = LinkEstimate()
         self._seen = NO_USE
 
-    def poll(self, use: LinkUse, *, number: int, counts: bool = True) -> None:
+    def poll(self, use: LinkUse, *, number: int) -> None:
         """Update the estimate.
 
         Args:
             use: the link's current counters.
             number: an increasing poll number, by which the estimate ages its samples.
-            counts: False to ignore the traffic since the last poll.
         """
         frames = use.num_frames - self._seen.num_frames
         busy_s = use.busy_s - self._seen.busy_s
-        if frames > 0 and busy_s > 0 and counts:
+        if frames > 0 and busy_s > 0:
             num_bytes = use.num_bytes - self._seen.num_bytes
             self.estimate.add(max(1, num_bytes // frames), busy_s / frames, step=number)
         self._seen = use

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-import threading
-import time
-
 import numpy as np
 import pytest
 from channel_cases import HOSTS, MODES
 from mpi_ranks import Ranks, all_done
 
-from hpcps.comm.channel import Channel
+from hpcps.comm.channel import Channel, RequestHandle
 from hpcps.transport.chunking import pieces
+
+
+def reduce(channel: Channel, buffer: np.ndarray, root: int | None) -> RequestHandle:
+    """Sum over the group's sub-communicator, as the exchange does with a chunk."""
+    handle = RequestHandle()
+    channel.transport.call(lambda: channel.transport.reduce(buffer, lambda: channel.finish(handle), root=root))
+    return handle
 
 
 @pytest.mark.slow
@@ -24,7 +28,7 @@ def test_sums_reach_their_root_or_all_members(
     ranks: Ranks, mode: str, hosts: int, dtype: str, all_members: bool
 ) -> None:
     workers = ranks.roles(1).workers
-    sizes = [1, 0, 1_000, 3, 300_000, 20_000, 7] * 3
+    sizes = [1, 2, 1_000, 3, 300_000, 20_000, 7] * 3
 
     def body(channel: Channel) -> None:
         if ranks.rank == 0:
@@ -37,7 +41,8 @@ def test_sums_reach_their_root_or_all_members(
                 buffers[-1][:] = ranks.rank * 100 + number + turn
             roots = [workers[number % len(workers)] for number in range(len(sizes))]
             handles = [
-                channel.sum(buffer, root, all_members=all_members) for buffer, root in zip(buffers, roots, strict=True)
+                reduce(channel, buffer, None if all_members else root)
+                for buffer, root in zip(buffers, roots, strict=True)
             ]
             all_done(channel, handles, "the sums")
             for number, (buffer, root) in enumerate(zip(buffers, roots, strict=True)):
@@ -46,38 +51,6 @@ def test_sums_reach_their_root_or_all_members(
                 buffer[:] = -1.0  # it is this member's again: nobody may read it any more
 
     ranks.play(mode, 1, body, hosts=hosts)
-
-
-@pytest.mark.mpi(min_size=2)
-@MODES
-def test_sums_wait_for_parts_that_a_device_still_fills(ranks: Ranks, mode: str) -> None:
-    """They begin in one order on all members, whichever part is there first."""
-
-    def body(channel: Channel) -> None:
-        if ranks.rank == 0:
-            return
-        buffers = [np.full(5_000, np.nan) for _ in range(12)]
-        filled = [threading.Event() for _ in buffers]
-
-        def fill() -> None:
-            order = np.random.default_rng(ranks.rank).permutation(len(buffers))
-            for number in order.tolist():
-                time.sleep(0.002)
-                buffers[number][:] = number
-                filled[number].set()
-
-        device = threading.Thread(target=fill)
-        device.start()
-        handles = [
-            channel.sum(buffer, ranks.roles(1).workers[0], all_members=True, is_ready=there.is_set)
-            for buffer, there in zip(buffers, filled, strict=True)
-        ]
-        all_done(channel, handles, "the sums")
-        device.join()
-        for number, buffer in enumerate(buffers):
-            assert (buffer == number * len(ranks.roles(1).workers)).all()
-
-    ranks.play(mode, 1, body)
 
 
 @pytest.mark.mpi(min_size=2)
@@ -134,7 +107,7 @@ def test_regrouped_workers_reduce_in_their_groups(ranks: Ranks, mode: str) -> No
             handles = [
                 channel.allreduce(mine),
                 channel.allreduce(everyone, everyone=True),
-                channel.sum(large, max(group), all_members=True),
+                reduce(channel, large, None),
             ]
             all_done(channel, handles, "reductions")
             assert (mine == sum(group)).all() and (large == sum(group)).all()

@@ -56,7 +56,7 @@ def test_within_the_bound_of_the_best_assignment(costs: list[float], unit_s: lis
     got = AssignSamples(PartitionConfig(min_batch_size=0)).decide(array, nothing, unit_s)
     ways = itertools.product(range(num_members), repeat=len(costs))
     best_s = min(finish_s(array, list(way), nothing, unit_s) for way in ways)
-    assert got.finish_s <= (2 - 2 / (num_members + 1)) * best_s * (1 + 1e-12)
+    assert finish_s(array, got.members.tolist(), nothing, unit_s) <= (2 - 2 / (num_members + 1)) * best_s * (1 + 1e-12)
 
 
 @settings(deadline=None, max_examples=300, derandomize=True)
@@ -72,7 +72,8 @@ def test_never_worse_than_by_count_by_more_than_a_sample(
     counts = Partition(config).decide(fits, len(costs)).counts
     by_count = [member for member, count in enumerate(counts) for _ in range(count)]
     one_sample_s = max(costs) * max(unit_s)
-    assert got.finish_s <= finish_s(array, by_count, fixed_s, unit_s) + one_sample_s * (1 + 1e-9)
+    got_s = finish_s(array, got.members.tolist(), fixed_s, unit_s)
+    assert got_s <= finish_s(array, by_count, fixed_s, unit_s) + one_sample_s * (1 + 1e-9)
 
 
 @settings(deadline=None, max_examples=150, derandomize=True)

@@ -42,7 +42,7 @@ def train(job: Job, x: torch.Tensor, *, epochs: int, pins: tuple[str, ...] = ())
     loader = ht.DistributedLoader(torch.utils.data.TensorDataset(x), BATCH, job)
     for epoch in job.epochs(epochs):
         if pins:
-            job.loop.client.compression.pin(CodecSpec.parse(pins[epoch]))
+            job.loop.client.compression._auto.codec_of = lambda _, name=pins[epoch]: CodecSpec.parse(name)
         for (inputs,) in loader:
             optimizer.zero_grad()
             (model(inputs) * factors).sum(1).mean().backward()

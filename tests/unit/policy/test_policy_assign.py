@@ -41,15 +41,6 @@ def test_assignment_table(
     got = policy.decide(np.array(costs, dtype=np.float64), fixed_s, unit_s, caps=caps)
     assert tuple(got.members.tolist()) == members, name
     assert got.counts == tuple(members.count(each) for each in range(len(unit_s)))
-    times = [fixed_s[each] + unit_s[each] * got.work[each] if got.counts[each] else 0.0 for each in range(len(unit_s))]
-    assert got.finish_s == pytest.approx(max(times))
-    assert sum(got.work) == pytest.approx(sum(costs))
-
-
-def test_the_reason_says_how_even_the_end_is() -> None:
-    got = AssignSamples(PartitionConfig()).decide(np.array([3.0, 1.0, 1.0]), (0.0, 0.0), (1.0, 1.0))
-    assert "3 samples, longest first: the slowest of 2 members finishes in 3" in got.reason
-    assert "2.5" in got.reason
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,6 @@ def test_estimates(
         pytest.approx(high_s * NS),
     )
     assert rate.error_frac == pytest.approx(error, rel=0.02)
-    assert rate.reason.startswith(f"{num_load_samples} of {len(load_samples)} load samples, noise ")
 
 
 # load and ns a byte of each load sample, the newest last; ns a byte under higher load, 0: unknown

@@ -134,18 +134,6 @@ def test_a_transfer_that_compute_hides_needs_no_codec(hidden_s, expected, monkey
     assert codecs[0] is expected
 
 
-def test_a_pinned_codec_holds_and_the_choice_returns_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = Bench(monkeypatch, 200e6)
-    for _ in range(20):
-        bench.step([shard(0)], plain_s=0.010, encoded_s=0.006)
-    bench.compression.pin(CodecSpec.parse("int8"))
-    pinned = [bench.step([shard(0), shard(7)], plain_s=0.010, encoded_s=0.006) for _ in range(50)]
-    assert pinned == [[Codec.INT8, Codec.INT8]] * 50
-    bench.compression.pin(None)
-    assert [bench.step([shard(0)], plain_s=0.010, encoded_s=0.006) for _ in range(10)] == [[Codec.FP16]] * 10
-    assert bench.switches == [(0, "fp16")]
-
-
 def test_a_migrated_shard_keeps_its_residual_and_takes_the_codec_of_its_new_link(monkeypatch) -> None:
     bench = Bench(monkeypatch, 200e6, 1e12)
     for _ in range(30):
