@@ -12,6 +12,8 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 
+import msgspec
+
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.events import MovedEvent, RouteEvent
@@ -169,15 +171,7 @@ class Router:
         self._moved_at[pending.key] = self._num_polls
         for server in (pending.source, pending.target):
             self._disturbed[server].add(pending.key)
-        self._report(
-            MovedEvent(
-                epoch=epoch,
-                key=pending.key,
-                server=pending.target,
-                num_bytes=message.num_bytes,
-                seconds=message.seconds,
-            )
-        )
+        self._report(msgspec.convert(message, MovedEvent, from_attributes=True))
         change = RouteChange(epoch=epoch, key=pending.key, server=pending.target)
         if not self.is_idle:
             return change, self._start_moves()

@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
+import msgspec
+
 from hpcps.comm.channel import BulkMessage, Channel, Control, Message, Push
 from hpcps.comm.tracing import ServerTraces
 from hpcps.coordinator.progress_meter import ProgressMeter
@@ -297,20 +299,7 @@ class ServerLoop:
         load = self._meter.report(parts.store.newest, parts.store.keys)
         if load is None:
             return
-        self.events.write(
-            LoadEvent(
-                server=load.server,
-                version=load.version,
-                seconds=load.seconds,
-                busy_s=load.busy_s,
-                cpu_s=load.cpu_s,
-                raw_bytes=load.raw_bytes,
-                queue=load.queue,
-                num_pushes=load.num_pushes,
-                num_late=load.num_late,
-                staleness=load.staleness,
-            )
-        )
+        self.events.write(msgspec.convert(load, LoadEvent, from_attributes=True))
         self._send_to_coordinator(load)
 
     def _set_sync_level(self, level: int) -> None:
