@@ -108,21 +108,6 @@ class RunEvents:
             for begin, end in itertools.pairwise(bounds)
         }
 
-    def metric(self, name: str) -> float:
-        """Return a value that the script passed to ``job.summary``; the last one if it was reported twice.
-
-        Raises:
-            DataError: no summary has that name, or the value was not finite.
-        """
-        values = {key: value for summary in self.summaries for key, value in summary.values.items()}
-        value = values.get(name)
-        if value is None:
-            raise DataError(
-                f"cannot find metric {name!r} of run {str(self.folder)!r}: got {values}, need that name with a finite"
-                f" number; call job.summary({name}=...) at the end of the script"
-            )
-        return value
-
 
 _FIELDS = {
     get_args(hint)[0]: name for name, hint in get_type_hints(RunEvents).items() if name not in ("folder", "steps")

@@ -274,7 +274,7 @@ def test_events_open_whole(release: Path) -> None:
         rank: list(range(1, 1021)) for rank in (1, 2)
     }
     assert run.steps.num_samples.sum() == 1020 * 30
-    assert run.is_finished and run.metric("score") == 0.75 and diagnose(run).samples_per_s > 0
+    assert run.is_finished and run.summaries[-1].values["score"] == 0.75 and diagnose(run).samples_per_s > 0
 
 
 def test_a_trace_is_made_of_the_events(release: Path, tmp_path: Path) -> None:
@@ -290,7 +290,7 @@ def test_events_of_format_2_open_whole(name: str, tmp_path: Path) -> None:
     run = read_run(folder)
     assert len(run.steps) == sum(line["event"] == "step" for line in lines)
     assert run.steps.num_samples.sum() == sum(line["num_samples"] for line in lines if line["event"] == "step")
-    assert run.is_finished and run.metric("score") == 0.75 and diagnose(run).samples_per_s > 0
+    assert run.is_finished and run.summaries[-1].values["score"] == 0.75 and diagnose(run).samples_per_s > 0
     others = [line for line in lines if line["event"] != "step"]
     read = {(event.rank, event.t_s, as_read(event)[0]): as_read(event)[1] for event in run.events}
     assert len(read) == len(others)

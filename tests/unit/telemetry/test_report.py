@@ -48,10 +48,6 @@ def partition_event(t_s: float, counts: list[int], reason: str) -> Fields:
     return {"event": "shares", "t_s": t_s, "step": 0, "counts": counts, "workers": [1, 2], "reason": reason}
 
 
-def summary(t_s: float, **values: float | None) -> Fields:
-    return {"event": "summary", "t_s": t_s, "values": values}
-
-
 def counters(num_pushes: int, mean: float, largest: float) -> Fields:
     return {
         "event": "server", "num_pushes": num_pushes, "num_windows": 1, "num_refused": 0, "queue_max": 2,
@@ -165,17 +161,6 @@ def test_a_folder_without_events_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "rank-000.log").write_text("no events\n")
     with pytest.raises(DataError, match=r"cannot read run .*: got no event, need files events-r000\.jsonl"):
         read_run(tmp_path)
-
-
-def test_metric_is_found_or_named(tmp_path: Path) -> None:
-    write(tmp_path, 1, [summary(0.0, test_auc=0.7), summary(1.0, test_auc=0.8, loss=None)])
-    run = read_run(tmp_path)
-    assert run.metric("test_auc") == 0.8
-    with pytest.raises(
-        DataError,
-        match=r"cannot find metric 'loss' .*: got \{'test_auc': 0.8, 'loss': None\}.*job.summary\(loss=\.\.\.\)",
-    ):
-        run.metric("loss")
 
 
 def test_the_diagnosis_is_of_the_steps_after_the_new_partition(tmp_path: Path) -> None:
