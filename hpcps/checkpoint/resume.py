@@ -227,7 +227,7 @@ def _optimizer_mismatches(saved: RuleSpec, current: RuleSpec) -> Iterator[str]:
             f" now {current.kind} with {len(current.options)}"
         )
         return
-    old, new = ({name: value for row in spec.flags for name, value in row} for spec in (saved, current))
+    old, new = ({name: value for row in spec.flags for name, value in row.items()} for spec in (saved, current))
     for name, value in new.items():
         if name not in _IGNORED_FLAGS and old.get(name, value) != value:
             yield f"its optimizer had {name}={old[name]}, now {value}"

@@ -6,8 +6,7 @@ import json
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal, TypeAlias
 
 import msgspec
 import numpy as np
@@ -15,8 +14,9 @@ import numpy.typing as npt
 
 from hpcps.compression.accumulator import Accumulator
 from hpcps.core.layout import Piece, Shard
-from hpcps.errors import ConfigError, ProtocolError
+from hpcps.errors import ConfigError, ProtocolError, version_error
 from hpcps.kernels import RealArray
+from hpcps.protocol.control_base import check_lengths
 
 __all__ = ["Flag", "Rule", "RuleSpec", "RuleState", "StoredRule", "make_or_store", "split_state", "stored_spec"]
 
@@ -97,62 +97,41 @@ class Rule(ABC):
         """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RuleSpec:
+class RuleSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The kind and options of an update rule.
 
     Args:
         kind: name of the rule, for example ``SGD``.
         option_names: unique names of the numeric options that may change during training.
         options: their initial values, finite, one row per parameter group.
-        flags: the fixed options of each parameter group, as (name, value) pairs with unique names.
+        flags: the fixed options of each parameter group, by name.
         numbers: the entries of its state that are Python numbers, each with ``bool``, ``int`` or ``float``.
         is_adaptive: `Rule.adaptive` of a kind that the servers do not know.
     """
 
-    kind: str
+    kind: Annotated[str, msgspec.Meta(min_length=1)]
     option_names: tuple[str, ...]
-    options: tuple[tuple[float, ...], ...]
-    flags: tuple[tuple[tuple[str, Flag], ...], ...]
+    options: Annotated[tuple[tuple[float, ...], ...], msgspec.Meta(min_length=1)]
+    flags: tuple[dict[str, Flag], ...]
     numbers: tuple[tuple[str, NumberType], ...] = ()
     is_adaptive: bool = False
 
     def __post_init__(self) -> None:
-        num_names = len(self.option_names)
-        num_groups = len(self.options)
-        _need(bool(self.kind), "its kind is empty", "name the rule")
-        _need(len(set(self.option_names)) == num_names, f"options {self.option_names} repeat", "name each once")
-        _need(
-            num_groups >= 1 and len(self.flags) == num_groups,
-            f"{num_groups} rows of options and {len(self.flags)} of flags, need as many of both and at least 1",
-            "give one row of each for every parameter group",
-        )
-        for index, row in enumerate(self.options):
-            _need(
-                len(row) == num_names,
-                f"group {index} has {len(row)} options, need {num_names}",
-                f"give {', '.join(self.option_names)}",
-            )
-            for name, value in zip(self.option_names, row, strict=True):
-                _need(math.isfinite(value), f"group {index} has {name} = {value}, need a finite number", "correct it")
-        for index, flags in enumerate(self.flags):
-            names = [name for name, _ in flags]
-            _need(len(set(names)) == len(names), f"flags of group {index} repeat in {names}", "name each once")
-            for name, setting in flags:
-                finite = not isinstance(setting, float) or math.isfinite(setting)
-                _need(finite, f"group {index} has {name} = {setting}, need a finite number", "correct it")
+        names = self.option_names
+        if len(set(names)) < len(names):
+            raise ValueError(f"options {names} repeat")
+        check_lengths(self.options, self.flags)
+        check_lengths(names, *self.options)
+        for index, (row, flags) in enumerate(zip(self.options, self.flags, strict=True)):
+            for name, value in (*zip(names, row, strict=True), *flags.items()):
+                if isinstance(value, float) and not math.isfinite(value):
+                    raise ConfigError(
+                        f"cannot describe a rule: group {index} has {name} = {value}, need a finite number; correct it"
+                    )
 
     def to_json(self) -> str:
         """The spec as JSON; `from_json` returns an equal spec."""
-        fields: dict[str, object] = {
-            "kind": self.kind,
-            "option_names": self.option_names,
-            "options": self.options,
-            "flags": [dict(flags) for flags in self.flags],
-        }
-        if self.numbers or self.is_adaptive:
-            fields |= {"numbers": self.numbers, "is_adaptive": self.is_adaptive}
-        return json.dumps(fields, separators=(",", ":"))
+        return json.dumps(msgspec.structs.asdict(self), separators=(",", ":"))  # unlike msgspec, takes numpy's floats
 
     @classmethod
     def from_json(cls, text: str) -> RuleSpec:
@@ -162,22 +141,9 @@ class RuleSpec:
             ProtocolError: the text is not a valid spec; names the first invalid field.
         """
         try:
-            wire = msgspec.json.decode(text, type=_WireSpec)
-            flags = tuple(tuple(group.items()) for group in wire.flags)
-            return cls(**msgspec.structs.asdict(wire) | {"flags": flags})
-        except (msgspec.DecodeError, UnicodeError, ConfigError) as error:
-            raise ProtocolError(
-                f"cannot read a rule: {error}; run one version of hpcps on every rank", op="read rule"
-            ) from None
-
-
-class _WireSpec(msgspec.Struct, forbid_unknown_fields=True):
-    kind: str
-    option_names: tuple[str, ...]
-    options: tuple[tuple[float, ...], ...]
-    flags: list[dict[str, Flag]]
-    numbers: tuple[tuple[str, NumberType], ...] = ()
-    is_adaptive: bool = False
+            return msgspec.json.decode(text, type=cls)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise version_error(f"cannot read a rule: {error}", op="read rule") from None
 
 
 def split_state(state: RuleState, pieces: Sequence[Piece], *, whole: bool = False) -> list[dict[str, npt.NDArray[Any]]]:
@@ -199,11 +165,6 @@ def split_state(state: RuleState, pieces: Sequence[Piece], *, whole: bool = Fals
             )
         found[index][key] = np.array(array)
     return found
-
-
-def _need(ok: bool, got: str, remedy: str) -> None:
-    if not ok:
-        raise ConfigError(f"cannot describe a rule: {got}; {remedy}")
 
 
 class StoredRule(Rule):
@@ -242,7 +203,7 @@ class StoredRule(Rule):
 
 def stored_spec(kind: str, num_groups: int) -> RuleSpec:
     """Return the spec of an optimizer that servers cannot run: a name without options."""
-    return RuleSpec(kind=kind, option_names=(), options=((),) * num_groups, flags=((),) * num_groups)
+    return RuleSpec(kind=kind, option_names=(), options=((),) * num_groups, flags=({},) * num_groups)
 
 
 def make_or_store(make: Callable[[], Rule], shard: Shard, spec: RuleSpec) -> Rule:

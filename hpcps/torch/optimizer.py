@@ -285,7 +285,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _check_flags(self, groups: Sequence[Mapping[str, Any]], loaded: Sequence[Mapping[str, Any]]) -> None:
         """Refuse loaded groups that differ in a setting that the servers have fixed."""
-        fixed = {name for flags in self._model.rule.flags for name, _ in flags} - {"foreach", "fused"}
+        fixed = {name for flags in self._model.rule.flags for name in flags} - {"foreach", "fused"}
         for index, (group, new) in enumerate(zip(groups, loaded, strict=True)):
             differing = sorted(name for name in fixed & new.keys() if group[name] != new[name])
             if differing:

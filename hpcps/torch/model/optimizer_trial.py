@@ -7,12 +7,12 @@ trial steps such optimizers beside a copy of the script's, and compares the resu
 from __future__ import annotations
 
 import copy
-import dataclasses
 import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import msgspec
 import torch
 from torch.utils._pytree import tree_leaves
 
@@ -108,7 +108,7 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
             changed = _changed_option(trial.optimizer, optimizer)
             if changed and not _extends_torch(optimizer):
                 why = f"its step changes {changed!r} in a parameter group; {_REMEDY}"
-            spec = dataclasses.replace(spec, numbers=_numbers(trial.optimizer))
+            spec = msgspec.structs.replace(spec, numbers=_numbers(trial.optimizer))
             if not why and not _is_close(_on_servers(trial, spec), trial.updates) and not _is_random(trial, optimizer):
                 why = (
                     "its result changes when it gets the parameters one by one, with only the settings that are in its"
@@ -131,7 +131,7 @@ def try_on_servers(optimizer: torch.optim.Optimizer) -> RuleSpec:
             _REMEDY,
         )
     is_adaptive = bool(larger < _GRADIENT_FACTOR**0.5 * trial.updates.norm())
-    return dataclasses.replace(described, numbers=spec.numbers, is_adaptive=is_adaptive)
+    return msgspec.structs.replace(described, numbers=spec.numbers, is_adaptive=is_adaptive)
 
 
 def is_initial_point(optimizer: torch.optim.Optimizer, name: str) -> bool:

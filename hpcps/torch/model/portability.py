@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Sequence
 
+import msgspec
 import torch
 
 from hpcps.errors import ConfigError
@@ -74,7 +75,7 @@ def _describe(model: TrainedModel) -> RuleSpec | None:
     if any(param.is_complex() for param in model.params):
         raise ConfigError(f"cannot run {kind.__name__} on servers: it has complex parameters; use real ones")
     if is_sparse_adam and not model.sharded:
-        return dataclasses.replace(describe_class(model.optimizer), kind=model.rule.kind)  # as in checkpoints
+        return msgspec.structs.replace(describe_class(model.optimizer), kind=model.rule.kind)  # as in checkpoints
     for name, layer in _embeddings(model) if model.refusal is not None else ():
         if layer.sparse and not getattr(kind, "_ignores_zero_rows", False):
             raise ConfigError(

@@ -12,7 +12,6 @@ import math
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, cast
 
 import numpy as np
@@ -23,7 +22,7 @@ from hpcps.core.host_memory import keep_freed_memory
 from hpcps.core.layout import Shard, TensorSpec
 from hpcps.errors import ConfigError, ProtocolError
 from hpcps.kernels import RealArray
-from hpcps.protocol.update_rule import Flag, Rule, RuleSpec, RuleState, split_state
+from hpcps.protocol.update_rule import Flag, NumberType, Rule, RuleSpec, RuleState, split_state
 from hpcps.torch.device.arrays import as_tensor
 from hpcps.torch.device.devices import cpu_default_device
 from hpcps.torch.server.sliced_step import step_in_slices
@@ -130,7 +129,7 @@ def describe_class(optimizer: torch.optim.Optimizer) -> RuleSpec:
         what = f"its default {odd[0]!r} is no number, string or tuple of numbers" if odd else "it has no default 'lr'"
         raise ConfigError(f"cannot run {own.__name__} on servers: {what}; change its defaults")
     flag_names = [name for name, value in optimizer.defaults.items() if not _option_names(name, value)]
-    flags: list[tuple[tuple[str, Flag], ...]] = []
+    flags: list[dict[str, Flag]] = []
     for index, group in enumerate(optimizer.param_groups):
         for name in _LOCAL_FLAGS:
             if group.get(name):
@@ -138,10 +137,10 @@ def describe_class(optimizer: torch.optim.Optimizer) -> RuleSpec:
                     f"cannot run {kind} on servers: parameter group {index} has {name}=True, which needs the model's"
                     " own process; turn it off"
                 )
-        flags.append(tuple((name, group[name]) for name in flag_names if name not in _LOCAL_FLAGS))
+        flags.append({name: group[name] for name in flag_names if name not in _LOCAL_FLAGS})
     rows = tuple(option_row(group, names) for group in optimizer.param_groups)
-    spec = RuleSpec(kind=kind, option_names=names, options=rows, flags=tuple(flags))
-    return replace(spec, numbers=(("step", "int"),)) if base is torch.optim.SparseAdam else spec
+    numbers: tuple[tuple[str, NumberType], ...] = (("step", "int"),) if base is torch.optim.SparseAdam else ()
+    return RuleSpec(kind=kind, option_names=names, options=rows, flags=tuple(flags), numbers=numbers)
 
 
 def restore_numbers_(states: Iterable[dict[str, Any]], numbers: Sequence[tuple[str, str]]) -> None:
@@ -307,7 +306,7 @@ class TorchRule(Rule):
                 optimizer: torch.optim.Optimizer = self._class(self._groups)
         else:  # a subclass may require any constructor arguments, and all its settings are in the groups
             optimizer = self._class.__new__(self._class)
-            defaults = _settings(spec.option_names, spec.options[0]) | dict(spec.flags[0])
+            defaults = _settings(spec.option_names, spec.options[0]) | spec.flags[0]
             torch.optim.Optimizer.__init__(optimizer, self._groups, dict.fromkeys(_LOCAL_FLAGS, False) | defaults)
         optimizer.state.update(self._state)
         self._state = optimizer.state

@@ -58,5 +58,5 @@ def test_a_field_that_this_version_does_not_know_is_refused() -> None:
 
 
 def test_a_frame_has_options_of_every_group_and_a_mark_of_every_piece() -> None:
-    rule = RuleSpec(kind="sgd", option_names=("lr", "momentum"), options=((0.1, 0.9),) * 3, flags=((),) * 3)
+    rule = RuleSpec(kind="sgd", option_names=("lr", "momentum"), options=((0.1, 0.9),) * 3, flags=({},) * 3)
     assert frame_shape(ROUTE.shards[1], rule) == FrameShape(num_options=6, num_pieces=2)

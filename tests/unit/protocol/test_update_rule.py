@@ -15,7 +15,7 @@ ADAM = RuleSpec(
     kind="adam",
     option_names=("lr", "beta1", "eps"),
     options=((1e-3, 0.9, 1e-8), (0.1, 0.8, 1e-6)),
-    flags=((("amsgrad", True), ("foreach", None)), ()),
+    flags=({"amsgrad": True, "foreach": None}, {}),
 )
 
 
@@ -25,6 +25,8 @@ def test_the_text_is_plain_json():
         "option_names": ["lr", "beta1", "eps"],
         "options": [[1e-3, 0.9, 1e-8], [0.1, 0.8, 1e-6]],
         "flags": [{"amsgrad": True, "foreach": None}, {}],
+        "numbers": [],
+        "is_adaptive": False,
     }
     assert RuleSpec.from_json(ADAM.to_json()) == ADAM
 
@@ -43,7 +45,7 @@ def test_any_spec_survives_the_wire(data, kind, names, num_groups):
         kind=kind,
         option_names=tuple(names),
         options=tuple(data.draw(row) for _ in range(num_groups)),
-        flags=tuple(tuple(data.draw(FLAGS).items()) for _ in range(num_groups)),
+        flags=tuple(data.draw(FLAGS) for _ in range(num_groups)),
     )
     back = RuleSpec.from_json(spec.to_json())
     assert back == spec
@@ -59,19 +61,19 @@ BAD_TEXTS = [
     ('{"kind":"sgd"}', "missing required field `option_names`"),
     (json.dumps(FIELDS | {"extra": 1}), "unknown field `extra`"),
     (json.dumps(FIELDS | {"kind": 3}), "Expected `str`, got `int`.*kind"),
-    (json.dumps(FIELDS | {"kind": ""}), "its kind is empty"),
+    (json.dumps(FIELDS | {"kind": ""}), "length >= 1.*kind"),
     (json.dumps(FIELDS | {"option_names": "lr"}), "Expected `array`, got `str`.*option_names"),
     (json.dumps(FIELDS | {"option_names": ["lr", 1, "eps"]}), "Expected `str`, got `int`.*option_names"),
-    (json.dumps(FIELDS | {"option_names": ["lr", "lr", "eps"]}), "repeat; name each once"),
+    (json.dumps(FIELDS | {"option_names": ["lr", "lr", "eps"]}), "options .* repeat"),
     (json.dumps(FIELDS | {"options": {}}), "Expected `array`, got `object`.*options"),
     (json.dumps(FIELDS | {"options": [1, 2]}), "Expected `array`, got `int`.*options"),
     (json.dumps(FIELDS | {"options": [[1, 2, True], [1, 2, 3]]}), "Expected `float`, got `bool`.*options"),
     (json.dumps(FIELDS | {"options": [[1, 2, "3"], [1, 2, 3]]}), "Expected `float`, got `str`.*options"),
     (json.dumps(FIELDS | {"options": [[1, 2, 10**400], [1, 2, 3]]}), "out of range.*options"),
     (json.dumps(FIELDS | {"options": [[1, 2, float("nan")], [1, 2, 3]]}), "JSON is malformed"),
-    (json.dumps(FIELDS | {"options": [[1, 2, 3], [1, 2]]}), "group 1 has 2 options, need 3; give lr, beta1, eps"),
-    (json.dumps(FIELDS | {"options": []}), "0 rows of options and 2 of flags"),
-    (json.dumps(FIELDS | {"flags": [{}]}), "2 rows of options and 1 of flags"),
+    (json.dumps(FIELDS | {"options": [[1, 2, 3], [1, 2]]}), "differ in length: 3 and 2"),
+    (json.dumps(FIELDS | {"options": []}), "length >= 1.*options"),
+    (json.dumps(FIELDS | {"flags": [{}]}), "differ in length: 2 and 1"),
     (json.dumps(FIELDS | {"flags": [[], {}]}), "Expected `object`, got `array`.*flags"),
     (json.dumps(FIELDS | {"flags": [{"a": [1]}, {}]}), "got `array`.*flags"),
     (json.dumps(FIELDS | {"flags": [{"a": float("inf")}, {}]}), "JSON is malformed"),
@@ -84,13 +86,8 @@ def test_bad_text_is_a_protocol_error(text, message):
         RuleSpec.from_json(text)
 
 
-def test_a_repeated_flag_is_a_config_error():
-    with pytest.raises(ConfigError, match="flags of group 0 repeat in"):
-        RuleSpec(kind="sgd", option_names=(), options=((),), flags=((("a", 1), ("a", 2)),))
-
-
 def test_a_non_finite_option_or_flag_is_a_config_error():
     with pytest.raises(ConfigError, match="group 0 has eps = nan, need a finite number"):
-        RuleSpec(kind="sgd", option_names=("eps",), options=((float("nan"),),), flags=((),))
+        RuleSpec(kind="sgd", option_names=("eps",), options=((float("nan"),),), flags=({},))
     with pytest.raises(ConfigError, match="group 0 has a = inf, need a finite number"):
-        RuleSpec(kind="sgd", option_names=(), options=((),), flags=((("a", float("inf")),),))
+        RuleSpec(kind="sgd", option_names=(), options=((),), flags=({"a": float("inf")},))

@@ -49,7 +49,7 @@ SPEC = RuleSpec(
     kind="SGD",
     option_names=("lr", "momentum", "dampening", "weight_decay"),
     options=((0.5, 0.9, 0.0, 0.0),),
-    flags=((),),
+    flags=({},),
 )
 SHAPE = FrameShape(num_options=4, num_pieces=1)
 

@@ -215,6 +215,6 @@ def test_input_that_does_not_fit_the_shard_is_refused_without_effect() -> None:
 
 
 def test_an_unknown_kind_from_the_wire_is_refused() -> None:
-    spec = RuleSpec(kind="Nothing", option_names=("lr",), options=((0.1,),), flags=((),))
+    spec = RuleSpec(kind="Nothing", option_names=("lr",), options=((0.1,),), flags=({},))
     with pytest.raises(ProtocolError, match="cannot create the server optimizer 'Nothing'"):
         make_rule(SHARDS[0], spec, TENSORS)
