@@ -10,7 +10,7 @@ from hpcps.core.patching import TESTED_VERSIONS, untested_version
 from hpcps.protocol.control import DecisionReport
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["TESTED_VERSIONS", "Notices"]
+__all__ = ["Notices"]
 
 logger = logging.getLogger(__name__)
 

@@ -33,7 +33,7 @@ from hpcps.transport.tags import NUM_BODIES, Stream, Tag
 from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.windows import Windows
 
-__all__ = ["Done", "Messenger"]
+__all__ = ["Messenger"]
 
 _LAYOUT = struct.Struct("<qqqqqq")
 """Sequence number, header size, body size, and the body's `Place`, whose process may be one of the three codes below.

@@ -21,7 +21,7 @@ import msgspec
 import numpy as np
 
 from hpcps.errors import LaunchError
-from hpcps.transport.script_world import all_ranks, finalize, import_mpi, show_all_ranks
+from hpcps.transport.script_world import all_ranks, import_mpi, show_all_ranks
 from hpcps.transport.wakeup import find_event_loops
 
 if TYPE_CHECKING:
@@ -31,7 +31,6 @@ __all__ = [
     "RankFacts",
     "World",
     "abort_world",
-    "finalize",
     "gather_texts",
     "gather_values",
     "show_all_ranks",
