@@ -437,6 +437,7 @@ def test_changes_of_an_unreduced_gradient_give_the_cpu_result(name: str, dtype: 
             with optimizer.no_sync():
                 model(POINTS[:6].to(model[0].weight)).mean().backward()
             CHANGES[name](optimizer, model)
+        optimizer.average_gradients()
 
     expected, got = both(SMALL, accumulate, dtype=dtype)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
@@ -451,6 +452,7 @@ def test_another_tensor_can_take_the_memory_of_an_unreduced_gradient() -> None:
             other = param.new_empty(0)
             other.data = param.grad
             other.mul_(0.5)
+        optimizer.average_gradients()
 
     expected, got = both(SMALL, halve)
     torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
