@@ -71,6 +71,7 @@ _PEAKS = (
 _WAITS = "Excludes waits for other ranks from a worker's measured speed"
 _SHARD_WAITS = "Excludes the transfer of shards from the measured speed and from the initial check of the loss"
 _LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
+_NEW_GROUP = ("rendezvous", "_new_process_group_helper")
 _RANKS = "Runs the ranks that the script starts on hpcps's workers"
 
 # fmt: off
@@ -80,6 +81,8 @@ PATCHES = (
     Patch("subprocess:Popen", ("__init__",), Use.DDP, _LAUNCHERS),
     Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP,
           "Refuses a loop that starts one process per rank, which every worker would run"),
+    Patch("torch.distributed.distributed_c10d", _NEW_GROUP, Use.DDP,
+          "Only in such a child process: ends the job if it makes a process group", optional=_NEW_GROUP),
     Patch("mpi4py.MPI", ("COMM_WORLD",), Use.DDP | Use.NATIVE,
           "Has only the workers, so that no collective of the script waits for a server", is_importable=False),
     Patch("mpi4py.MPI", ("Init", "Init_thread", "Finalize", "Is_finalized"), Use.DDP | Use.NATIVE,

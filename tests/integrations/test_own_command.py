@@ -45,6 +45,14 @@ def report(rank, options, results):
     options["batch"] //= 2
     results[rank] = options["batch"] + rank + 100 * int(os.environ["RANK"])
 
+class Trainer:
+    def run(self):
+        train(0, "word")
+
+class Rank(multiprocessing.get_context("spawn").Process):
+    def run(self):
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+
 def leave_early(rank):
     dist.init_process_group("gloo")
     if rank == 0:
@@ -171,6 +179,8 @@ def test_accelerate_launch_trains_on_the_workers(run_mpi, flags):
         ("mp.spawn(note, nprocs=2, join=False)", "pass join=True"),
         ("os.environ['HIP_VISIBLE_DEVICES'] = '7'; mp.spawn(note, nprocs=2)", "write HIP_VISIBLE_DEVICES=7 hpcps"),
         ("multiprocessing.Process(target=train, args=(0, word)).start()", "use torch.multiprocessing.spawn in place"),
+        ("p = multiprocessing.Process(target=Trainer().run); p.start(); p.join()", "spawn in place of the loop"),
+        ("p = Rank(); p.start(); p.join()", "use torch.multiprocessing.spawn in place"),
         ("torchrun[3] = '--nproc_per_node=3'; subprocess.run(torchrun)", "write hpcps launch --ddp --worker-num 3"),
     ],
 )
@@ -178,6 +188,13 @@ def test_other_ranks_are_stopped_before_they_start(run_mpi, line, text):
     job = launch_parent(run_mpi, line)
     assert job.rc and text in job.output, job.output
     assert not re.search(r"started \d|parent \d", job.output) and not list(job.folder.glob("rank*.json"))
+
+
+@pytest.mark.slow
+def test_a_child_process_that_is_no_rank_runs(run_mpi):
+    line = "print('sum', sum(multiprocessing.Pool(1).map(abs, [-1, -2]))); mp.spawn(note, nprocs=2)"
+    job = launch_parent(run_mpi, line)
+    assert job.rc == 0 and "sum 3" in job.output and "started 1" in job.output, job.output
 
 
 @pytest.mark.slow

@@ -16,9 +16,11 @@ import os
 import shlex
 import subprocess
 import sys
+import threading
 import types
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from multiprocessing.connection import Connection
+from typing import Any, cast
 
 import torch.distributed.distributed_c10d as c10d
 import torch.distributed.launcher.api as elastic
@@ -29,6 +31,8 @@ from hpcps.ddp.micro.collectives import num_collectives
 from hpcps.ddp.startup.takeover import Takeover, Task, call_with_rank, run_program
 from hpcps.errors import LaunchError
 from hpcps.launch.programs import LauncherCall, is_subcommand, launcher_call, python_program
+from hpcps.runtime.failures import end_job
+from hpcps.runtime.process import PROCESS
 
 __all__ = ["watch_spawning"]
 
@@ -117,14 +121,17 @@ class _Watcher:
         return None
 
     def start_process(self, original: Callable[..., None], process: Any, /) -> None:
-        """Stop a loop that starts one process per rank, because no single call tells how many there will be."""
-        target = getattr(process, "_target", None)
-        if _makes_group(target) and self._takes_over("multiprocessing.Process", is_launcher=False):
-            raise LaunchError(
-                "cannot start a rank with multiprocessing.Process: each of hpcps's workers would start all ranks; use"
-                f" {_SPAWN} in place of the loop, or call the function directly with int(os.environ['RANK'])"
-            )
+        """Forbid a process to become a rank, because no single call tells how many a loop will start."""
+        if PROCESS.channel and not self._takeover.has_ended and self._takes_over("Process", is_launcher=False):
+            process.run = functools.partial(_run_child, process, self._alarm)
         original(process)
+
+    @functools.cached_property
+    def _alarm(self) -> Connection:
+        """The pipe by which a child ends the job. Scripts rarely look at its exit code."""
+        receiver, sender = multiprocessing.Pipe(duplex=False)
+        threading.Thread(target=_await_alarm, args=(receiver,), name="hpcps-children", daemon=True).start()
+        return sender
 
     def popen(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         callers = _callers()
@@ -258,11 +265,22 @@ def _callers() -> list[str]:
     return names
 
 
-def _makes_group(target: object, depth: int = 2) -> bool:
-    """True if a function, or one of its module's that it calls, names ``init_process_group``."""
-    function = target.func if isinstance(target, functools.partial) else target
-    if not isinstance(function, types.FunctionType):
-        return False
-    names = function.__code__.co_names
-    called = (function.__globals__.get(name) for name in names) if depth else ()
-    return "init_process_group" in names or any(_makes_group(each, depth - 1) for each in called)
+def _run_child(process: Any, alarm: Connection) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        alarm.send_bytes(b"rank")
+        cast("Any", multiprocessing.parent_process()).join()
+        raise SystemExit(1)
+
+    for name in ("rendezvous", "_new_process_group_helper"):  # a script with a store of its own skips the first
+        patch(c10d, name, lambda _: refuse)
+    type(process).run(process)
+
+
+def _await_alarm(alarm: Connection) -> None:
+    alarm.recv_bytes()
+    sys.stderr.write(
+        "hpcps: cannot start a rank with multiprocessing.Process: each of hpcps's workers would start all ranks; use"
+        f" {_SPAWN} in place of the loop, or call the function directly with int(os.environ['RANK'])\n"
+    )
+    PROCESS.link.announce_abort(1)
+    end_job(PROCESS, 1)
