@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from hpcps.torch.files.columns import Column, Jagged
     from hpcps.torch.files.dataset import FileDataset
     from hpcps.torch.hdf5.dataset import HDF5Dataset
-    from hpcps.torch.metrics.auc import roc_auc
+    from hpcps.torch.metrics.gather import roc_auc
     from hpcps.torch.optim import FTRL, RowWiseAdagrad
     from hpcps.torch.optimizer import DistributedOptimizer
 
@@ -61,7 +61,7 @@ _MODULES = {
     "ServerEmbedding": "hpcps.embedding.modules",
     "ServerEmbeddingBag": "hpcps.embedding.modules",
     "request_rows": "hpcps.embedding.modules",
-    "roc_auc": "hpcps.torch.metrics.auc",
+    "roc_auc": "hpcps.torch.metrics.gather",
     "convert_embeddings": "hpcps.embedding.convert.model",
 }
 
