@@ -90,7 +90,7 @@ def _create_store(
     use_libuv: bool = True,
 ) -> Any:
     """Keep the store of workers on one host on loopback. torch would listen on all interfaces, whatever the address."""
-    from torch.distributed import TCPStore, is_initialized
+    from torch.distributed import TCPStore, is_initialized  # type: ignore[attr-defined]
 
     if len(set(hosts)) > 1 or world_size != len(hosts) or is_initialized():  # its clients may be on other hosts
         return original(hostname, port, rank, world_size, timeout, use_libuv)
