@@ -106,7 +106,7 @@ def _subclasses(root: type) -> set[type]:
     found = {root}
     stack = [root]
     while stack:
-        new = set(type.__subclasses__(stack.pop())) - found
+        new: set[type] = set(type.__subclasses__(stack.pop())) - found
         found |= new
         stack += new
     return found
