@@ -35,7 +35,7 @@ __all__ = ["TextOptions", "TextSource"]
 
 _PIECE_BYTES = 1 << 20
 _BLOCKS_PER_LANE = 32
-_MIN_COLUMN_BYTES = 1 << 15
+_MIN_COLUMN_BYTES = 1 << 16
 """A block has at least this much for each column, since converting a column costs some calls however short it is."""
 _MAX_ROW_BYTES = 1 << 24
 _HEAD_LINES = 32
