@@ -271,6 +271,6 @@ $(MPI_DIR)/%: | $(INSTALLED)
 	@compgen -G '$(@D)/lib/libmpi.so.*' >/dev/null && touch $@ && echo "make: $(WHEEL) lies in $(@D)"
 
 clean: ## remove build and test output, .venv included
-	rm -rf .venv .mpi .programs build dist out hpcps-run hpcps-demo *.egg-info hpcps/_native*.so .coverage
+	rm -rf .venv .mpi .programs build dist out hpcps-run hpcps-demo *.egg-info hpcps/_native*.so hpcps/launch/_loopback*.so .coverage
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -prune -exec rm -rf {} +

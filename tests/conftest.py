@@ -66,7 +66,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True)
 def _own_compiler() -> Iterator[None]:
-    """After a call of ``torch.compile``, the jobs of later tests in this process would not pipeline their pulls."""
+    """Step timing reads the compiler's state, which one test's ``torch.compile`` must not leave to the next."""
     yield
     if "torch._dynamo.eval_frame" in sys.modules:
         from hpcps.torch.intercept.compiler import count_graphs
