@@ -30,7 +30,6 @@ class Finding(enum.IntFlag):
     LATE = enum.auto()
     DISAGREEMENT = enum.auto()
     GLOBAL_COUNT = enum.auto()
-    COUPLED = enum.auto()
     BY_SIZE = enum.auto()
 
 
@@ -52,9 +51,6 @@ WARNINGS = {
     f" from now on the loss is weighted as a mean. {_REMEDY}",
     Finding.GLOBAL_COUNT: "the loss is divided by a tensor that is equal on all workers, so it is not a local count,"
     f" and from now on the loss is weighted as a mean. {_REMEDY}",
-    Finding.COUPLED: "the gradient differs from that of one process: the loss compares the samples of a batch or uses"
-    " their statistics, as with in-batch negatives, and each worker has only its own. Leave out --heterogeneous to keep"
-    ' their number fixed; loss="mean" accepts the difference',
 }
 
 

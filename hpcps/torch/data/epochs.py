@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeAlias
 
 import torch
 
 from hpcps.torch.device.rng import WorkerRng
 from hpcps.torch.gradient.hooks import LoaderBatch, StepHooks
-from hpcps.torch.loss.initial_check import NUM_BATCHES
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.training_loop import TrainingLoop
@@ -142,21 +140,13 @@ class EpochRunner:
             if isinstance(stepper, Steps):
                 stepper.begin_batch()
             self._announce(batch[0])
-            with self._audit(epoch, batch[0].samples):
-                yield batch[0].samples
+            yield batch[0].samples
             if epoch.peeked:
                 return
             self._loop.metrics.pause()
             if self._loop.stepper is not None:
                 self._loop.stepper.end_batch(epoch.gradients_before)
             epoch.num_done += 1
-
-    def _audit(self, epoch: WorkerEpoch, batch: object) -> AbstractContextManager[None]:
-        """Trace the loader's first batches. A resumed job traces the same ones, so that it runs the same kernels."""
-        steps = self._loop.stepper
-        if epoch.number or self.batch_index >= NUM_BATCHES or not isinstance(steps, Steps):
-            return nullcontext()
-        return steps.gradients.losses.audited(batch)
 
     def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[_Timed]) -> Iterator[Any]:
         """Yield the evaluation batches that have samples for this worker."""

@@ -23,7 +23,7 @@ from hpcps.torch.loss.counts import Count
 from hpcps.torch.loss.graph import LossTerm
 from hpcps.torch.loss.number_watch import NumberWatch
 from hpcps.torch.loss.objections import BY_CAUSE, Objection
-from hpcps.torch.loss.proof import Rule, assumed_rule, mixes_samples, prove, term_key
+from hpcps.torch.loss.proof import Rule, assumed_rule, prove, term_key
 from hpcps.torch.loss.python_numbers import UsedNumbers
 from hpcps.torch.loss.size_watch import SizeWatch
 from hpcps.torch.loss.unverified import Unverified
@@ -37,7 +37,7 @@ from hpcps.torch.trace.pins import LocalSize
 from hpcps.torch.trace.sample_flow import SampleFlow
 from hpcps.torch.trace.sample_labels import Cause
 
-__all__ = ["NUM_BATCHES", "LossCheck", "Objection", "CheckedBatch"]
+__all__ = ["LossCheck", "Objection", "CheckedBatch"]
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +77,6 @@ class LossCheck:
         num_workers: the number of workers of the job.
         checks_terms: False if the user has said how the loss is reduced; gathers are checked anyway.
         discount: receives the time that a check has added to a batch.
-        sees_splits: its uneven batches are reported to it, so a number that equals the batch size is no objection yet.
 
     Attributes:
         has_passed: the first check has ended.
@@ -87,7 +86,6 @@ class LossCheck:
         has_split_wrongly: an uneven batch has been trained, or is about to be, although there is an objection.
         reorders_inputs: the script mixes the samples of its input, as mixup does.
         has_batch_norm: batch statistics have normalized a layer.
-        mixes_samples: the script has clearly made the loss of one sample depend on another.
         has_read_statistic: it has read a statistic of its batch into Python during the first check.
         numbers_digest: a digest of the Python numbers behind the loss in that check's last batch; 0 outside that batch.
         used_numbers: those numbers, and those of its first batch.
@@ -95,9 +93,7 @@ class LossCheck:
         unverified: what the checks had to trust.
     """
 
-    def __init__(
-        self, num_workers: int, *, checks_terms: bool, discount: Callable[[float], None], sees_splits: bool = True
-    ) -> None:
+    def __init__(self, num_workers: int, *, checks_terms: bool, discount: Callable[[float], None]) -> None:
         self.has_passed = False
         self.is_in_doubt = False
         self.objection: Objection | None = None
@@ -105,7 +101,6 @@ class LossCheck:
         self.has_split_wrongly = False
         self.reorders_inputs = False
         self.has_batch_norm = False
-        self.mixes_samples = False
         self.has_read_statistic = False
         self.numbers_digest = 0
         self.used_numbers = UsedNumbers()
@@ -114,7 +109,6 @@ class LossCheck:
         self._num_workers = num_workers
         self._checks_terms = checks_terms
         self._discount = discount
-        self._sees_splits = sees_splits
         self._watch = SizeWatch()
         self._trace: OpTrace | None = None
         self._flow = SampleFlow(num_workers)
@@ -315,7 +309,7 @@ class LossCheck:
 
     def _start(self) -> None:
         if self._trace is None:
-            self._trace = LossTrace(self._watch.pins if self._sees_splits else None)
+            self._trace = LossTrace(self._watch.pins)
             self._flow = SampleFlow(self._num_workers)
             self._num_batches = 0
             self._num_wanted = NUM_BATCHES
@@ -397,7 +391,6 @@ class LossCheck:
         self.unverified.note_graph(losses)
         if flow.carried.is_found and not self.has_passed:
             self.add_objection(Objection.CARRIED, flow.carried.site)
-        self.mixes_samples |= any(mixes_samples(term, flow) for term in keys)
         if (cause := flow.mixed_input.cause) and not self.has_passed:
             self.add_objection(Objection.PARTS if cause is Cause.UNTRACKED else BY_CAUSE[cause], flow.mixed_input.site)
         known = set(self._rules) if self.has_passed else set()

@@ -18,7 +18,7 @@ from hpcps.torch.trace.op_trace import OpTrace
 from hpcps.torch.trace.sample_flow import SampleFlow
 from hpcps.torch.trace.sample_labels import SHARED, Cause, Kind, Label
 
-__all__ = ["Rule", "assumed_rule", "mixes_samples", "prove", "term_key"]
+__all__ = ["Rule", "assumed_rule", "prove", "term_key"]
 
 _KEY_DEPTH = 4
 """Operations below a term that tell it from other terms."""
@@ -83,12 +83,6 @@ def prove(term: LossTerm, flow: SampleFlow, trace: OpTrace, *, num_items: float 
     if term.kind is not TermKind.UNKNOWN and label.node in term.sequence_numbers:
         return Rule(Count.TARGETS if label.is_ragged or classify(term) is Count.TARGETS else Count.ELEMENTS)
     return Rule(cause=Cause.UNTRACKED) if label.is_ragged else Rule(Count.SAMPLES)
-
-
-def mixes_samples(term: LossTerm, flow: SampleFlow) -> bool:
-    """Return whether the values that a term reduces clearly depend on several samples each."""
-    label = None if term.kind is TermKind.UNKNOWN else _label_of_term(term, flow)
-    return label is not None and label.is_certain
 
 
 def _label_of_term(term: LossTerm, flow: SampleFlow) -> Label | None:

@@ -20,7 +20,6 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -30,8 +29,7 @@ from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.intercept.patches import watch_backward
 from hpcps.torch.loss.counts import Count, classify, is_clamped
 from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
-from hpcps.torch.loss.graph import LossTerm, activation_shapes, reaches, read_terms
-from hpcps.torch.loss.initial_check import LossCheck
+from hpcps.torch.loss.graph import activation_shapes, reaches, read_terms
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.loss_checks import MISFIT_FRAC, WARNINGS, Finding, LossChecks, LossReport
@@ -95,8 +93,6 @@ class LossWeights:
         self._is_started = self._only_micro = False
         self._checks = LossChecks()
         self._counts = _CountReader()
-        self._audit = _LossAudit(worker)
-        self._is_coupled = False
         self.is_misweighted = False
         """`LoaderUse.is_misweighted` of the last reduced gradient, or of one that it adds to."""
         self._size_misfits: list[float] = []
@@ -131,7 +127,6 @@ class LossWeights:
         """Stop inspecting."""
         if self._is_started:
             watch_backward(None)
-            self._audit.end_batch()
 
     @contextmanager
     def unscaled(self, loss: torch.Tensor) -> Iterator[None]:
@@ -141,17 +136,6 @@ class LossWeights:
             yield
         finally:
             self._unscaled = None
-
-    @contextmanager
-    def audited(self, batch: object) -> Iterator[None]:
-        """Follow the samples of a batch to its loss, while the script has that batch."""
-        local = self.local_batch()
-        if self._inspects(local) and not self._worker.metrics.micro_batch:
-            self._audit.begin_batch(batch, size=int(local.samples))
-        try:
-            yield
-        finally:
-            self._audit.end_batch()
 
     def local_batch(self) -> LocalBatch:
         """Return this worker's part of the current batch, weighted by its samples."""
@@ -193,7 +177,6 @@ class LossWeights:
 
     def inspect(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Find the weight of a backward pass that is about to start. It may never reach a trained parameter."""
-        self._audit.pause()
         self._refresh()
         while self._handles:
             self._handles.pop().remove()
@@ -208,7 +191,6 @@ class LossWeights:
             terms = [term for loss, gradient in given for term in read_terms(loss, self._multiplier(gradient))]
         except RuntimeError:  # the graph is freed or modified, which backward will report
             return
-        self._is_coupled |= self._audit.mixes_samples(losses, terms)
         form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
         if form.kind is LossKind.SUM and not self._are_loss_scales(form.loss_scales):
             form = LossForm(kind=LossKind.UNKNOWN)
@@ -250,8 +232,6 @@ class LossWeights:
         report = self._last.report if has_gradient and self._last is not None else LossReport()
         if has_gradient and (known := [*filter(math.isfinite, self._size_misfits)]):
             report = report._replace(size_misfit=sum(known))
-        if self._is_coupled:
-            report = report._replace(findings=int(report.findings) | Finding.COUPLED)
         return [*report] if self._is_started else []
 
     def on_summary(self, rows: Floats) -> None:
@@ -358,51 +338,6 @@ class LossWeights:
         return _Reading(
             report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro
         )
-
-
-class _Batch(NamedTuple):
-    size: int
-    is_new: bool = True
-    is_uneven: bool = False
-    size_ratio: float = 1.0
-
-
-class _LossAudit:
-    """One worker's `LossCheck`. It records only from the delivery of a batch to its first backward pass.
-
-    A native script is compared with one process, from which a loss that couples samples differs with equal batches too,
-    so the result is a warning. The model has no hooks here, so the check takes all code up to the loss for the model's,
-    and reports only what has clearly mixed the samples.
-    """
-
-    def __init__(self, worker: WorkerContext) -> None:
-        # The estimate of speeds allows for slow first batches, and a deduction would drop their reports.
-        self._check = LossCheck(worker.num_workers, checks_terms=True, discount=lambda _: None, sees_splits=False)
-        self._batch: _Batch | None = None
-
-    def begin_batch(self, batch: object, *, size: int) -> None:
-        """Run when the script gets one of its first batches."""
-        if size > 1:
-            self._batch = _Batch(size)
-            self._check.begin_forward(batch, self._batch)
-
-    def pause(self) -> None:
-        """Stop recording."""
-        self._check.pause()
-
-    def end_batch(self) -> None:
-        """Run when the script has left the batch, possibly without a backward pass."""
-        self._batch = None
-        self._check.pause()
-
-    def mixes_samples(self, losses: Sequence[torch.Tensor], terms: Sequence[LossTerm]) -> bool:
-        """Return whether a loss is shown to couple the samples of the local batch."""
-        batch = self._batch
-        if batch is None:
-            return False
-        self._batch = None
-        self._check.rules(losses, terms, batch)
-        return self._check.mixes_samples
 
 
 class _CountReader:

@@ -58,10 +58,10 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
     """Marks the gradients before the first operator after a backward pass, when their reduction has replaced them.
 
     Args:
-        pins: replace numbers that follow the batch size; None if no batch of another size will be traced.
+        pins: replace numbers that follow the batch size.
     """
 
-    def __init__(self, pins: Pins | None = None) -> None:
+    def __init__(self, pins: Pins) -> None:
         self._pins = pins
         self._is_in_batch = False
         self._trained: dict[int, torch.Tensor] = {}
@@ -89,8 +89,8 @@ class LossTrace(OpTrace):  # type: ignore[no-untyped-call]
             self._watch_contents(op, given)
         if not op.is_backward and takes_numbers(op):
             self._give_place(op)
-            op.is_pinnable = self._pins is not None and is_pinnable(op, given)
-        if self._pins is None or not (op.is_backward or op.is_pinnable):
+            op.is_pinnable = is_pinnable(op, given)
+        if not (op.is_backward or op.is_pinnable):
             return False
         if op.is_backward:
             pin = self._pins.pin_backward(op)

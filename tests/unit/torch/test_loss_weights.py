@@ -173,11 +173,6 @@ WARNED: dict[str, tuple[Loss, Finding]] = {
     "own factor": (lambda m, x, y: tokens(m, x, y) * 0.5, Finding.MISFIT),
     "different weights": (lambda m, x, y: tokens(m, x, y) + m(x).square().mean(), Finding.MISFIT),
     "selected values": (lambda m, x, y: m(x)[y >= 0].square().mean(), Finding.MISFIT),
-    "in-batch negatives": (
-        lambda m, x, y: cross_entropy(m(x[:, 0]) @ m(x[:, 1]).T, torch.arange(len(x))),
-        Finding.COUPLED,
-    ),
-    "centered": (lambda m, x, y: (m(x) - m(x).mean(0)).square().mean(), Finding.COUPLED),
 }
 
 
@@ -189,6 +184,22 @@ def test_another_loss_is_weighted_as_a_mean_with_one_warning(name: str, caplog: 
     assert findings(caplog) == []
     assert torch.equal(distributed(loss), declared)
     assert findings(caplog) == [finding]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda m, x, y: cross_entropy(m(x[:, 0]) @ m(x[:, 1]).T, torch.arange(len(x))),
+        lambda m, x, y: (m(x) - m(x).mean(0)).square().mean(),
+    ],
+    ids=["in-batch negatives", "centered"],
+)
+def test_a_loss_that_compares_samples_is_a_mean_over_the_local_batch(
+    loss: Loss, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert torch.equal(distributed(loss), distributed(loss, options={"loss": "mean"}))
+    assert findings(caplog) == []
 
 
 @pytest.mark.slow
