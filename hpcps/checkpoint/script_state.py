@@ -218,8 +218,6 @@ class ScriptState(StepHooks):
         if saved.get("num_workers") == self._worker.num_workers:
             restore_reductions(client, saved.get("reductions", {}))
             client.links.restore(saved.get("racks", {}))
-        if saved.get("lacks_memory"):
-            steps.site.assume_low_memory(steps.gradients)
         self._restore_late_params(saved)
         steps.find_parameters()
         for hook in self._snapshot_hooks:
@@ -227,7 +225,6 @@ class ScriptState(StepHooks):
             for table in (table for table, is_seeded in enumerate(saved.get("seeded", ())) if not is_seeded):
                 hook.note_loaded(table, is_seeded=False)
         restore_update(steps, saved.get("on_workers", {}))
-        steps.site.note_state(has_fitted=bool(saved.get("on_workers")))
         with self._without_features():
             self._restore_script(saved)
         return dict(saved.get("loop", {}))
@@ -285,7 +282,6 @@ class ScriptState(StepHooks):
     def hold(self) -> Callable[[], None]:
         """Return a function that puts models, optimizers and the script's objects back to their current state."""
         site = self._steps.site
-        on_servers = self._steps.site.on_servers
         objects = {name: each for name, each in self._checkpoints.objects.items() if not self._is_covered(each)}
         dicts = [hold_dict(objects.pop(name)) for name in list(objects) if isinstance(objects[name], dict)]
         with self._without_features():
@@ -293,7 +289,7 @@ class ScriptState(StepHooks):
             states = {name: read_state(objects[name]) for name in objects}
         groups = [dict(group) for group in self._groups]
         undo = Undo([states, [{**group, "params": None} for group in groups], self._params_outside()])
-        moments = [{} if on_servers else dict(model.optimizer.state) for model in self._models]
+        moments = [{} if site.on_servers else dict(model.optimizer.state) for model in self._models]
         undo_moments = Undo(moments)
         self._held_steps = self.num_steps
 
@@ -307,7 +303,7 @@ class ScriptState(StepHooks):
                     write_state(objects[name], state)
             for group, held in zip(self._groups, groups, strict=False):
                 group.update(held)
-            if not (on_servers or site.on_servers):
+            if not site.on_servers:
                 undo_moments()
                 for model, own in zip(self._models, moments, strict=True):
                     model.optimizer.state.clear()
@@ -376,7 +372,6 @@ class ScriptState(StepHooks):
                 "racks": client.links.describe(),
                 "on_workers": on_workers,
                 "seeded": [each for hook in self._snapshot_hooks for each in hook.seeded()],
-                "lacks_memory": steps.site.lacks_memory,
             }
         return pack_tree(state)
 

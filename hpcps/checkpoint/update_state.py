@@ -174,7 +174,7 @@ def _restore_on_workers(steps: Steps, transfer: StateTransfer, saved: Mapping[st
     worker = steps.worker
     reducer = transfer.reducer
     is_first = worker.worker_index == 0
-    total = transfer.download(saved.get("optimizers"), wants=VALUES) if is_first else {}
+    total = transfer.download(saved.get("optimizers")) if is_first else {}
     if reducer is None:
         return
     if saved.get("num_workers") != worker.num_workers:

@@ -137,7 +137,6 @@ class WarmStart:
     def _load_optimizers(self) -> int:
         """Load the state of each parameter that has the same kind of optimizer; return their number."""
         site = self._steps.site
-        site.note_state(has_fitted=True)  # offloaded state would return over the loaded one
         total = 0
         for model in self._steps.models:
             kinds = [state_kind(model.rule.kind, group) for group in model.param_groups for _ in group["params"]]
@@ -151,7 +150,6 @@ class WarmStart:
                 model.load_state(merged)
             if distribute := site.update.prepare_load(model, merged):
                 distribute()
-        site.note_state()
         return total
 
     def _describe_new(self, result: StartResult) -> list[str]:

@@ -340,7 +340,7 @@ class CodecEvent(Event, frozen=True, kw_only=True):
 
 
 class OptimizerEvent(Event, frozen=True, kw_only=True):
-    """Where the optimizer runs from now on (``workers`` or ``servers``), why, and the size of its parameters."""
+    """Where the optimizer runs (``workers`` or ``servers``), why, and the size of its parameters."""
 
     on: str
     reason: str

@@ -1,9 +1,9 @@
-"""Decides where the optimizer runs: on the workers while they form one group, unless a feature needs the servers.
+"""Decides where the optimizer runs: on the workers, unless a feature needs the servers. The place never changes.
 
 One group can reduce its gradient and step the script's own optimizer on every member, and so can each group that makes
-local steps. Several groups that push gradients share one optimizer on the servers. Some features require the servers,
-such as sharded gradients. Others only prefer them, such as 16-bit parameters, and that preference counts only if the
-servers can run the optimizer. A setting that contradicts a requirement is an error.
+local steps. Groups that may push gradients share one optimizer on the servers, also while there is only one group. Some
+features require the servers, such as sharded gradients. Others only prefer them, such as 16-bit parameters, and that
+preference counts only if the servers can run the optimizer. A setting that contradicts a requirement is an error.
 
 The decision is about the dense parameters: the servers always update the rows of embedding tables.
 """
@@ -26,7 +26,6 @@ class OptimizerFacts:
         num_workers: number of workers in the job.
         num_optimizers: number of optimizers in the job.
         is_embedded: a single process is both server and worker.
-        has_tables: the model has embedding tables on the servers.
         is_sharded: gradients are sharded over the workers.
         is_portable: the servers can run all the optimizers.
         has_narrow_params: some trainable parameter is 16-bit.
@@ -37,7 +36,6 @@ class OptimizerFacts:
     num_workers: int
     num_optimizers: int = 1
     is_embedded: bool = False
-    has_tables: bool = False
     is_sharded: bool = False
     is_portable: bool = True
     has_narrow_params: bool = False
@@ -47,21 +45,19 @@ class OptimizerFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OptimizerPlace:
-    """Where the optimizer starts, and why.
+    """Where the optimizer runs, and why.
 
-    While there are several groups it either moves to the servers (``follows_groups``), or each group keeps its own
-    (``steps_locally``).
+    Args:
+        on_servers: the servers run it.
+        reason: why it runs there.
+        remedy: the end of an error if the servers cannot run it.
+        steps_locally: each of several groups runs its own, on its workers.
     """
 
     on_servers: bool
     reason: str
-    follows_groups: bool = False
+    remedy: str = ""
     steps_locally: bool = False
-
-    @property
-    def needs_servers(self) -> bool:
-        """True if the servers must be able to run the optimizer."""
-        return self.on_servers or self.follows_groups
 
 
 def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
@@ -72,12 +68,13 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
     """
     may_split = config.sync_mode != "sync" and facts.num_workers > 1
     steps_locally = may_split and config.wants_local_steps
+    split = f"sync_mode={config.sync_mode} may form several groups that push gradients"
     needs = {
         "optimizer_on=servers": config.optimizer_on == "servers",
-        "the model has embedding tables on the servers": facts.has_tables and may_split and not steps_locally,
         "with gradients='sharded' no worker has the full gradient": facts.is_sharded,
         "overlap=1 computes the next step while the servers apply this one": config.overlap > 0
         and not facts.is_embedded,
+        split: may_split and not steps_locally,
     }
     need = next((reason for reason, holds in needs.items() if holds), "")
     is_demanded = steps_locally and config.fixed_period > 0
@@ -86,21 +83,18 @@ def place_optimizer(config: RunConfig, facts: OptimizerFacts) -> OptimizerPlace:
             f"cannot accept local_steps={config.local_steps}: the optimizer needs the servers, because {need}; leave"
             " it at auto, which then pushes gradients"
         )
-    if config.optimizer_on == "workers" and (need or (may_split and not steps_locally)):
-        why = need or f"sync_mode={config.sync_mode} may form several groups"
+    if need and config.optimizer_on == "workers":
         raise ConfigError(
-            f"cannot accept optimizer_on=workers: the optimizer needs the servers, because {why}; leave it at auto"
+            f"cannot accept optimizer_on=workers: the optimizer needs the servers, because {need}; leave it at auto"
         )
     is_free = config.optimizer_on == "auto" and facts.is_portable and not is_demanded
     reason = need or (_preference(config, facts) if is_free else "")
     if reason:
-        return OptimizerPlace(on_servers=True, reason=reason)
+        return OptimizerPlace(on_servers=True, reason=reason, remedy="; try --sync-mode sync" if need == split else "")
     if steps_locally:
         return OptimizerPlace(on_servers=False, reason="each group runs its own optimizer", steps_locally=True)
-    if may_split and config.sync_mode == "async":
-        return OptimizerPlace(on_servers=True, reason="each worker is its own group", follows_groups=True)
     reason = "the workers form one group" if facts.num_workers > 1 else "the job has only one worker"
-    return OptimizerPlace(on_servers=False, reason=reason, follows_groups=may_split)
+    return OptimizerPlace(on_servers=False, reason=reason)
 
 
 def _preference(config: RunConfig, facts: OptimizerFacts) -> str:

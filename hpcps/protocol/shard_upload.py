@@ -1,4 +1,4 @@
-"""The bulk message in which a worker uploads a shard's state, for a checkpoint or to move the optimizer to the server.
+"""The bulk message in which a worker uploads a shard's state, to replace what the server holds.
 
     head   | kind, 1 B | MessagePack: worker, key, checkpoint location, and the arrays' names, dtypes and shapes |
     body   the arrays

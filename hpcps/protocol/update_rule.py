@@ -207,7 +207,7 @@ def stored_spec(kind: str, num_groups: int) -> RuleSpec:
 
 
 def make_or_store(make: Callable[[], Rule], shard: Shard, spec: RuleSpec) -> Rule:
-    """Return ``make()``, so that the job can still move the optimizer here, or a `StoredRule` if it is unsupported."""
+    """Return ``make()``, in case the workers lack memory for the optimizer, or a `StoredRule` if it is unsupported."""
     try:
         return make() if spec.option_names else StoredRule(shard, f"cannot run {spec.kind} on servers")
     except ProtocolError as error:

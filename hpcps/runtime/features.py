@@ -16,7 +16,6 @@ from hpcps.core.events import ScriptEvent
 from hpcps.core.layout import TensorSpec
 from hpcps.embedding.convert.model import SUMMARIES
 from hpcps.embedding.feature import EmbeddingFeature
-from hpcps.embedding.modules import ServerTable
 from hpcps.embedding.specs import adopt_weights, find_tables, note_job
 from hpcps.embedding.tables import Tables
 from hpcps.runtime.job import Job
@@ -24,7 +23,7 @@ from hpcps.server.feature import Feature, ServerContext
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.steps import Steps
 
-__all__ = ["StepFeatures", "has_tables", "make_features", "prepare_model"]
+__all__ = ["StepFeatures", "make_features", "prepare_model"]
 
 
 def make_features(context: ServerContext) -> list[Feature]:
@@ -36,11 +35,6 @@ def make_features(context: ServerContext) -> list[Feature]:
 def prepare_model(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Let the features claim their parameters of a model that the script adds."""
     adopt_weights(module, optimizer)
-
-
-def has_tables(modules: Sequence[torch.nn.Module]) -> bool:
-    """Return whether any of the modules keeps its rows on the servers."""
-    return any(isinstance(module, ServerTable) for module in modules)
 
 
 class StepFeatures:

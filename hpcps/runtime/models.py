@@ -10,7 +10,7 @@ import torch
 from hpcps.core.emulation import Emulation
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
-from hpcps.runtime.features import StepFeatures, has_tables, prepare_model
+from hpcps.runtime.features import StepFeatures, prepare_model
 from hpcps.runtime.job import Job
 from hpcps.torch.device.precision import choose_precision
 from hpcps.torch.gradient.hooks import StepHooks
@@ -53,10 +53,9 @@ def add_model(
     previous.site.detach_states()
     for each in previous.models if job.is_first and previous.site.on_servers else ():
         each.load_state(previous.site.update.state_of(each), exact=True)  # the new shard layout resets the servers
-    steps = _build_steps(job, (*previous.models, model), previous.models if previous.site.needs_servers else ())
+    steps = _build_steps(job, (*previous.models, model), previous.models if previous.site.on_servers else ())
     previous.close()
     _attach(job, steps)
-    steps.site.note_state()
     return len(previous.models)
 
 
@@ -75,19 +74,18 @@ def _build_steps(job: Job, models: Sequence[TrainedModel], ported: Sequence[Trai
         num_workers=worker.num_workers,
         num_optimizers=len(models),
         is_embedded=worker.roles.is_single_process,
-        has_tables=has_tables(modules),
         is_sharded=models[0].sharded,
         is_portable=all(model.refusal is None for model in models),
         has_slow_servers=Emulation(worker.config).has_slow_servers,
         has_narrow_params=any(param.itemsize == 2 for param in params),
     )
-    if place_optimizer(worker.config, facts).needs_servers:
+    if place_optimizer(worker.config, facts).on_servers:
         models = [model if model in ported else for_servers(model, models, client) for model in models]
         facts = dataclasses.replace(facts, is_portable=all(model.refusal is None for model in models))
     specs = tuple(dataclasses.replace(spec, part=index) for index, model in enumerate(models) for spec in model.specs)
     hooks: list[StepHooks] = []
     site = UpdateSite(worker, models, specs, facts=facts, hooks=hooks)
-    stages_values = site.needs_servers and device.type != "cpu" and not facts.is_embedded
+    stages_values = site.on_servers and device.type != "cpu" and not facts.is_embedded
     route = client.place(specs, num_moments=max(model.num_moments for model in models), stages_values=stages_values)
     features = StepFeatures(job, models, specs)
     client.register(
@@ -96,7 +94,7 @@ def _build_steps(job: Job, models: Sequence[TrainedModel], ported: Sequence[Trai
         rules=[model.rule for model in models],
         tables=features.table_specs,
         min_batch_size=2 if any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules) else 0,
-        on_workers=not site.needs_servers,
+        on_workers=not site.on_servers,
     )
     site.begin()
     steps = Steps(worker, models, site=site, precision=precision, hooks=hooks)

@@ -36,10 +36,10 @@ _ADD_FIRST = (
 class DistributedOptimizer(torch.optim.Optimizer):
     """Wraps a torch optimizer so that it steps with the gradient of all workers.
 
-    Construction is collective over all ranks, and needs the same model on every worker. With one sync group, or with
-    local steps, each worker runs the wrapped optimizer. The servers run it if several groups push every gradient, if
-    gradients are sharded, or with ``optimizer_on=servers``. The log says where it runs, and why. The servers always
-    update the rows of embedding tables.
+    Construction is collective over all ranks, and needs the same model on every worker. In sync mode, or with
+    local steps, each worker runs the wrapped optimizer. The servers run it if groups may push every gradient, if
+    gradients are sharded, or with ``optimizer_on=servers``. The place is chosen here, once, and the log says why. The
+    servers always update the rows of embedding tables.
 
     A scheduler can be attached to this optimizer or to the wrapped one: they share their parameter groups. A job may
     have several optimizers, e.g. one per model of a GAN or per part of a model. Create all before the first backward
@@ -304,17 +304,15 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Give the first worker's loaded state to the other workers or to the servers."""
         self._model.state_copies.clear()
         steps = self._steps
-        if not steps.is_closed:
-            if distribute := steps.site.update.prepare_load(self._model, state):
-                self._loop.before_collective("loads the state of an optimizer")
-                distribute()
-            steps.site.note_state()
+        if not steps.is_closed and (distribute := steps.site.update.prepare_load(self._model, state)):
+            self._loop.before_collective("loads the state of an optimizer")
+            distribute()
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a parameter group, which starts with the first worker's values. Collective over the workers.
 
         Raises:
-            ConfigError: the servers run the optimizer, or may do so later; their shard layout is fixed. Or the
+            ConfigError: the servers run the optimizer or merge local steps; their shard layout is fixed. Or the
                 group has an embedding table.
         """
         steps = self._steps

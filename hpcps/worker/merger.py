@@ -312,13 +312,6 @@ class Merger:
             self._parameters.write(shard, values)
         self.note_values()
 
-    def end_changes(self) -> None:
-        """After `merge`, let the group push gradients within the same generation, which needs equal clocks."""
-        protocol = self._client.protocol
-        while behind := [key for key in self._keys if protocol.clocks[key] < protocol.clock]:
-            self._round_trip(behind)
-        protocol.on_regroup(protocol.clock)
-
     def end_pushes(self) -> None:
         """Tell the servers that no window should wait for the group until it pushes again."""
         self._has_ended = True

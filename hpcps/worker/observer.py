@@ -11,13 +11,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from hpcps.comm.channel import Channel
-from hpcps.core.host_memory import released_memory
 from hpcps.policy.link_estimate import LinkEstimate
 from hpcps.policy.memory import FitMemory, FitPaddedMemory, MemoryCap, PaddedPeak
 from hpcps.transport.link import NO_USE, LinkUse
 from hpcps.worker.padding import Widths
 
-__all__ = ["LinkMonitor", "MemoryMeter", "Observation", "Observer", "released_memory"]
+__all__ = ["LinkMonitor", "MemoryMeter", "Observation", "Observer"]
 
 logger = logging.getLogger(__name__)
 

@@ -51,7 +51,7 @@ def send_optimizer_state(client: WorkerClient, states: Mapping[int, Mapping[str,
     client.control.wait_optimizer_state(states.keys())
 
 
-def download_shard(client: WorkerClient, shard: Shard, wants: str = "") -> dict[str, Array]:
+def download_shard(client: WorkerClient, shard: Shard, wants: str) -> dict[str, Array]:
     """Return the arrays that a server holds for a shard; `OptimizerStateRequest` describes ``wants``."""
     client.control.send_to_server(shard.server, OptimizerStateRequest(rank=client.rank, key=shard.key, wants=wants))
     return read_arrays(client.control.wait_optimizer_state([shard.key])[shard.key])

@@ -112,10 +112,6 @@ class StepMetrics:
         """Exclude compilations from the speed. The function counts the graphs so far; None: no compiler is in use."""
         self._count_graphs = count_graphs
 
-    def reset_memory_peaks(self) -> None:
-        """Discard the memory peaks so far: they lack the optimizer state, which this worker holds from now on."""
-        self._observer.reset_peaks()
-
     def begin_epoch(self) -> None:
         """Exclude the time since the last batch from the next one."""
         self.sync_device()
@@ -310,7 +306,7 @@ class StepMetrics:
             self._last_step = [getattr(event, name) for name in STEP_FIELDS]
             self._observer.end_step(self._num_batches)
             if self.num_steps == 1:
-                self.reset_memory_peaks()
+                self._observer.reset_peaks()  # they lack the optimizer state
             self._timeline.add("step", self._step_closed_s, what=str(self.num_steps))
             self._step_closed_s = time.monotonic()
             self._client.traces.after_step(self.num_steps)

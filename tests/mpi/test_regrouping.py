@@ -116,7 +116,6 @@ def test_groups_change_repeatedly(
     overlap: int,
     rules: tuple[str, ...],
     num_servers: int,
-    both_places: str,
 ) -> None:
     num_workers = ranks.size - num_servers
     follow(monkeypatch, cycle(groupings(num_workers)))
@@ -156,9 +155,7 @@ def test_groups_change_repeatedly(
         assert len(servers) == num_servers
         for server in servers:
             assert server["pushed_weight"] == server["applied_weight"] + server["refused_weight"]
-        if both_places == "auto" and not overlap:  # workers step by themselves whenever they are one group
-            assert places[:3] == ["workers", "servers", "workers"]
-            return
+        assert places == ["servers"]
         num_shards = sum(server["applied_weight"] for server in servers) / (EPOCHS * SAMPLES)
         assert num_shards == int(num_shards) > 1, "a push was lost or counted twice"
 

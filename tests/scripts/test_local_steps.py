@@ -241,13 +241,13 @@ def test_sharded_gradients_are_refused_by_name_and_auto_pushes_gradients_for_the
 
 
 @pytest.mark.slow
-def test_auto_pushes_gradients_once_the_optimizer_state_turns_out_not_to_fit(monkeypatch):
-    monkeypatch.setattr(UpdateSite, "_state_fits", lambda self, beside_batch: not beside_batch)
+def test_auto_pushes_gradients_if_the_optimizer_state_does_not_fit(monkeypatch):
+    monkeypatch.setattr(UpdateSite, "_state_fits", lambda self: False)
     data = make_data(20 * BATCH)
     outcome = run_ranks(
         partial(train, data=data, make_optimizer=adam), num_workers=4, config=settings(local_steps="auto")
     )
-    assert [event["on"] for event in outcome.of_event("optimizer")] == ["workers", "servers"]
+    assert [event["on"] for event in outcome.of_event("optimizer")] == ["servers"]
     expected = pooled(data, adam)
     assert (outcome.results[0] - expected).norm() < 0.7 * (flat(make_model()) - expected).norm()
 

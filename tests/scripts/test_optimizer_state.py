@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import pickle
 import threading
@@ -13,7 +12,6 @@ from functools import partial
 import pytest
 import torch
 from ranks import run_ranks
-from scripted_groups import cycle, follow
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -22,7 +20,6 @@ from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
 from hpcps.torch.model import state_copies
 from hpcps.torch.update.on_servers import ServerUpdate
-from hpcps.torch.update.remote_state import RemoteState
 
 pytestmark = pytest.mark.slow
 
@@ -341,32 +338,3 @@ def test_the_cost_of_a_kept_state_dict_is_reported_once_per_worker(keep, num_war
     monkeypatch.setattr(state_copies, "_SLOW_READ_BYTES", 100)
     check(habit=lambda optimizer: setattr(optimizer, "kept", keep(optimizer.state_dict())))
     assert caplog.text.count("every step must read") == num_warnings
-
-
-@pytest.mark.parametrize("get", [saved_entry, live_entry])
-@pytest.mark.parametrize("from_servers", [False, True])
-@pytest.mark.parametrize("edits", [False, True])
-def test_state_from_before_a_move_of_the_optimizer_can_be_kept_but_not_edited(get, from_servers, edits, monkeypatch):
-    def work(job):
-        model = copy.deepcopy(MODEL)
-        inner = torch.optim.Adam(model.parameters())
-        optimizer = ht.DistributedOptimizer(inner, model, job)
-        loader = ht.DistributedLoader(DATA, 8, job)
-        kept = None
-        has_moved = False
-        for _ in job.epochs(10):
-            for x, y in loader:
-                optimizer.zero_grad()
-                nn.functional.mse_loss(model(x), y).backward()
-                optimizer.step()
-                if isinstance(inner.state, RemoteState) == from_servers:
-                    kept = kept or get(optimizer)
-                elif kept:
-                    has_moved = True
-                    kept["exp_avg"].data.mul_(0 if edits else 1)
-        return has_moved
-
-    follow(monkeypatch, cycle([[[1], [2]], [[1, 2]]]))
-    config = resolve([nested_layer("test", {"sync_mode": "hybrid", "local_steps": "off"})]).config
-    with pytest.raises(DataError, match="changed 'exp_avg'") if edits else contextlib.nullcontext():
-        assert run_ranks(work, num_workers=2, config=config).results == [True, True]

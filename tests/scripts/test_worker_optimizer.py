@@ -276,9 +276,7 @@ def test_the_export_has_all_of_any_optimizer(tmp_path: Path) -> None:
 # --- between workers and servers --------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("lacks_at_peak", [False, True])
-def test_the_servers_take_a_state_that_does_not_fit(monkeypatch: pytest.MonkeyPatch, lacks_at_peak: bool) -> None:
-    """From the start, or once the first batch has shown what it needs."""
+def test_the_servers_take_a_state_that_does_not_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     script, optimizers = with_optimizer("fused"), []
 
     def worker(job: Job) -> list[torch.Tensor]:
@@ -290,18 +288,18 @@ def test_the_servers_take_a_state_that_does_not_fit(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(
         update_site,
         "available_memory",
-        lambda _, free, at_peak: 100 if free() < 2e9 and at_peak == lacks_at_peak else None,
+        lambda _, free, at_peak: 100 if free() < 2e9 else None,
     )
     outcome = run_ranks(worker, num_workers=2)
-    assert [each["on"] for each in outcome.of_event("optimizer")] == ["workers", "servers"][not lacks_at_peak :]
+    assert [each["on"] for each in outcome.of_event("optimizer")] == ["servers"]
     assert "would not fit" in outcome.of_event("optimizer")[-1]["reason"]
     assert not any(optimizer.state for optimizer in optimizers)
     torch.testing.assert_close(outcome.results, [script(None)] * 2, rtol=1e-7, atol=1e-9)
 
 
 @pytest.mark.slow
-def test_the_state_follows_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Adam counts each batch once, whoever makes the step."""
+def test_the_state_stays_on_the_servers_when_groups_split_and_join(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Adam counts each batch once, in whatever groups."""
 
     def worker(job: Job) -> list[float]:
         """Adam's step counts per batch; trains until the groups have split and merged, however long warm-up takes."""
@@ -320,7 +318,7 @@ def test_the_state_follows_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
 
     follow(monkeypatch, cycle(([[1], [2]], [[1, 2]])))
     outcome = run_ranks(worker, num_workers=2, config=RunConfig(sync_mode="hybrid", heterogeneous=True))
-    assert [each["on"] for each in outcome.of_event("optimizer")][:3] == ["workers", "servers", "workers"]
+    assert [each["on"] for each in outcome.of_event("optimizer")] == ["servers"]
     assert outcome.results[0] == outcome.results[1] == pytest.approx([1] * 5, rel=0.25)
 
 
@@ -462,7 +460,7 @@ class RowScaled(torch.optim.SGD):
 @pytest.mark.slow
 def test_a_job_that_lacked_memory_resumes_on_the_servers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script, config = with_optimizer("fused"), RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path)))
-    monkeypatch.setattr(update_site, "available_memory", lambda *_, at_peak: 100 if at_peak else None)
+    monkeypatch.setattr(update_site, "available_memory", lambda *_, at_peak: 100)
     run_ranks(lambda job: script(job, 2), num_workers=2, config=config)
     outcome = run_ranks(script, num_workers=2, config=config)
     assert (outcome.stepped_weight, outcome.of_event("optimizer")[-1]["on"]) == (0, "servers")

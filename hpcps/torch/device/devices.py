@@ -21,7 +21,6 @@ import torch
 from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
 from hpcps.core.patching import patch
-from hpcps.worker.observer import released_memory
 
 __all__ = [
     "DeviceClock",
@@ -224,11 +223,10 @@ def available_memory(device: torch.device, of_host: Callable[[], int], *, at_pea
     Args:
         device: a GPU or the CPU.
         of_host: returns the host memory that this process may still allocate, 0 if unknown.
-        at_peak: measure at the recent peak of usage instead of now.
+        at_peak: measure a GPU at the recent peak of usage instead of now.
     """
     if device.type == "cpu":
-        free_bytes = of_host()
-        return free_bytes - (released_memory() if at_peak else 0) if free_bytes else None
+        return of_host() or None
     module = accelerator(device)
     if not hasattr(module, "mem_get_info"):
         return None

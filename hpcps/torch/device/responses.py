@@ -73,9 +73,6 @@ class DeviceResponses:
         device: the device.
         is_forced: accept every plan without checking speed or memory.
 
-    Attributes:
-        residual_bytes: device memory for the residuals of the last accepted plan.
-
     Raises:
         NotBuiltError: no kernels are available. The driver and the compiler may raise other errors.
     """
@@ -89,15 +86,12 @@ class DeviceResponses:
         self._encoder = DeviceEncoder(device, kernels_of(device))
         self._is_faster: dict[tuple[int, int, str], bool] = {}
         """Indexed by size class, number of parts and codec."""
-        self.residual_bytes = 0
         self.start(-1, _FIRST_SHAPE, [np.zeros(4 * _FIRST_SHAPE.numel, np.uint8)], None)  # triggers CuPy's compilation
         self._stream.synchronize()
 
     def accepts(self, shapes: Sequence[ResponseShape]) -> bool:
         num_bytes = 4 * sum(shape.numel for shape in shapes)
-        accepts = self._is_forced or self._is_worthwhile(shapes, num_bytes)
-        self.residual_bytes = num_bytes * accepts
-        return accepts
+        return self._is_forced or self._is_worthwhile(shapes, num_bytes)
 
     def put(self, residual: RealArray) -> TensorArray:
         with self._on_stream():

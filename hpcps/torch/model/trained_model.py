@@ -98,14 +98,6 @@ class TrainedModel:
         """Whether a step may change this entry of a parameter's state; False for one that the script has added."""
         return self.has_custom_optimizer or name in TORCH_STATE
 
-    def release_state(self) -> None:
-        """Free the optimizer's state, which has moved to the servers, and watch the parts that the script holds."""
-        state = self.optimizer.state
-        for param in filter(state.__contains__, self.params):
-            self.state_copies.watch(state[param], filter(self.may_update, state[param]))
-        state.clear()
-        self.state_copies.check()
-
     def load(self, state_dict: Mapping[str, Any]) -> None:
         """Call the optimizer's ``load_state_dict``, but keep the group objects, which the script may hold."""
         optimizer = self.optimizer

@@ -200,11 +200,6 @@ class ChunkReducer(Reducer):
 
     # --- residuals -------------------------------------------------------------------------------------
 
-    def residual_bytes(self, device: torch.device) -> int:
-        if self._transfers is None or device != self._transfers.device:
-            return 0
-        return self._transfers.residual_bytes + (0 if self._responses is None else self._responses.residual_bytes)
-
     def residuals(self) -> Residuals:
         """Copy this worker's residuals. The residuals of all workers add up to the total compression error."""
         if not self._is_planned:

@@ -67,11 +67,6 @@ class ChunkTransfers:
         """The codec of each chunk whose response is decoded on the device."""
 
     @property
-    def residual_bytes(self) -> int:
-        """Device memory used by the residuals of pushes."""
-        return sum(task.residual.nbytes for task in self._tasks.values() if task.residual is not None)
-
-    @property
     def is_sum_on_host(self) -> bool:
         """Whether this worker's host gradient receives the sums of all chunks, given that NCCL is not used."""
         return not (self.is_read_by_mpi or self._decoded)

@@ -73,10 +73,6 @@ class Reducer(abc.ABC):
     def is_finite(self) -> bool:
         """Whether all of this worker's gradients are finite."""
 
-    def residual_bytes(self, device: torch.device) -> int:
-        """Return the device memory that error-feedback residuals have taken since the first backward ended."""
-        return 0
-
     def facts(self) -> Fields:
         """Return values to share with the other members. They come back in `GroupSum.facts`."""
         return {}

@@ -279,7 +279,7 @@ class Steps:
             gradients.state.leave_group()
             gradients.share.leave_group()
         self._settle()
-        self.site.leave_group(num_groups, gradients, stays=stays)
+        self.site.leave_group(num_groups)
 
     @property
     def has_residuals(self) -> bool:
@@ -388,13 +388,12 @@ class Steps:
         began_s = time.monotonic()
         self._check_step(index)
         self.models[index].state_copies.check()
-        self.site.before_step()
+        self.site.saved_group = (), ()
         is_first = gradients.state.phase is Phase.REDUCED
         exchange_s = self.site.update.apply(gradients, index, num_steps=self.num_steps, run=run)
         gradients.state.apply(index)
         for param in self.models[index].all_params if gradients.state.sums_loss else ():
             param.grad = None  # a member cannot accumulate its own gradient onto the group's sum
-        self.site.after_step(gradients)
         self.assigned.after_step(index)
         fields: dict[str, float] = {}
         waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient

@@ -106,6 +106,9 @@ class ServerUpdate:
                 shard[:] = values
         init_servers(self._client, first, self._options(), states)
         self._edits.note(self._watched())
+        for model, remote in zip(self._models, self.states, strict=True):
+            model.optimizer.state.clear()
+            remote.attach()
 
     def facts(self) -> Fields:
         self._downloaded.clear()
@@ -173,11 +176,6 @@ class ServerUpdate:
         if self._worker.worker_index == 0:
             send_optimizer_state(self._client, states)
         self._client.wait_for_workers("the servers to take the state of an optimizer")
-
-    def close(self) -> None:
-        """Give the optimizers their own ``state`` back, also after an error."""
-        for state in self.states:
-            state.detach()
 
     def has_edits(self) -> bool:
         """Return whether the script has changed weights since the last pull responses, as far as this worker sees."""

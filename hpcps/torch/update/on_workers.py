@@ -19,7 +19,6 @@ from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.reducer import Reducer
-from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.torch.update.base import own_state
 from hpcps.torch.update.replicas import Replicas
@@ -40,7 +39,7 @@ class WorkerUpdate:
         hooks: the hooks of the features, which push in every step.
 
     Attributes:
-        transfer: moves the state to and from the servers.
+        transfer: converts the state to and from the shards of a checkpoint.
     """
 
     def __init__(
@@ -147,19 +146,6 @@ class WorkerUpdate:
             self._client.wait_for_workers("the other workers to end training")
         if not self._is_alone and self._replicas.differ():
             self._replicas.copy_from()
-
-    def hand_over(self) -> None:
-        """Move parameters, optimizer state and residuals to the servers. Collective over the workers."""
-        if not self._is_alone:
-            self._replicas.copy_from()
-        self.transfer.hand_over()
-
-    def take_over(self) -> None:
-        """Reverse `hand_over`; all workers already have the servers' latest values. Collective over the workers."""
-        self.transfer.take_over()
-        for model in self._models:
-            restore_numbers_(model.optimizer.state.values(), model.rule.numbers)
-        self._replicas.copy_from(params=False)
 
     def _after_repair(self) -> None:
         """Run on all members before a step."""

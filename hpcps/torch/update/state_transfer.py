@@ -1,4 +1,4 @@
-"""Moves parameters, optimizer state and residuals between workers that run the optimizer and the servers.
+"""Converts the parameters, optimizer state and residuals of workers to and from the shards of a checkpoint.
 
 State that has a parameter's shape goes to its shard. The remainder of an optimizer's state, including all state of a
 parameter that was frozen at first, is returned to the caller.
@@ -16,12 +16,12 @@ from hpcps.core.layout import Shard
 from hpcps.protocol.shard_upload import VALUES
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import TrainedModel
-from hpcps.torch.reduce.chunk_reducer import ChunkReducer, Residuals
+from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.server_state import download_shard, upload_shards
+from hpcps.worker.server_state import download_shard
 
 __all__ = ["StateTransfer", "shard_range"]
 
@@ -31,7 +31,6 @@ class StateTransfer:
 
     def __init__(self, worker: WorkerContext, models: Sequence[TrainedModel], reducer: Reducer) -> None:
         self._reducer = reducer
-        self._worker = worker
         self._client = worker.client
         self._models = models
         self._params = dict(enumerate(param for model in models for param in model.params))
@@ -39,51 +38,16 @@ class StateTransfer:
 
     @property
     def reducer(self) -> ChunkReducer | None:
-        """The reducer if its residuals are those of the whole job; those of one of several groups are never moved."""
+        """The reducer if its residuals are those of the whole job; those of one of several groups are never saved."""
         is_whole = len(self._client.grouping.groups) == 1
         return self._reducer if is_whole and isinstance(self._reducer, ChunkReducer) else None
-
-    def hand_over(self) -> None:
-        """Upload everything for the servers' optimizer and clear the local state. Residuals go into the next pushes."""
-        self._upload()
-        for model in self._models:
-            model.release_state()
-        if self.reducer is None:
-            return
-        residuals = self.reducer.residuals()
-        compression = self._client.compression
-        compression.batch_frac = 1.0
-        for shard in self.lossy_shards():
-            total = shard_range(shard, residuals.push) + shard_range(shard, residuals.response)
-            self._client.control.wait(
-                "the other workers' residuals", handles=(self._client.allreduce(total, everyone=True),)
-            )
-            if self._client.owns(shard.key):
-                compression.set_residual(shard, total)
-        self.reducer.drop_residuals()
-
-    def _upload(self) -> None:
-        """Its references to the state must end before `TrainedModel.release_state`, or that could not free it."""
-        _, state_of = self.split_state()
-        states = ((shard, {VALUES: self.values.read(shard), **state_of(shard)}) for shard in self.own_shards())
-        upload_shards(self._client, states)
-
-    def take_over(self) -> None:
-        """Reverse `hand_over`: the first worker takes the state, and each worker the residuals of its pushes."""
-        if self._worker.worker_index == 0:
-            self.download(None, wants="")
-        if self.reducer is not None:
-            compression = self._client.compression
-            compression.batch_frac = 1.0
-            residuals = {shard.key: compression.take_residual(shard) for shard in self.lossy_shards()}
-            self.reducer.restore_residuals(Residuals(self.by_tensor(residuals), {}))
 
     def lossy_shards(self) -> list[Shard]:
         """Return the shards that may have an error-feedback residual."""
         return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
 
     def own_shards(self) -> list[Shard]:
-        """Return the shards that this worker uploads."""
+        """Return the shards that this worker saves."""
         shards = self._client.route.shards
         return [shard for shard in shards if self._client.owns(shard.key)]
 
@@ -113,13 +77,13 @@ class StateTransfer:
             remainders.append(extra | {"state": state})
         return remainders, lambda shard: split_optimizer_state(by_tensor, [shard], self._params)[shard.key]
 
-    def download(self, remainders: Sequence[Mapping[str, Any]] | None, *, wants: str) -> dict[int, Array]:
-        """Load the state of all shards, and the remainders of `split_state`; return the summed residuals by tensor."""
+    def download(self, remainders: Sequence[Mapping[str, Any]] | None) -> dict[int, Array]:
+        """Load all shards, and the remainders of `split_state`; return the summed residuals by tensor."""
         shards = self._client.route.shards
         states = {}
         residuals = {}
         for shard in shards:
-            states[shard.key] = arrays = download_shard(self._client, shard, wants)
+            states[shard.key] = arrays = download_shard(self._client, shard, VALUES)
             residuals[shard.key] = arrays.pop("owed", None)
             if VALUES in arrays:
                 self.values.write(shard, arrays.pop(VALUES))

@@ -185,13 +185,12 @@ INT8 = CompressionConfig(rules=("*=int8",))
     ("settings", "facts", "on_servers", "reason"),
     [
         ({}, {}, False, "one group"),
-        ({"sync_mode": "hybrid"}, {}, False, "one group"),
-        ({"sync_mode": "async"}, {}, True, "its own group"),
+        ({"sync_mode": "hybrid"}, {}, True, "several groups"),
+        ({"sync_mode": "hybrid", "local_steps": "auto"}, {}, False, "its own optimizer"),
+        ({"sync_mode": "async"}, {}, True, "several groups"),
         ({"sync_mode": "async"}, {"num_workers": 1}, False, "the job has only one"),
         ({"optimizer_on": "servers"}, {}, True, "optimizer_on"),
         ({"overlap": 1}, {}, True, "overlap"),
-        ({}, {"has_tables": True}, False, "one group"),
-        ({"sync_mode": "async"}, {"has_tables": True}, True, "tables"),
         ({}, {"is_sharded": True}, True, "sharded"),
         ({}, {"lacks_memory": True}, True, "memory"),
         ({}, {"has_narrow_params": True}, True, "master weights"),
@@ -205,7 +204,6 @@ INT8 = CompressionConfig(rules=("*=int8",))
 def test_where_the_optimizer_runs(settings: dict, facts: dict, on_servers: bool, reason: str) -> None:
     place = place_optimizer(RunConfig(**settings), OptimizerFacts(**{"num_workers": 2, **facts}))
     assert (place.on_servers, reason in place.reason) == (on_servers, True)
-    assert place.needs_servers == (on_servers or settings.get("sync_mode") == "hybrid")
 
 
 @pytest.mark.parametrize(

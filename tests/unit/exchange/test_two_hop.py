@@ -294,7 +294,7 @@ def test_residuals_survive_a_resume_in_another_setting(
 
 
 @pytest.mark.slow
-def test_residuals_and_the_optimizer_follow_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_residuals_follow_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     follow(monkeypatch, cycle(([[1, 2], [3, 4]], [[1, 2, 3, 4]])))
     config = config_of(
         "topk:0.05",
@@ -304,5 +304,6 @@ def test_residuals_and_the_optimizer_follow_the_groups(monkeypatch: pytest.Monke
         staleness=StalenessConfig(decay="none"),
     )
     outcome = run_ranks(lambda job: linear(job, 12), num_workers=4, config=config)
-    assert [each["on"] for each in outcome.of_event("optimizer")][:4] == ["workers", "servers", "workers", "servers"]
+    assert [each["on"] for each in outcome.of_event("optimizer")] == ["servers"]
+    assert len(outcome.of_event("grouping")) >= 3
     check_conserved(outcome.results, 12)
