@@ -48,7 +48,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     Args:
         optimizer: any optimizer. Servers can run those of ``torch.optim`` except LBFGS, and other classes that update
             each parameter by itself. Training starts from the first worker's optimizer state. While servers hold the
-            state, ``state`` is a copy that is fetched on use.
+            state, ``state`` is a read-only copy that is fetched on use.
         model: the model. Its parameters and buffers start as the first worker's.
         job: the result of ``hpcps.init()``.
         max_grad_norm: clip the global norm of the group's mean gradient to this before each step; None for no clipping.
@@ -233,6 +233,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Return the optimizer state after this worker's last step, in torch's format, also if servers hold it.
 
         Not collective: one worker can call it alone to save it. A plain PyTorch optimizer can load the result.
+        If servers hold the state, it is read-only; its ``copy.deepcopy`` can be changed.
         """
         return self._steps.state_dict(self._model)
 
@@ -245,6 +246,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         steps = self._steps
         model = self._model
         steps.check_state_available()
+        state_dict = state_dict.copy()  # as torch does, which makes the result of `state_dict` writable
         if _customizes_load(self._wrapped):  # only the optimizer knows what this state means
             flags = [dict(group) for group in self.param_groups]
             before = self._wrapped.state
@@ -302,7 +304,6 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _distribute(self, state: State) -> None:
         """Give the first worker's loaded state to the other workers or to the servers."""
-        self._model.state_copies.clear()
         steps = self._steps
         if not steps.is_closed and (distribute := steps.site.update.prepare_load(self._model, state)):
             self._loop.before_collective("loads the state of an optimizer")

@@ -11,7 +11,6 @@ import hpcps.torch as ht
 from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
 from hpcps.torch.device.devices import accelerator
-from hpcps.torch.model.state_copies import StateCopies
 
 DEVICE = "cuda" if torch.cuda.is_available() else "standin"
 
@@ -40,15 +39,13 @@ def test_a_late_edit_of_one_element_through_data_takes_effect(devices, num_worke
     assert "changes weights differently" not in caplog.text
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-@pytest.mark.parametrize("shape", [(), (30, 40)])
-def test_optimizer_state_on_a_device_may_move_but_not_change(dtype, shape):
-    entry = {"exp_avg": torch.ones(shape, dtype=dtype), "empty": torch.ones(0, device=DEVICE)}
-    copies = StateCopies()
-    copies.watch(entry, entry)
-    entry["exp_avg"] = entry["exp_avg"].to(DEVICE)
-    copies.check()
-    copies.check()
-    entry["exp_avg"].data.view(-1)[:1].fill_(2)
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
-        copies.check()
+def test_the_state_of_the_servers_may_move_to_the_device_but_not_change():
+    with ht.init(optimizer_on="servers") as job:
+        model = torch.nn.Linear(3, 2, bias=False).to(DEVICE)
+        optimizer = ht.DistributedOptimizer(torch.optim.Adam(model.parameters()), model, job)
+        model.weight.sum().backward()
+        optimizer.step()
+        entry = optimizer.state[model.weight]
+        entry["exp_avg"] = entry["exp_avg"].to(DEVICE)
+        with pytest.raises(DataError, match="read-only copy"):
+            entry["exp_avg"] = entry["exp_avg"].to(DEVICE) * 2

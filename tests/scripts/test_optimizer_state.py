@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import pickle
 import threading
 import weakref
@@ -18,7 +19,6 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
-from hpcps.torch.model import state_copies
 from hpcps.torch.update.on_servers import ServerUpdate
 
 pytestmark = pytest.mark.slow
@@ -40,6 +40,29 @@ def moments(state):
 def move(optimizer):
     for state in optimizer.state.values():
         state.update({name: value.to("cpu", copy=True) for name, value in state.items()})
+
+
+def move_data(optimizer):
+    for state in optimizer.state.values():
+        state["exp_avg"].data = state["exp_avg"].data.to("cpu", copy=True)
+
+
+def save_and_load(state_dict):
+    file = io.BytesIO()
+    torch.save(state_dict, file)
+    file.seek(0)
+    return torch.load(file, weights_only=True)
+
+
+def step_plain_optimizer(optimizer):
+    model = copy.deepcopy(MODEL)
+    plain = torch.optim.Adam(model.parameters())
+    saved = optimizer.state_dict()
+    is_distributed = isinstance(optimizer, ht.DistributedOptimizer)
+    plain.load_state_dict(saved if is_distributed else copy.deepcopy(saved))  # plain optimizers would share tensors
+    model(DATA.tensors[0]).sum().backward()
+    plain.step()
+    return moments(plain.state)
 
 
 def count(optimizer):
@@ -64,9 +87,12 @@ READS = {
     "pickle": lambda optimizer: moments(pickle.loads(pickle.dumps(optimizer.state))),
     "missing key": lambda optimizer: [optimizer.state.get("other", 3), "other" in optimizer.state],
     "move": move,
-    "own entry": count,
+    "move data": move_data,
+    "torch.save": lambda optimizer: moments(save_and_load(optimizer.state_dict())["state"]),
+    "plain optimizer": step_plain_optimizer,
 }
 EDITS = {
+    "own entry": count,
     "in place": halve,
     "clear": lambda optimizer: optimizer.state.clear(),
     "pop": lambda optimizer: bool(optimizer.state.pop(weight_of(optimizer), None)),
@@ -74,7 +100,7 @@ EDITS = {
 }
 
 
-def train(job, *, habit, on_inner=False, before_step=False, loads=False):
+def train(job, *, habit, on_inner=False, before_step=False):
     model = copy.deepcopy(MODEL)
     inner = torch.optim.Adam(model.parameters(), lr=0.05)
     optimizer = ht.DistributedOptimizer(inner, model, job) if job else inner
@@ -86,8 +112,6 @@ def train(job, *, habit, on_inner=False, before_step=False, loads=False):
         seen.append(use() if before_step else None)
         optimizer.step()
         seen.append(None if before_step else use())
-        if loads:
-            optimizer.load_state_dict(optimizer.state_dict())
     if job:
         job.finish()
     return model.state_dict(), seen
@@ -104,7 +128,6 @@ def check(optimizer_on="servers", **options):
 def test_a_script_reads_the_state_of_the_servers(habit, on_inner, caplog):
     check(habit=READS[habit], on_inner=on_inner)
     assert "between backward and step" not in caplog.text
-    assert caplog.text.count("values of its own") == (2 if habit == "own entry" else 0)
 
 
 @pytest.mark.parametrize("habit", [move, lambda optimizer: bool(optimizer.state_dict())], ids=["state", "state_dict"])
@@ -115,9 +138,8 @@ def test_a_read_that_races_with_the_step_is_reported_once_per_worker(habit, capl
 
 @pytest.mark.parametrize("habit", EDITS)
 @pytest.mark.parametrize("on_inner", [False, True])
-def test_an_edit_reaches_the_servers_only_by_a_load(habit, on_inner):
-    check(habit=EDITS[habit], on_inner=on_inner, loads=True)
-    with pytest.raises(DataError, match=r"load_state_dict\(optimizer.state_dict\(\)\)"):
+def test_an_edit_on_the_servers_is_refused(habit, on_inner):
+    with pytest.raises(DataError, match=r"read-only copy.*deepcopy\(optimizer.state_dict\(\)\)"):
         check(habit=EDITS[habit], on_inner=on_inner)
 
 
@@ -136,15 +158,6 @@ def test_a_script_that_leaves_the_state_alone_downloads_nothing(monkeypatch):
     check(habit=lambda optimizer: None)
 
 
-def test_an_own_entry_can_change_after_a_load():
-    def count_twice(optimizer):
-        count(optimizer)
-        optimizer.load_state_dict(optimizer.state_dict())
-        return count(optimizer)
-
-    check(habit=count_twice)
-
-
 def test_a_state_dict_of_the_inner_optimizer_outlasts_the_step():
     def keep(optimizer):
         return len(vars(optimizer).setdefault("kept", optimizer.state_dict())["state"][0])
@@ -159,7 +172,7 @@ def test_an_edit_through_a_tensor_of_an_earlier_step_is_refused():
         else:
             optimizer.kept = optimizer.state[weight_of(optimizer)]["exp_avg"]
 
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
+    with pytest.raises(DataError, match="read-only copy"):
         check(habit=edit_later)
 
 
@@ -169,7 +182,7 @@ def test_state_that_is_set_before_the_first_step_is_refused():
             optimizer.is_seeded = True
             optimizer.state[weight_of(optimizer)]["exp_avg"] = torch.ones(6, 4)
 
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
+    with pytest.raises(DataError, match="read-only copy"):
         check(habit=seed, before_step=True)
 
 
@@ -179,11 +192,6 @@ def saved_entry(optimizer):
 
 def live_entry(optimizer):
     return optimizer.state[weight_of(optimizer)]
-
-
-def entry_with_own_value(optimizer):
-    count(optimizer)
-    return live_entry(optimizer)
 
 
 def saved_entry_after_a_read(optimizer):
@@ -212,16 +220,11 @@ def edit_entry(optimizer, *, get, edit, delay):
 @pytest.mark.parametrize("edit", ENTRY_EDITS)
 @pytest.mark.parametrize("delay", [0, 2])
 def test_an_edit_through_a_kept_dictionary_is_refused(get, edit, delay):
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
+    with pytest.raises(DataError, match="read-only copy"):
         check(habit=partial(edit_entry, get=get, edit=ENTRY_EDITS[edit], delay=delay))
 
 
-def test_an_assignment_beside_an_own_value_is_refused():
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
-        check(habit=partial(edit_entry, get=entry_with_own_value, edit=ENTRY_EDITS["assign"], delay=2))
-
-
-@pytest.mark.parametrize("get", [saved_entry, saved_entry_after_a_read, live_entry, entry_with_own_value])
+@pytest.mark.parametrize("get", [saved_entry, saved_entry_after_a_read, live_entry])
 def test_a_copy_that_the_script_has_released_is_freed(get):
     def release(optimizer):
         if not hasattr(optimizer, "reference"):
@@ -234,9 +237,43 @@ def test_a_copy_that_the_script_has_released_is_freed(get):
     assert list(is_freed.values()) == [True, True]
 
 
-def test_an_edited_state_dict_can_be_loaded():
+def test_every_way_to_write_raises():
+    def write(optimizer):
+        entry = live_entry(optimizer)
+        moment = entry["exp_avg"]
+        for edit in (
+            lambda: moment.__setitem__((3, 1), 7),
+            lambda: moment[3].zero_(),
+            lambda: moment.detach().cpu().view(-1).chunk(2)[1].add_(1),
+            lambda: torch.ones(6, 4, out=moment),
+            lambda: torch._foreach_mul_([moment], 2),
+            lambda: setattr(moment, "data", torch.full((6, 4), 5.0)),
+            lambda: torch.inference_mode()(moment.zero_)(),
+            lambda: entry["step"].fill_(0),
+            lambda: entry.__setitem__("step", 9),
+            lambda: entry.setdefault("own", 0),
+            lambda: entry.pop("step"),
+            entry.clear,
+        ):
+            with pytest.raises(DataError, match="read-only"):
+                edit()
+        with pytest.raises(ValueError, match="read-only"):
+            moment.numpy()[3, 1] = 7
+        assert type(moment.clone().zero_()) is type(moment * 2) is torch.Tensor
+
+    with ht.init(optimizer_on="servers") as job:
+        weights, _ = train(job, habit=write)
+    torch.testing.assert_close(weights, train(None, habit=lambda _: None)[0])
+
+
+@pytest.mark.parametrize("rebuild", [lambda saved: saved, dict], ids=["as returned", "rebuilt"])
+def test_an_unchanged_state_dict_can_be_loaded(rebuild):
+    check(habit=lambda optimizer: optimizer.load_state_dict(rebuild(optimizer.state_dict())))
+
+
+def test_an_edited_copy_of_the_state_dict_can_be_loaded():
     def reset(optimizer):
-        saved = optimizer.state_dict()
+        saved = copy.deepcopy(optimizer.state_dict())
         saved["state"][0]["exp_avg"].zero_()
         optimizer.load_state_dict(saved)
 
@@ -278,20 +315,6 @@ def test_a_script_may_keep_its_state_dicts(num_workers):
     torch.testing.assert_close(result, work(None))
 
 
-def test_a_state_dict_that_would_lack_an_edit_is_refused():
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
-        check(habit=lambda optimizer: saved_entry(optimizer)["exp_avg"].zero_(), loads=True)
-
-
-def test_an_edit_can_be_loaded_after_a_save():
-    def save_and_halve(optimizer):
-        live_entry(optimizer)
-        optimizer.kept = optimizer.state_dict()
-        halve(optimizer)
-
-    check(habit=save_and_halve, loads=True)
-
-
 def test_saving_without_steps_keeps_only_the_last_copy():
     def count_copies(optimizer):
         references = [weakref.ref(saved_entry(optimizer)["exp_avg"]) for _ in range(3)]
@@ -300,41 +323,10 @@ def test_saving_without_steps_keeps_only_the_last_copy():
     check(habit=count_copies)
 
 
-def test_a_kept_state_dict_may_move_to_other_memory():
-    def move_first(optimizer):
-        if not hasattr(optimizer, "kept"):
-            entry = optimizer.kept = saved_entry(optimizer)
-            entry["step"].data = entry["step"].data.double()
-            optimizer.reference = weakref.ref(entry["exp_avg"])
-            entry["exp_avg"] = entry["exp_avg"].clone()
-            return None
-        return optimizer.reference() is None
-
-    check(habit=move_first)
-
-
 @pytest.mark.parametrize("get", [saved_entry, live_entry])
 def test_an_edit_of_a_tensor_that_is_then_freed_is_refused(get):
     def get_tensor(optimizer):
         return get(optimizer)["exp_avg"]
 
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
+    with pytest.raises(DataError, match="read-only copy"):
         check(habit=partial(edit_entry, get=get_tensor, edit=lambda tensor: tensor.data.zero_(), delay=2))
-
-
-@pytest.mark.parametrize("view", [lambda tensor: tensor.data, torch.Tensor.numpy], ids=["data", "numpy"])
-def test_the_last_step_refuses_an_edit_of_one_element_of_an_old_state_dict(view):
-    def edit(entry):
-        still_held.append(entry)
-        view(entry["exp_avg"])[3, 1] = 7
-
-    still_held = []
-    with pytest.raises(DataError, match="changed 'exp_avg'"):
-        check(habit=partial(edit_entry, get=saved_entry, edit=edit, delay=2))
-
-
-@pytest.mark.parametrize(("keep", "num_warnings"), [(copy.copy, 2), (copy.deepcopy, 0)])
-def test_the_cost_of_a_kept_state_dict_is_reported_once_per_worker(keep, num_warnings, monkeypatch, caplog):
-    monkeypatch.setattr(state_copies, "_SLOW_READ_BYTES", 100)
-    check(habit=lambda optimizer: setattr(optimizer, "kept", keep(optimizer.state_dict())))
-    assert caplog.text.count("every step must read") == num_warnings

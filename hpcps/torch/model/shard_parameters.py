@@ -27,7 +27,7 @@ from hpcps.torch.model.optimizer_trial import is_initial_point
 from hpcps.torch.model.write_watch import WriteWatch
 from hpcps.worker.client import Array
 
-__all__ = ["TORCH_STATE", "ShardParameters"]
+__all__ = ["ShardParameters"]
 
 logger = logging.getLogger(__name__)
 

@@ -13,8 +13,6 @@ from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.protocol.update_rule import RuleSpec, stored_spec
 from hpcps.torch.model.flat import describe_parameters
-from hpcps.torch.model.shard_parameters import TORCH_STATE
-from hpcps.torch.model.state_copies import StateCopies
 from hpcps.torch.server.rules import describe_optimizer, needs_unsplit, num_moments, option_row
 from hpcps.worker.client import WorkerClient
 
@@ -43,7 +41,6 @@ class TrainedModel:
         num_moments: elements of optimizer state per parameter element.
         sharded: each worker keeps only the part of the gradient that it pushes.
         loss: "mean" or "sum" over the samples, or "auto" if the graph of the loss decides.
-        state_copies: what the script holds of the optimizer's state, and no step updates.
     """
 
     module: torch.nn.Module
@@ -55,7 +52,6 @@ class TrainedModel:
     num_moments: int
     sharded: bool
     loss: str
-    state_copies: StateCopies = dataclasses.field(default_factory=StateCopies)
 
     @property
     def sums_loss(self) -> bool:
@@ -93,10 +89,6 @@ class TrainedModel:
         """Torch's number of each of ``params``."""
         own = set(map(id, self.params))
         return [number for number, param in enumerate(self.all_params) if id(param) in own]
-
-    def may_update(self, name: str) -> bool:
-        """Whether a step may change this entry of a parameter's state; False for one that the script has added."""
-        return self.has_custom_optimizer or name in TORCH_STATE
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
         """Call the optimizer's ``load_state_dict``, but keep the group objects, which the script may hold."""

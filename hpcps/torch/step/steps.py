@@ -387,7 +387,6 @@ class Steps:
         gradients = self.gradients
         began_s = time.monotonic()
         self._check_step(index)
-        self.models[index].state_copies.check()
         self.site.saved_group = (), ()
         is_first = gradients.state.phase is Phase.REDUCED
         exchange_s = self.site.update.apply(gradients, index, num_steps=self.num_steps, run=run)

@@ -195,8 +195,8 @@ class ServerUpdate:
         self._client.wait_for_workers("the other workers to end")
         self.refresh()
         self._flat.wait_uploads()
-        for state in self.states if len(self._client.grouping.groups) > 1 else ():
-            state.drop_outdated()
+        for state in self.states:  # other groups may have stepped since the last download
+            state.expire()
 
     # --- gradient --------------------------------------------------------------------------------------
 
@@ -306,7 +306,7 @@ class ServerUpdate:
                 "the script read the optimizer state between backward and step, when the servers may already have"
                 " applied part of that step; read it before backward or after step"
             )
-        self.states[optimizer_index].check_unchanged()
+        self.states[optimizer_index].expire()
 
     def _first_tensor(self, model: TrainedModel) -> int:
         return sum(len(each.params) for each in self._models[: self._models.index(model)])

@@ -1,23 +1,23 @@
-"""``optimizer.state`` while the servers run the optimizer: a copy that is fetched when the script uses it.
+"""``optimizer.state`` while the servers run the optimizer: a read-only copy, downloaded when the script uses it.
 
-A step cannot upload the script's changes to that copy, because an upload needs all workers. It refuses them instead.
+In plain PyTorch an edit of the state, or of the state in a ``state_dict``, changes the next step. An upload needs all
+workers, so here the edit itself raises. An assignment of equal values is accepted, because scripts move loaded state to
+their device.
 """
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import functools
 import logging
-from collections import defaultdict
-from collections.abc import Callable, Iterator, MutableMapping
-from numbers import Number
-from typing import Any
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from typing import Any, NoReturn
 
+import numpy as np
 import torch
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from hpcps.errors import DataError
-from hpcps.torch.model.state_copies import check_equal
 from hpcps.torch.model.trained_model import State, TrainedModel
 
 __all__ = ["RemoteState"]
@@ -27,92 +27,57 @@ logger = logging.getLogger(__name__)
 _MANY_FETCHES = 200
 
 
+def _refuse(*_: object) -> NoReturn:
+    raise DataError(
+        "cannot change the optimizer's state: the script has a read-only copy, because the servers run the optimizer;"
+        " change saved = copy.deepcopy(optimizer.state_dict()), and call optimizer.load_state_dict(saved) on the"
+        " DistributedOptimizer of all workers. Keep values of your own in an object that job.checkpoint registers"
+    )
+
+
 class RemoteState(MutableMapping[Any, Any]):
-    """The state of one model's optimizer. Entries that the script adds for itself stay on this worker."""
+    """The state of one model's optimizer. As in torch, a parameter without state has an empty dictionary."""
 
     def __init__(self, model: TrainedModel, download: Callable[[TrainedModel], State]) -> None:
         self._model = model
         self._optimizer: Any = model.optimizer
         self._download = download
-        self._entries: Any = None
-        """What the script sees; None unless this object is attached."""
-        self._fetched: dict[torch.Tensor, dict[str, Any]] | None = None
-        """The servers' values, if the script has used the state since the last step."""
-        self._server_names: dict[torch.Tensor, set[str]] = {}
-        """The servers' names that are missing from a dictionary in which the script keeps values of its own."""
-        self._has_new_entries = False
-        """The script had entries of its own before the last step, which may have given the servers the same names."""
+        self._is_attached = False
+        self._copy: dict[torch.Tensor, _ReadOnlyDict] | None = None
         self._num_fetches = 0
-        self._warn_once = functools.cache(logger.warning)
 
     def attach(self) -> None:
         """Take the place of the optimizer's state, which the servers have received."""
-        self._entries = defaultdict(dict)
-        self._fetched = None
-        self._server_names.clear()
+        self._is_attached = True
+        self._copy = None
         self._optimizer.state = self
 
     def detach(self) -> None:
-        """Give the optimizer a plain dictionary again, without the servers' entries."""
-        self._drop_copy()
+        """Give the optimizer an empty dictionary again."""
+        self._is_attached = False
+        self._copy = None
         if self._optimizer.state is self:
-            self._optimizer.state = self._entries
-        self._entries = None
-        self._server_names.clear()
+            self._optimizer.state = defaultdict(dict)
 
-    def check_unchanged(self) -> None:
-        """Raise `DataError` if the script has changed what the servers hold; otherwise drop the copy."""
-        is_used = self._is_used
-        if self._entries is None or not (is_used or self._has_new_entries):
-            return
-        self._fetch()
-        given = self._optimizer.state
-        for param, held in (self._fetched or {}).items():
-            for name, value in held.items():
-                check_equal(name, given.get(param, {}).get(name), value)
-        if given is not self:
-            self._entries = defaultdict(dict, given)
-            self._optimizer.state = self
-        self._drop_copy()
-        self._has_new_entries = is_used and any(not isinstance(each, dict) or each for each in self._entries.values())
-        if self._has_new_entries:
-            self._warn_once(
-                "the script keeps values of its own in optimizer.state, but the servers run the optimizer, so"
-                " checkpoints and state_dict() may lack them; keep them in an object that job.checkpoint registers"
-            )
-
-    def drop_outdated(self) -> None:
-        """Drop the copy, because other groups have stepped since. An edited one stays, for the script to load."""
-        if self._fetched is not None:
-            with contextlib.suppress(DataError):
-                self.check_unchanged()
+    def expire(self) -> None:
+        """Drop the copy, or raise `DataError` if the script has given the optimizer another state."""
+        if self._optimizer.state is not self:
+            _check_equal({key: each for key, each in self._optimizer.state.items() if each}, self)
+        self.attach()
 
     def state_dict(self) -> dict[str, Any]:
-        """The script's optimizer holds the state during the call, so that its hooks and overrides see it."""
-        self._model.state_copies.check()  # the result would lack their edits
-        given = self._optimizer.state
-        entries = given if self._is_used or self._entries else self._download_by_param()
-        copies = {key: _loadable(each) for key, each in entries.items()}
-        self._optimizer.state = defaultdict(dict, copies)
-        try:
-            saved = self._model.optimizer.state_dict()
-        finally:
-            self._optimizer.state = given
-        is_shared = entries is given
-        on_servers = (self._fetched or {}) if is_shared else entries
-        for param, held in on_servers.items():
-            names = filter(self._model.may_update, held)
-            self._model.state_copies.watch(copies.get(param, {}), names, is_shared=is_shared)
-        return saved
+        """Return the optimizer's ``state_dict`` with the servers' latest values."""
+        self.expire()
+        return _StateDict(self._optimizer.state_dict())
 
     def __getitem__(self, key: Any) -> Any:
-        return self._fetch()[key]
+        return self.get(key, _ReadOnlyDict())
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        self._fetch()[key] = value
+        _check_equal(value, self[key])
 
     def __delitem__(self, key: Any) -> None:
-        del self._fetch()[key]
+        self[key] = {}
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._fetch())
@@ -123,19 +88,12 @@ class RemoteState(MutableMapping[Any, Any]):
     def __contains__(self, key: Any) -> bool:
         return key in self._fetch()
 
-    # The inherited methods expect a KeyError, which a defaultdict never raises.
     def get(self, key: Any, default: Any = None) -> Any:
         return self._fetch().get(key, default)
 
-    def pop(self, key: Any, *default: Any) -> Any:
-        return self._fetch().pop(key, *default)
-
-    def setdefault(self, key: Any, default: Any = None) -> Any:
-        return self._fetch().setdefault(key, default)
-
     def copy(self) -> Any:
-        """Return a plain dictionary."""
-        return self._fetch().copy()
+        """Return a plain dictionary of the read-only entries."""
+        return defaultdict(dict, self)
 
     def __reduce__(self) -> Any:
         return defaultdict, (dict,), None, None, iter(self.items())
@@ -143,47 +101,88 @@ class RemoteState(MutableMapping[Any, Any]):
     def __repr__(self) -> str:
         return repr(self._fetch())
 
-    @property
-    def _is_used(self) -> bool:
-        is_replaced = self._entries is not None and self._optimizer.state is not self
-        is_assigned = any(names.intersection(self._entries.get(key, ())) for key, names in self._server_names.items())
-        return is_replaced or is_assigned or self._fetched is not None
-
-    def _download_by_param(self) -> dict[torch.Tensor, dict[str, Any]]:
-        params = self._model.all_params
-        return {params[number]: dict(each) for number, each in self._download(self._model).items() if each}
-
     def _fetch(self) -> Any:
-        if self._entries is None:  # the script has kept this object, and the workers have the state again
+        if not self._is_attached:  # the script has kept this object
             return self._optimizer.state
-        if self._fetched is None:
+        if self._copy is None:
             self._num_fetches += 1
             if self._num_fetches == _MANY_FETCHES:
-                logger.warning("each step that uses optimizer.state downloads it from the servers; use it less often")
-            with torch.inference_mode(False):
-                self._fetched = self._download_by_param()
-                for param, held in self._fetched.items():
-                    for name in list(held):
-                        self._entries[param].setdefault(name, copy.deepcopy(held[name]))
-                        if not self._model.may_update(name):
-                            del held[name]
-        return self._entries
-
-    def _drop_copy(self) -> None:
-        self._server_names.clear()
-        for param, held in (self._fetched or {}).items():
-            entry = self._entries.get(param, {})
-            if entry.keys() <= held.keys():
-                self._entries.pop(param, None)  # left whole, because a state_dict of the script may share it
-            else:
-                self._server_names[param] = set(held)
-                entry = {name: entry.pop(name) for name in held if name in entry}
-            self._model.state_copies.watch(entry, held)
-        self._fetched = None
+                logger.warning("each step that reads the optimizer's state downloads it; read it less often")
+            params = self._model.all_params
+            with torch.inference_mode(False):  # an inference tensor has no version counter
+                found = tree_map_only(torch.Tensor, _seal, self._download(self._model))
+            self._copy = {params[number]: _ReadOnlyDict(each) for number, each in found.items() if each}
+        return self._copy
 
 
-def _loadable(entry: Any) -> Any:
-    """Copy a parameter's state without the values that servers cannot hold."""
-    if not isinstance(entry, dict):
-        return entry
-    return {name: value for name, value in entry.items() if isinstance(value, torch.Tensor | Number)}
+class _PlainWhenCopied(dict[Any, Any]):
+    def __deepcopy__(self, memo: dict[int, Any]) -> dict[Any, Any]:
+        return copy.deepcopy(dict(self), memo)
+
+    def __reduce__(self) -> Any:
+        return OrderedDict, (), None, None, iter(self.items())  # with weights_only, torch.load cannot call dict
+
+
+class _StateDict(_PlainWhenCopied):
+    def copy(self) -> dict[str, Any]:
+        """Torch's ``load_state_dict`` calls this, and then steps the tensors in place."""
+        return copy.deepcopy(self)
+
+
+class _ReadOnlyDict(_PlainWhenCopied):
+    """One parameter's state."""
+
+    __delitem__ = __ior__ = pop = popitem = clear = _refuse
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        _check_equal(value, self.get(key))
+
+    def setdefault(self, key: Any, default: Any = None) -> Any:
+        return self[key] if key in self else _refuse()
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        _check_equal({**self, **dict(*args, **kwargs)}, self)
+
+
+class _ReadOnlyTensor(torch.Tensor):
+    """Its views are read-only too. Everything that is computed from it is a plain tensor."""
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        with torch._C.DisableTorchFunctionSubclass():
+            if func == torch.Tensor.data.__set__:  # type: ignore[attr-defined]
+                return _check_equal(args[1], args[0])
+            own = [each for each in tree_leaves((args, kwargs)) if isinstance(each, cls)]
+            versions = [each._version for each in own]
+            args, kwargs = tree_map_only(cls, torch.Tensor.detach, (args, kwargs or {}))
+            result = func(*args, **kwargs)
+            if versions != [each._version for each in own]:
+                _refuse()
+            if isinstance(result, np.ndarray):
+                result.flags.writeable = False
+            memory = {each.untyped_storage().data_ptr() for each in own}
+            return tree_map_only(torch.Tensor, lambda each: _seal(each) if _address(each) in memory else each, result)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> torch.Tensor:
+        return self.clone()
+
+
+def _seal(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.as_subclass(_ReadOnlyTensor)
+
+
+def _address(tensor: torch.Tensor) -> int | None:
+    return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided and tensor.numel() else None
+
+
+def _check_equal(given: Any, held: Any) -> None:
+    """Refuse other values than those of the servers. The device and the dtype may differ."""
+    if isinstance(given, Mapping) and isinstance(held, Mapping) and set(given) == set(held):
+        for key in held:
+            _check_equal(given[key], held[key])
+        return
+    if not all(isinstance(each, torch.Tensor | int | float) for each in (given, held)):
+        _refuse()
+    new, old = (torch.as_tensor(each).cpu() for each in (given, held))
+    if new.shape != old.shape or not ((new == old) | (new.isnan() & old.isnan())).all():
+        _refuse()

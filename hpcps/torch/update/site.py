@@ -163,7 +163,7 @@ class UpdateSite:
     def detach_states(self) -> None:
         """Give the optimizers their own ``state`` back, before the servers' state is loaded into it."""
         for state in self._remote_states:
-            state.check_unchanged()
+            state.expire()
         self.close()
 
     def flush(self) -> None:
