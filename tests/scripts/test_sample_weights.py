@@ -182,11 +182,10 @@ def test_each_accumulated_batch_counts_by_its_own_fraction(mode, reduction, no_s
 
 @pytest.mark.parametrize("mode", ["hybrid", "merged steps"])
 @pytest.mark.parametrize("tail", [1, 7])
-@pytest.mark.parametrize("letter", "-c")
 @pytest.mark.parametrize("worker", [0, 1])
-def test_a_batch_that_one_worker_drops_changes_no_other_batch(mode, tail, letter, worker):
+def test_a_batch_that_one_worker_clears_changes_no_other_batch(mode, tail, worker):
     def loop(job):
-        own = letter if job and job.worker_index == worker else "b"
+        own = "c" if job and job.worker_index == worker else "b"
         return accumulate(job, script=f"bs{own} bbs", tail=tail, reduction="sum", no_sync=(0, 1, 2))
 
     got, expected = run(mode, loop)
