@@ -17,7 +17,7 @@ from pathlib import Path
 from hpcps.core.paths import read_kernel_file
 from hpcps.core.units import KiB, MiB
 
-__all__ = ["free_memory", "frozen_heap", "keep_freed_memory", "paused_collector", "peak_memory", "released_memory"]
+__all__ = ["free_memory", "frozen_heap", "keep_freed_memory", "paused_collector", "peak_memory"]
 
 _OBJECTS_PER_WORKER = 32
 _M_TRIM_THRESHOLD = -1
@@ -39,12 +39,6 @@ def free_memory(root: Path = Path("/"), *, parts: int = 1) -> int:
 def peak_memory() -> int:
     """Peak resident memory of this process, in bytes."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * KiB
-
-
-def released_memory() -> int:
-    """Bytes by which this process is below its peak."""
-    pages = read_kernel_file(Path("/proc/self/statm")).split()
-    return max(0, peak_memory() - int(pages[1]) * resource.getpagesize()) if len(pages) > 1 else 0
 
 
 def _left_in_cgroups(root: Path) -> Iterator[int]:

@@ -60,14 +60,12 @@ class LossForm:
         kind: the kind of the whole loss.
         terms: the terms that depend on the batch; none if the kind is unknown.
         penalties: the terms that depend on parameters alone.
-        is_multiplied: the script multiplies the whole loss by a Python number, which may be its own weight.
-        is_times_samples: that number is the local batch size.
+        is_times_samples: the script multiplies the whole loss by a Python number that equals the local batch size.
     """
 
     kind: LossKind
     terms: Sequence[BatchTerm] = ()
     penalties: Sequence[LossTerm] = ()
-    is_multiplied: bool = False
     is_times_samples: bool = False
 
     @property
@@ -106,7 +104,6 @@ def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
         kind=LossKind.COUNTED if is_counted else LossKind.MEAN,
         terms=means,
         penalties=penalties,
-        is_multiplied=bool(factors),
         is_times_samples=rows > 1 and rows in factors and rows not in _numbers(own[0].divisors),
     )
 

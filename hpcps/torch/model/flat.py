@@ -163,11 +163,8 @@ class FlatTensors:
             bridge.fetch_values()
         self._seen = [_state(param) for param in self.params]
         self.keys_of: list[list[int]] = [[] for _ in self.params]
-        self.tensors_of: list[list[int]] = []
         for shard in route.shards:
-            tensors = sorted({piece.tensor for piece in shard.pieces})
-            self.tensors_of.append(tensors)
-            for tensor in tensors:
+            for tensor in sorted({piece.tensor for piece in shard.pieces}):
                 self.keys_of[tensor].append(shard.key)
 
     def shard_values(self) -> list[Array]:
