@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import pickle
+import shutil
 import threading
 import weakref
 from collections import defaultdict
@@ -17,6 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpcps.torch as ht
+from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
 from hpcps.torch.update.on_servers import ServerUpdate
@@ -269,6 +271,35 @@ def test_every_way_to_write_raises():
 @pytest.mark.parametrize("rebuild", [lambda saved: saved, dict], ids=["as returned", "rebuilt"])
 def test_an_unchanged_state_dict_can_be_loaded(rebuild):
     check(habit=lambda optimizer: optimizer.load_state_dict(rebuild(optimizer.state_dict())))
+
+
+class Holder:
+    def __init__(self, optimizer):
+        self.state_dict, self.load_state_dict = optimizer.state_dict, optimizer.load_state_dict
+
+
+def test_registered_objects_that_hold_a_state_dict_resume(tmp_path):
+    def work(job):
+        model = copy.deepcopy(MODEL)
+        optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters()), model, job)
+        loader = ht.DistributedLoader(DATA, 12, job)
+        best = {"optimizer": optimizer.state_dict()}
+        job.checkpoint(best=best, holder=Holder(optimizer))
+        for _ in job.epochs(2):
+            best["before"] = optimizer.state_dict()
+            for x, y in loader:
+                optimizer.zero_grad()
+                nn.functional.mse_loss(model(x), y).backward()
+                optimizer.step()
+            best["optimizer"] = optimizer.state_dict()
+        return model.state_dict(), best["before"]["state"], best["optimizer"]["state"]
+
+    config = RunConfig(optimizer_on="servers", checkpoint=CheckpointConfig(dir=str(tmp_path), every="6"))
+    whole = run_ranks(work, num_workers=1, config=config).results
+    shutil.rmtree(tmp_path / "step-00000008")
+    resumed = run_ranks(work, num_workers=1, config=config)
+    assert len(resumed.of_event("step")) == 2
+    torch.testing.assert_close(resumed.results, whole, rtol=0, atol=0)
 
 
 def test_an_edited_copy_of_the_state_dict_can_be_loaded():

@@ -59,6 +59,8 @@ def assign_(target: Any, value: Any) -> None:
 
 
 def _copy(value: object) -> object:
+    if getattr(type(value), "is_read_only", False) is True:  # as is the state of an optimizer on the servers
+        return None
     if isinstance(value, torch.Tensor):
         return None if value.is_meta else value.detach().to("cpu", copy=True)
     if isinstance(value, np.ndarray):

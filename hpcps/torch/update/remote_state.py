@@ -132,6 +132,7 @@ class _StateDict(_PlainWhenCopied):
 class _ReadOnlyDict(_PlainWhenCopied):
     """One parameter's state."""
 
+    is_read_only = True
     __delitem__ = __ior__ = pop = popitem = clear = _refuse
 
     def __setitem__(self, key: Any, value: Any) -> None:
@@ -146,6 +147,8 @@ class _ReadOnlyDict(_PlainWhenCopied):
 
 class _ReadOnlyTensor(torch.Tensor):
     """Its views are read-only too. Everything that is computed from it is a plain tensor."""
+
+    is_read_only = True
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
