@@ -39,7 +39,7 @@ def test_nccl_sums_wait_for_the_end_of_a_ddp_scripts_backward(monkeypatch, is_dd
                 param.grad = torch.full_like(param, 1.0 + job.worker_index)
                 chosen.on_gradient(index)
             during = sums.count(device) - before
-            chosen.finish()
+            chosen.average()
         chosen.close()
         return during > 0, sums.count(device) > before, params["0"].grad.cpu().unique().tolist()
 

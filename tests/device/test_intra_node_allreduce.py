@@ -64,12 +64,12 @@ def test_a_script_trains_as_in_plain_torch_or_is_refused(case: Mapping[str, Any]
     check(case, device="standin")
 
 
-def test_a_backward_that_fails_in_the_middle() -> None:
-    """What was summed by then stays, of the rest this member has no part."""
+def test_a_backward_that_fails_in_the_middle_on_one_member_is_an_error() -> None:
+    """Some of its sums have begun, and nobody waits for the others."""
     wide = torch.nn.Sequential(torch.nn.Linear(16, 40), torch.nn.Tanh(), torch.nn.Linear(40, 40))
 
-    def worker(job: Job, kind: str) -> list[torch.Tensor]:
-        place = torch.device(kind, job.worker_index) if kind != "cpu" else torch.device(kind)
+    def worker(job: Job) -> None:
+        place = torch.device("standin", job.worker_index)
         model = copy.deepcopy(wide).to(place)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
         loader = ht.DistributedLoader(torch.utils.data.TensorDataset(POINTS), 12, job)
@@ -82,16 +82,13 @@ def test_a_backward_that_fails_in_the_middle() -> None:
                 with contextlib.suppress(ArithmeticError):
                     model[2:](hidden).square().mean().backward()
                     optimizer.step()
-        return [param.detach().cpu() for param in model.parameters()]
 
     def fail(_: torch.Tensor) -> None:
         raise ArithmeticError
 
-    expected, got = (
-        run_ranks(lambda job, kind=kind: worker(job, kind), num_workers=2, config=SMALL).results
-        for kind in ("cpu", "standin")
-    )
-    torch.testing.assert_close(got, expected, rtol=0, atol=0)
+    with pytest.raises(DataError, match="rank 2 has no gradient for a batch.*job.any"):
+        run_ranks(worker, num_workers=2, config=SMALL)
+    collectives.end_processes()
 
 
 @pytest.mark.parametrize("skipped", [1, 3])

@@ -30,7 +30,7 @@ MODEL_BYTES, LINK_BYTES_PER_S = 128 << 20, 25e9 / 8
 MEAN_BATCH, SAMPLE_S, FIXED_S = 32, 0.025, 0.02
 NOISE_FRAC = 0.02
 
-_DECODER = msgspec.msgpack.Decoder(tuple[str, BatchAssignment])
+_DECODER = msgspec.msgpack.Decoder(BatchAssignment)
 """Leaves the groups packed: each real worker expands them in its own process."""
 
 
@@ -100,7 +100,7 @@ class SimulatedJob:
         self._timed(self._handle, rank, encode_control(message))
         for to, data in self._sent:
             self.num_messages.update((to, 0))
-            self.workers[to].inbox.append(_DECODER.decode(data)[1])
+            self.workers[to].inbox.append(_DECODER.decode(data))
         self._sent.clear()
 
     def step(self) -> None:

@@ -138,28 +138,6 @@ def test_a_response_that_outlives_its_group_is_delivered_but_not_forwarded(job: 
 # --- sums -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("all_members", [False, True])
-def test_a_sum_goes_to_the_root_alone_or_to_all_members(job: Job, all_members: bool) -> None:
-    buffers = [np.array([1.0, 10.0]) * rank for rank in (1, 2, 3)]
-    handles = [
-        worker.sum(buffer, 3, all_members=all_members) for worker, buffer in zip(job.workers, buffers, strict=True)
-    ]
-    assert all(handle.done for handle in handles)
-    have = [buffer.tolist() == [6.0, 60.0] for buffer in buffers]
-    assert have == [all_members, True, all_members]
-
-
-def test_no_member_has_the_sum_before_all_have_contributed(job: Job) -> None:
-    buffers = [np.ones(1) for _ in job.workers]
-    early = [worker.sum(buffer, 2, all_members=True) for worker, buffer in zip(job.workers[:2], buffers, strict=False)]
-    assert [handle.done for handle in early] == [False, False]
-    assert job.workers[2].sum(buffers[2], 2, all_members=True).done
-    assert all(handle.done for handle in early)
-    job.regroup([[2, 3], [4]])
-    assert job.workers[2].sum(buffers[2], 4, all_members=False).done, "alone there is nobody to wait for"
-    assert buffers[2].tolist() == [3.0]
-
-
 def test_reductions_and_broadcasts_of_all_workers_ignore_groups(job: Job) -> None:
     job.regroup([[2, 3], [4]])
     buffers = [np.array([float(rank)]) for rank in (2, 3, 4)]

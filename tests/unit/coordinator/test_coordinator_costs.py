@@ -190,9 +190,8 @@ def test_members_see_different_sizes_in_a_probe() -> None:
     seen = set()
     for index in range(4):
         assignment = assignments(made, (1, 2), index)[0]
-        work = AssignSamples(PartitionConfig()).decide(np.ones(8), assignment.fixed_s, assignment.unit_s).work
-        seen.add(work)
-    assert seen == {(5.0, 3.0), (3.0, 5.0)}
+        seen.add(AssignSamples(PartitionConfig()).decide(np.ones(8), assignment.fixed_s, assignment.unit_s).counts)
+    assert seen == {(5, 3), (3, 5)}
 
 
 # --- learning ----------------------------------------------------------------------------------------
