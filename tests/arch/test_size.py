@@ -1,0 +1,63 @@
+"""Each package has a budget of lines of code, which only falls. Blank lines, comments and docstrings are free.
+
+Make room for new code by removing a mechanism, never by packing lines or by raising a budget.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections import Counter
+
+from layers import PACKAGE
+
+BUDGETS = {
+    ".": 80,
+    "checkpoint": 4060,
+    "cli": 2990,
+    "comm": 540,
+    "compression": 590,
+    "coordinator": 3170,
+    "core": 2170,
+    "ddp": 7940,
+    "demo": 150,
+    "embedding": 3500,
+    "exchange": 1160,
+    "files": 110,
+    "forecast": 620,
+    "integrations": 190,
+    "kernels": 1460,
+    "launch": 1550,
+    "policy": 3190,
+    "protocol": 820,
+    "runtime": 2050,
+    "server": 2040,
+    "telemetry": 2110,
+    "torch": 15390,
+    "transport": 2450,
+    "worker": 4720,
+}
+"""By folder of hpcps/; "." stands for the files at its top."""
+SLACK = 150
+"""Lines that a package may stay below its budget before the budget must follow."""
+
+
+def code_lines(text: str) -> int:
+    statements = (node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Expr))
+    docstrings = [node for node in statements if isinstance(getattr(node.value, "value", None), str)]
+    free = {number for node in docstrings for number in range(node.lineno, node.end_lineno + 1)}
+    lines = (line.strip() for number, line in enumerate(text.splitlines(), 1) if number not in free)
+    return sum(bool(line) and not line.startswith("#") for line in lines)
+
+
+def test_only_code_counts() -> None:
+    assert code_lines('"""One\ntwo."""\n\n# why\nx = (\n    "text"  # why\n)\n"""Of x."""\n') == 3
+
+
+def test_packages_keep_their_budgets_and_budgets_follow_them_down() -> None:
+    sizes: Counter[str] = Counter()
+    for path in PACKAGE.rglob("*.py"):
+        folder, *rest = path.relative_to(PACKAGE).parts
+        sizes[folder if rest else "."] += code_lines(path.read_text())
+    assert sizes.keys() == BUDGETS.keys()
+    assert {name: size for name, size in sizes.items() if size > BUDGETS[name]} == {}, "remove a mechanism"
+    assert {name: size for name, size in sizes.items() if size < BUDGETS[name] - SLACK} == {}, "lower these budgets"
