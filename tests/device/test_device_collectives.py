@@ -39,6 +39,7 @@ def test_the_result_is_that_of_the_host(place: str, is_aware: bool) -> None:
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("gpu_aware")
 @pytest.mark.parametrize(("is_aware", "copies"), [(False, 2), (True, 0)])
 def test_no_gradient_is_copied_to_the_host_with_gpu_aware_mpi(is_aware: bool, copies: int) -> None:

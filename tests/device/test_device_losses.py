@@ -46,6 +46,7 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [MODEL[0], MODEL], ids=["linear", "SyncBatchNorm"])
 def test_ignored_targets_give_the_same_result_as_on_the_cpu(model: nn.Module) -> None:
     targets = Y.clone()

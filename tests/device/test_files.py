@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from ranks import run_ranks
 from test_training import KIND
@@ -9,6 +10,7 @@ from test_training import KIND
 import hpcps.torch as ht
 
 
+@pytest.mark.slow
 def test_sequences_reach_the_device(tmp_path):
     (tmp_path / "log.csv").write_text("click,seen\n" + "1,4|5\n0,6\n" * 4)
 

@@ -91,6 +91,7 @@ def test_only_the_push_of_row_gradients_waits_for_the_device(optimizer_on: str, 
     assert num_waits <= 4
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("mock_device")
 def test_discarded_gradients_keep_no_memory() -> None:
     def worker(job: Job) -> int:

@@ -254,6 +254,7 @@ def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -
         choose_response_encoder(torch.device(KIND, 0), where="device")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("nccl")
 def test_nothing_is_copied_when_nccl_sums_over_all_workers() -> None:
     assert crossed(RunConfig(), width=100, num_workers=3, num_steps=5)[1][:2] == [0, 0]

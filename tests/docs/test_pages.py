@@ -47,6 +47,7 @@ SCRIPTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_the_program_trains_and_saves(tmp_path: Path, name: str) -> None:
     script = tmp_path / "train.py"

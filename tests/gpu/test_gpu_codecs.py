@@ -269,6 +269,7 @@ def test_damaged_topk_payloads_are_refused_before_any_effect(rig, payload, messa
     assert np.array_equal(rig.to_host(acc), start)
 
 
+@pytest.mark.slow
 def test_wrong_arguments_are_refused(rig):
     put, codecs = rig.to_device, rig.codecs
     x, out = put(np.zeros(300, np.float32)), put(np.zeros(3000, np.uint8))

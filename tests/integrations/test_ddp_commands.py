@@ -205,6 +205,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["plain", pytest.param("trainer", marks=pytest.mark.slow)])
 def test_the_first_rank_of_a_script_in_hybrid_mode_saves_the_merged_model(run_mpi, loop):
     flags = ["--ddp", "--sync-mode=hybrid", "--sync-group-size=1", "--capacity-prior=3:1"]

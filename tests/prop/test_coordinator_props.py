@@ -79,6 +79,7 @@ def check(cluster: Cluster, num_samples: int) -> None:
         assert worker.seen == sorted(worker.seen), "a worker was sent back to an older grouping"
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),

@@ -47,6 +47,7 @@ def curve(kind: str, poll: int) -> float:
     return {"flat": 2.0, "fall": 0.3 + 2 * fall, "to zero": 2 * fall, "below zero": 2 * fall - 1}[kind]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),
@@ -258,6 +259,7 @@ def server(num_groups: int, window: WindowConfig) -> ServerProtocol:
     return protocol
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from window_weights import total_weight
@@ -312,6 +313,7 @@ def check(world: World) -> None:
     assert account.answered == pushed, "a worker would wait forever"
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=200, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),

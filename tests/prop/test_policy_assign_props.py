@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -25,6 +26,7 @@ def finish_s(costs: np.ndarray, who: list[int], fixed_s: list[float], unit_s: li
     return max(a + b * w if n else 0.0 for a, b, w, n in zip(fixed_s, unit_s, work, counts, strict=True))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(
     costs=st.lists(costs_of, max_size=60),
@@ -59,6 +61,7 @@ def test_within_the_bound_of_the_best_assignment(costs: list[float], unit_s: lis
     assert finish_s(array, got.members.tolist(), nothing, unit_s) <= (2 - 2 / (num_members + 1)) * best_s * (1 + 1e-12)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(costs=st.lists(costs_of, min_size=1, max_size=80), members=members_of, least=st.integers(0, 1))
 def test_never_worse_than_by_count_by_more_than_a_sample(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def test_groups_partition_the_workers(speeds: dict[int, float], mode: str, size:
     assert digest(GroupWorkers(mode, size).decide(backwards, generation=3).grouping) == digest(grouping)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300, derandomize=True)
 @given(
     tensors=tensor_lists,

@@ -37,6 +37,7 @@ staleness_configs = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=500, derandomize=True)
 @given(
     config=window_configs,

@@ -182,6 +182,7 @@ def test_a_server_that_is_slow_only_under_high_load_keeps_few_shards(warned: boo
     assert (num_moves <= 150) is warned
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=100, derandomize=True)
 @given(
     rates=st.lists(st.floats(0.5, 2.0), min_size=2, max_size=6),
@@ -259,6 +260,7 @@ facts = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=400, derandomize=True)
 @given(facts=facts, hold=st.integers(0, 4))
 def test_moves_keep_every_bound(facts: RoutingFacts, hold: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, defaultdict, deque
 
 import numpy as np
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -107,6 +108,7 @@ ODD = [
 ]
 
 
+@pytest.mark.slow
 @given(states_of(SUPPORTED, keys_of(ATOMS)))
 def test_supported_state_loads_equal(state):
     assert_equal(unpack_tree(pack_tree(state)), state)

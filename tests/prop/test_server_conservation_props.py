@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from window_weights import total_weight
@@ -115,6 +116,7 @@ class Account:
                 self.refused.append((action.token, action.reason))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150, derandomize=True)
 @given(
     seed=st.integers(0, 2**32),

@@ -124,6 +124,7 @@ def test_the_library_reads_every_kind_of_tensor() -> None:
     assert_equal(read_export(Path("a.safetensors")).state, state)
 
 
+@pytest.mark.slow
 def test_rows_are_sorted_compared_and_merged_in_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(saved_table, "_CHUNK_BYTES", 1 << 18)
     ids = np.random.default_rng(0).permutation(np.append(np.arange(300_000) ** 3, 2**63 - 1))

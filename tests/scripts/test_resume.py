@@ -298,6 +298,7 @@ def test_all_of_a_state_dict_is_restored_and_exported(tmp_path: Path, kind: type
     assert_same(torch.load(tmp_path / "both.pt", weights_only=True)["model"], dict(whole["state"]), "the export")
 
 
+@pytest.mark.slow
 def test_a_table_resumes_beside_extra_state_and_without_its_compile_prefix(tmp_path: Path) -> None:
     class Net(ByExtraState):
         def __init__(self) -> None:

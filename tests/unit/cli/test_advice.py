@@ -144,6 +144,7 @@ def test_settings_that_messages_name_exist(messages: list[str]) -> None:
     assert named - SETTINGS.keys() == set()
 
 
+@pytest.mark.slow
 def test_flags_in_messages_are_accepted(messages: list[str]) -> None:
     prose = {"and", "or", "if", "to", "that", "with", "for", "but", "is", "has", "instead"}
     pattern = rf"\b(?:pass|use|try|write|with|as|at) (--[a-z-]+)[ =]{VALUE}"

@@ -408,6 +408,7 @@ def test_a_script_that_fails_twice_alike_is_not_started_again(
     assert second.endswith("'exit 2 --time-limit=7'")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "code", "num_restarts"), [([], 137, 10), ([], 1, 0), (["--restarts=2"], 137, 12)], ids=str
 )

@@ -130,6 +130,7 @@ def test_a_similar_safe_loss_is_balanced(name, is_inside):
     assert run.is_uneven and not run.warnings
 
 
+@pytest.mark.slow
 def test_a_number_from_a_count_that_is_equal_on_all_workers_at_first_is_found():
     def loss(out, y, context):
         accuracy = (out.argmax(1) == y).double().mean().item()

@@ -36,6 +36,7 @@ def training(num_steps, *, stops=lambda rank, step: False):
     return script
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_whatever_the_load")
 def test_an_even_job_agrees_only_now_and_then(monkeypatch):
     sent = []

@@ -41,6 +41,7 @@ COUNT_FOLLOWS_SIZE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [2, 8])
 @pytest.mark.parametrize("name", COUNT_FOLLOWS_SIZE)
 def test_a_divisor_of_one_is_harmless_once_weights_are_predicted(name, batch):
@@ -111,6 +112,7 @@ COUNTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COUNTS)
 def test_a_compiled_loss_is_weighted_by_its_count_like_an_eager_one(name):
     def gradient(reduce):
@@ -165,6 +167,7 @@ ANY_KERNEL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ANY_KERNEL)
 def test_workers_may_run_different_kernels(name):
     run = run_like_torch(train(logged(ANY_KERNEL[name]), num_steps=8, model_of=attends), 3)
@@ -197,6 +200,7 @@ def test_workers_that_reduce_their_loss_in_different_ways_keep_equal_batches():
     assert not run_like_torch(train(loss_of, num_steps=6)).is_uneven
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_equal", [1, 2, 4])
 def test_a_logged_accuracy_may_equal_a_constant_of_the_loss(num_equal):
     def loss_of(out, y, rank):

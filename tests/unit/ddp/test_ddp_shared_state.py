@@ -130,6 +130,7 @@ def test_an_average_that_moves_to_every_micro_batch_after_the_trial_ends_the_job
         with_hpcps(training(before_step=before_step, after=after))
 
 
+@pytest.mark.slow
 def test_a_teacher_that_some_micro_batches_update_ends_the_moving_with_a_warning():
     def before_step(rank, drawn, state):
         if not state["step"]:

@@ -138,6 +138,7 @@ FOLLOWING = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("batch", "is_inside"), [(2, False), (8, True)])
 @pytest.mark.parametrize("name", FOLLOWING)
 def test_a_number_that_follows_the_batch_size_gives_the_parameters_of_torchrun(name, batch, is_inside):

@@ -159,6 +159,7 @@ def test_a_copy_of_the_weights_from_the_first_micro_batch_is_a_cache_only_if_it_
     assert (counts[0] == counts[1]) == ("keeps a result" in run.warnings) == keeps
 
 
+@pytest.mark.slow
 def test_a_side_effect_that_begins_after_a_warm_up_ends_the_moving_with_a_warning():
     def after_warm_up(rank, loss, state):
         if state["step"] >= 5:
@@ -173,6 +174,7 @@ def test_a_side_effect_that_begins_after_a_warm_up_ends_the_moving_with_a_warnin
     assert [count - log[-3] for _, count, log in run.results] == [12, 12]
 
 
+@pytest.mark.slow
 def test_a_side_effect_that_no_trial_can_confirm_is_named_at_the_end(monkeypatch):
     def in_the_last_step(rank, loss, state):
         if state["step"] == 6:
@@ -261,12 +263,14 @@ def adds_up(rank, loss, state):
     state["total"] += loss
 
 
+@pytest.mark.slow
 def test_a_loop_that_asks_for_moving_may_add_up_its_losses():
     run, counts = compare(training(after=adds_up, before_step=start, num_steps=12), num_steps=12)
     assert counts[0] > counts[1]
     assert f"adds up or keeps at {__file__}:{adds_up.__code__.co_firstlineno + 1}" in run.notes
 
 
+@pytest.mark.slow
 def test_totals_that_are_reduced_now_and_then_are_those_of_torchrun():
     def after(rank, loss, state):
         adds_up(rank, loss, state)

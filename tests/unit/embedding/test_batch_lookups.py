@@ -114,6 +114,7 @@ def test_a_batch_is_one_request_and_one_push(monkeypatch, headers, how, has_netw
     assert Counter(map(type, headers))[RowGradients] == NUM_STEPS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["nothing", "wrong rows"])
 def test_ids_that_no_hint_has_are_fetched_one_table_at_a_time(caplog, how):
     with caplog.at_level(logging.WARNING, "hpcps.embedding.lookups"):
@@ -121,6 +122,7 @@ def test_ids_that_no_hint_has_are_fetched_one_table_at_a_time(caplog, how):
     assert caplog.text.count("separate lookups in embedding tables") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["rows", "columns", "request_rows"])
 def test_a_second_step_on_a_batch_sees_the_first(how):
     check_training(how, steps_per_batch=2)

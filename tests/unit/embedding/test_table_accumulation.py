@@ -124,6 +124,7 @@ def check(scripts, batches, script, *, is_dense, optimize=lambda model, make: ma
     torch.testing.assert_close(found, list(model.parameters()), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_dense", [True, False])
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.parametrize("skipped", SCRIPTS)
@@ -132,6 +133,7 @@ def test_all_workers_may_skip_a_batch(skipped, num_workers, is_dense):
     check([script] * num_workers, DataLoader(DATA, BATCH), script, is_dense=is_dense)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skipped", SCRIPTS)
 def test_the_table_may_have_its_own_optimizer(skipped):
     script = SCRIPTS[skipped]

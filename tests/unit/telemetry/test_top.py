@@ -51,6 +51,7 @@ def test_without_a_terminal_it_is_printed_once(tmp_path: Path, capsys: pytest.Ca
     ]
 
 
+@pytest.mark.slow
 def test_a_run_that_has_just_begun(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["top", str(tmp_path)]) == 1
     assert "hpcps top: cannot read run" in capsys.readouterr().err
