@@ -156,7 +156,7 @@ test-mpi: build # tests/mpi under mpirun with 1, 2 and 4 ranks (SIZES, STACK)
 
 test-launch: build # whole jobs by mpirun: good ends, crashes, launch mistakes, leftovers
 	@mkdir -p $(REPORTS)
-	$(PYTEST) tests/mpi_launch --ignore=$(CHAOS) --junitxml=$(REPORTS)/launch.xml
+	$(PYTEST) $(SIDE_BY_SIDE) tests/mpi_launch --ignore=$(CHAOS) --junitxml=$(REPORTS)/launch.xml
 
 # DDP, accelerate, Trainer, Lightning, FSDP2 and DeepSpeed scripts beside torchrun, and hpcps compare
 test-integrations: build $(if $(filter no,$(SLOW)),,$(call libraries,deepspeed))
@@ -189,7 +189,7 @@ $(call libraries,$(LISTS)): $(PROGRAMS_DIR)/%/.installed: tests/programs/%.txt t
 
 chaos: build # 30 ranks killed at any moment of jobs in all modes: each job ends as if nothing had happened
 	@mkdir -p $(REPORTS)
-	$(PYTEST) $(CHAOS) --junitxml=$(REPORTS)/chaos.xml
+	$(PYTEST) $(SIDE_BY_SIDE) $(CHAOS) --junitxml=$(REPORTS)/chaos.xml
 
 test-net: build .mpi/openmpi .mpi/mpich # as root: a network namespace a rank; ARGS=--short leaves out the long checks
 	tests/net/suite.sh $(ARGS)
