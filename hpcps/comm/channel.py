@@ -49,14 +49,10 @@ _ROOT = struct.Struct("<i")
 
 @dataclass(slots=True)
 class Counters:
-    """Traffic since the channel opened."""
+    """Traffic with the servers since the channel opened."""
 
-    pushes: int = 0
     pushed_bytes: int = 0
     response_bytes: int = 0
-    control_messages: int = 0
-    bulk_messages: int = 0
-    bulk_bytes: int = 0
 
 
 class Channel(Inbox):
@@ -110,7 +106,7 @@ class Channel(Inbox):
         transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._on_message)
         transport.kinds |= {Tag.PUSH: Push, Tag.RESPONSE: PullResponse, Tag.BULK: BulkMessage}
         transport.max_inflight[Tag.PUSH] = max_inflight_pushes
-        transport.start(is_awaited=lambda: bool(self.waits_for), on_error=self._fail)
+        transport.start(is_awaited=lambda: bool(self.waits_for), on_error=self.interrupt)
 
     @property
     def shares_memory(self) -> bool:
@@ -162,7 +158,6 @@ class Channel(Inbox):
         Workers send to servers, servers to workers and to other servers.
         """
         self._check_receiver(rank, "control")
-        self.counters.control_messages += 1
         self.transport.call(partial(self.transport.send, rank, Tag.CONTROL, data))
 
     def regroup(self, groups: Sequence[Sequence[int]]) -> None:
@@ -218,7 +213,6 @@ class Channel(Inbox):
         self.counters.pushed_bytes += num_bytes  # now, because the step may end before the push leaves
 
         def transmit(since_s: float) -> None:
-            self.counters.pushes += 1
             if is_shared:  # a shared-memory push takes time only on an emulated link
                 meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
             self.transport.send(rank, Tag.PUSH, head, payload, on_sent, one_sided=one_sided)
@@ -250,8 +244,6 @@ class Channel(Inbox):
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
         self._check_receiver(rank, "bulk")
-        self.counters.bulk_messages += 1
-        self.counters.bulk_bytes += len(head) + body.nbytes
         done = None if then is None else lambda _: then()
         self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
 

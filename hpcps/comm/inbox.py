@@ -87,9 +87,11 @@ class Inbox:
         """Condition of the current wait. Notifiers test it first, which avoids spurious wakeups."""
         self._failure: BaseException | None = None
 
-    def interrupt(self, error: ChannelError) -> None:
+    def interrupt(self, error: BaseException) -> None:
         """Make current and future waits raise an error. Thread-safe."""
-        self._fail(error)
+        with self._changed:
+            self._failure = self._failure or error
+            self._changed.notify_all()
 
     def take(self) -> list[Event]:
         """Remove and return all received events, oldest first.
@@ -180,11 +182,6 @@ class Inbox:
 
     def _wake(self) -> None:
         if self._until is None or self._until():
-            self._changed.notify_all()
-
-    def _fail(self, error: BaseException) -> None:
-        with self._changed:
-            self._failure = self._failure or error
             self._changed.notify_all()
 
     def _raise_failure(self) -> None:

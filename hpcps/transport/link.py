@@ -46,24 +46,17 @@ class Throttle:
     """Computes completion times on an emulated link that carries one transfer at a time.
 
     Args:
-        bytes_per_s: bandwidth of the link; 0 disables emulation.
+        bytes_per_s: bandwidth of the link.
     """
 
-    def __init__(self, bytes_per_s: float = 0.0) -> None:
+    def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_s = 0.0
         self.waiting: deque[tuple[float, Callable[[], None]]] = deque()
         """Completion time and callback of each transfer."""
 
-    @property
-    def is_real(self) -> bool:
-        """True if emulation is off."""
-        return self._bytes_per_s == 0
-
     def reserve(self, num_bytes: int, *, now_s: float) -> float:
         """Reserve the link after all earlier reservations, and return when the transfer completes."""
-        if self.is_real:
-            return now_s
         self._free_s = max(now_s, self._free_s) + num_bytes / self._bytes_per_s
         return self._free_s
 

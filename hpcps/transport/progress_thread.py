@@ -87,15 +87,11 @@ class ProgressThread:
     def submit(self, operation: Operation) -> None:
         """Queue an operation. Operations start in submission order."""
         self._queue.put(operation)
-        self.wake()
+        self.wakeup.notify()
 
     def call(self, function: Callable[[], None]) -> None:
         """Queue a non-blocking function. Functions run in submission order."""
         self._calls.append(function)
-        self.wake()
-
-    def wake(self) -> None:
-        """Wake the thread if it sleeps."""
         self.wakeup.notify()
 
     def stop(self, timeout_s: float) -> bool:

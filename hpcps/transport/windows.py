@@ -141,7 +141,6 @@ class Windows:
         call: schedules a function on the progress thread.
 
     Attributes:
-        put_bytes: total bytes that this rank has put.
         flush_s: total time for which Flush has blocked the progress thread.
     """
 
@@ -153,7 +152,6 @@ class Windows:
     call: Callable[[Callable[[], None]], None]
 
     def __post_init__(self) -> None:
-        self.put_bytes = 0
         self.flush_s = 0.0
         self._is_closing = False
         self._out: dict[int, _Outbound] = {}
@@ -226,7 +224,6 @@ class Windows:
             window = self.slots.windows[peer.num_started % NUM_SLOTS]
             peer.num_started += 1
             peer.inflight.append(piece)
-            self.put_bytes += piece.data.size
             put = window.Rput([piece.data, MPI.BYTE], server, (self._offset, piece.data.size, MPI.BYTE))
             self.requests.add(put, partial(self._on_put, server, piece))
 

@@ -108,7 +108,6 @@ def test_control_messages_of_all_sizes_arrive_in_order_both_ways(ranks: Ranks, m
             control = inbox.take(Control, "control messages")
             assert control.data == message(control.source, ranks.rank, counts[control.source])
             counts[control.source] += 1
-        assert channel.counters.control_messages == len(peers) * len(sizes)
 
     ranks.play(mode, num_servers(ranks), body)
 
@@ -165,7 +164,6 @@ def push_all(channel: Channel, servers: int, from_device: Collection[int] = ()) 
             all_done(channel, [handle], "a frame to be taken")
             payload[:] = 0
     all_done(channel, handles, "the last frames to be taken")
-    assert channel.counters.pushes == NUM_PUSHES * servers
 
 
 def serve_slowly(channel: Channel, workers: tuple[int, ...]) -> None:
@@ -332,7 +330,7 @@ def test_a_response_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, 
             for response in responses:
                 assert (response.body == int(head.split()[1])).all()
                 response.release()
-        assert channel.counters.pushes == 0
+        assert channel.counters.pushed_bytes == 0
 
     ranks.play(mode, 1, body, hosts=hosts)
 

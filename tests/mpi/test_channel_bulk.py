@@ -44,8 +44,6 @@ def test_bulk_messages_of_all_sizes_arrive_intact_and_in_order_both_ways(ranks: 
             assert bulk.body.size == contents.size and zlib.crc32(bulk.body) == zlib.crc32(contents)
             bulk.release()
         assert all(left.acquire(timeout=DEADLINE_S) for _ in sent)
-        assert channel.counters.bulk_messages == len(sent)
-        assert channel.counters.bulk_bytes == sum(len(head) + contents.size for head, contents in sent)
 
     ranks.play(mode, 2, body)
 

@@ -170,7 +170,6 @@ def test_a_worker_that_is_ahead_overwrites_no_slot(ranks: Ranks) -> None:
                 write = (0, Stream.PUT, payload(ranks.rank, number), lambda handle=handle: channel.finish(handle))
                 transport.call(lambda write=write: transport.write(*write))
             all_done(channel, handles[:4], "the first slots to be filled")
-            assert transport.windows.put_bytes < sum(sizes)
             assert not handles[-1].done
             channel.send(0, b"")
             all_done(channel, handles, "the server to read")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -66,14 +67,22 @@ def test_rows_cross_a_network_less_often(monkeypatch: pytest.MonkeyPatch, mode: 
         model = nn.Sequential(ht.ServerEmbedding.from_pretrained(given, freeze=frozen), nn.Flatten(), nn.Linear(12, 1))
         nn.init.constant_(model[2].weight, 0.1)
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
-        bulk_messages = job.loop.client.channel.counters
+        channel = job.loop.client.channel
+        sent: list[int] = []
+        bulk = channel.bulk
+
+        def counting(rank: int, head: bytes, body: np.ndarray, **options: Any) -> None:
+            sent.append(len(head) + body.nbytes)
+            bulk(rank, head, body, **options)
+
+        channel.bulk = counting
         loader = ht.DistributedLoader(TensorDataset(torch.arange(12 * job.num_workers)), 2 * job.num_workers, job)
         for (numbers,) in loader:
-            before = bulk_messages.bulk_bytes
+            sent.clear()
             ids = torch.tensor([[1, 2, 3], [4, 5, 10 + int(numbers[0])]])
             found = model[0](ids)
             if job.is_first:
-                asked.append(bulk_messages.bulk_bytes - before)
+                asked.append(sum(sent))
             if frozen:
                 assert torch.equal(found, given[ids])
             model[1:](found).square().mean().backward()

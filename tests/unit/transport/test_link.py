@@ -7,12 +7,9 @@ from hpcps.transport.link import LinkMeter, Throttle
 
 def test_a_throttle_serializes_transfers_and_accumulates_no_credit() -> None:
     throttle = Throttle(100.0)
-    assert not throttle.is_real
     assert throttle.reserve(50, now_s=10.0) == 10.5
     assert throttle.reserve(50, now_s=10.1) == 11.0
     assert throttle.reserve(50, now_s=20.0) == 20.5, "an idle link does not carry twice as much later"
-    assert Throttle().is_real
-    assert Throttle().reserve(10**9, now_s=3.0) == 3.0
 
 
 def test_bodies_that_overlap_are_busy_together() -> None:
