@@ -100,22 +100,8 @@ class ServerStats:
         groups = sorted(counts)
         events.write(
             ServerEvent(
-                num_pushes=self.num_pushes,
-                num_windows=self.num_windows,
-                num_refused=self.num_refused,
-                num_skipped=self.num_skipped,
-                payload_bytes=self.payload_bytes,
-                raw_bytes=self.raw_bytes,
-                pushed_weight=self.pushed_weight,
-                applied_weight=self.applied_weight,
-                refused_weight=self.refused_weight,
+                **{name: getattr(self, name) for name in ServerEvent.__struct_fields__ if hasattr(self, name)},
                 staleness_mean=self.staleness_sum / max(1, self.num_pushes - self.num_refused),
-                staleness_max=self.staleness_max,
-                queue_max=self.queue_max,
-                num_moves=self.num_moves,
-                moved_bytes=self.moved_bytes,
-                num_relayed=self.num_relayed,
-                cost_bias=self.cost_bias,
                 groups=tuple(groups),
                 num_used=tuple(counts[group].used for group in groups),
                 num_decayed=tuple(counts[group].decayed for group in groups),

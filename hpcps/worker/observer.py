@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from hpcps.comm.channel import Channel
 from hpcps.policy.link_estimate import LinkEstimate
@@ -42,8 +42,7 @@ LINK_STEPS = 10
 """Steps between polls of the links, and between their reports."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Observation:
+class Observation(NamedTuple):
     """The measurements since the last report; see ``AssignmentRequest``."""
 
     link_s: list[float]

@@ -9,8 +9,8 @@ This module holds no arrays and sends nothing.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import Any
 
-from hpcps.core.codecs import Codec
 from hpcps.core.layout import Group, Shard
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import CURRENT, Kind, PushHeader, ResponseHeader
@@ -117,46 +117,21 @@ class WorkerProtocol:
         self.clocks[part] += 1
         return self.clocks[part]
 
-    def header(
-        self,
-        shard: Shard,
-        kind: Kind,
-        *,
-        group: Group,
-        generation: int,
-        num_groups: int,
-        weight: float,
-        share_frac: float,
-        sample_cost: float = 1.0,
-        meta_bytes: int,
-        payload_bytes: int,
-        codec: Codec = Codec.NONE,
-        checksum: int = 0,
-        assigns: bool = False,
-    ) -> PushHeader:
-        """Build the header of this step's push of a shard."""
+    def header(self, shard: Shard, kind: Kind, *, group: Group, **fields: Any) -> PushHeader:
+        """Build the header of this step's push of a shard. ``fields`` are those that the protocol does not track."""
         clock = self.clocks[self._parts[shard.key]]
         if kind is Kind.GRADIENT:
             self._bases[shard.key, clock] = self._used[shard.key]
         return PushHeader(
             kind=kind,
-            codec=codec,
             key=shard.key,
             route_epoch=shard.epoch,
-            generation=generation,
             group=group.index,
-            num_groups=num_groups,
             sender=self.rank,
             clock=self.num_refreshes if kind is Kind.ASK else clock,
             since_clock=self.since_clock,
             base_version=self._used[shard.key],
-            weight=weight,
-            share_frac=share_frac,
-            sample_cost=sample_cost,
             numel=shard.numel,
-            meta_bytes=meta_bytes,
-            payload_bytes=payload_bytes,
-            checksum=checksum,
             is_change=self.pushes_changes,
-            assigns=assigns,
+            **fields,
         )

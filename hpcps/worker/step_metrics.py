@@ -370,11 +370,8 @@ class StepMetrics:
             "sent_s": time.monotonic(),
             "step": self._last_step,
             "batches_per_step": self._batches_per_step,
-            "link_s": observed.link_s,
             "merge_wait_s": self._client.merge_wait_s,
-            "links": observed.links,
-            "max_samples": observed.max_samples,
-            "awaits_memory": observed.awaits_memory,
+            **observed._asdict(),
             "shape_cost_s": self._times.shape_cost.cost_s,
             "micro_batch": self.micro_batch,
         }

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -91,39 +92,19 @@ class TrainingLoop:
     # --- epochs ----------------------------------------------------------------------------------------
 
     def open_loader(
-        self,
-        num_samples: int,
-        global_batch: int,
-        *,
-        trains: bool,
-        costs: str = "",
-        num_features: int = 0,
-        samples: str = "",
-        is_even: bool = False,
-        is_script: bool = False,
-        fingerprints: Fingerprints | None = None,
+        self, num_samples: int, global_batch: int, *, fingerprints: Fingerprints | None = None, **fields: Any
     ) -> int:
-        """Register a loader with the coordinator and return its index. `LoaderOpen` describes the arguments."""
-        index = self.num_loaders
-        self.num_loaders += 1
-        if num_features:
-            self.metrics.learn_costs(num_features)
+        """Register a loader with the coordinator and return its index. ``fields`` are the others of `LoaderOpen`."""
         message = LoaderOpen(
-            rank=self.client.rank,
-            loader=index,
-            num_samples=num_samples,
-            global_batch=global_batch,
-            trains=trains,
-            costs=costs,
-            num_features=num_features,
-            samples=samples,
-            is_even=is_even,
-            is_script=is_script,
+            rank=self.client.rank, loader=self.num_loaders, num_samples=num_samples, global_batch=global_batch, **fields
         )
+        self.num_loaders += 1
+        if message.num_features:
+            self.metrics.learn_costs(message.num_features)
         self.client.control.send_to_coordinator(message)
         for hook in self.hooks:
             hook.open_loader(message, fingerprints)
-        return index
+        return message.loader
 
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
         """Return the function that DataLoader workers run at start in place of the script's."""
