@@ -119,12 +119,10 @@ class WindowDecision:
     Args:
         close: apply the window's pushes; the next push opens a new window.
         deadline_s: when to call the policy again, on the clock of the facts; None: at the next arrival.
-        reason: the rule that applied.
     """
 
     close: bool
     deadline_s: float | None
-    reason: str
 
 
 class WindowPolicy:
@@ -142,50 +140,37 @@ class WindowPolicy:
         # Only the short grace period is therefore spent on its next push.
         live = facts.num_live - (facts.num_ahead if facts.is_change and (waits or not self._max_delay_frac) else 0)
         if arrived == 0:
-            return WindowDecision(close=False, deadline_s=None, reason="nothing arrived")
+            return WindowDecision(close=False, deadline_s=None)
         if arrived >= live:
-            return WindowDecision(close=True, deadline_s=None, reason=f"all {live} live groups have pushed")
+            return WindowDecision(close=True, deadline_s=None)
         quorum = min(live, max(1, math.ceil(self._config.quorum_frac * live - ROUNDING))) if waits else 1
-        due_s, how = self._due(facts)
+        due_s = self._due_s(facts)
         stuck_s = facts.opened_s + _stuck_s(facts) if facts.lapped or facts.is_change else math.inf
-        state = f"{arrived} of {live} groups, quorum {quorum}"
-        if facts.now_s >= stuck_s:
-            close = True
-            reason = f"{state}, a group is blocked after {facts.now_s - facts.opened_s:.3g} s"
-        else:
-            close = facts.now_s >= due_s and arrived >= quorum
-            reason = f"{state}, {how}{' not reached' if facts.now_s < due_s < math.inf else ''}"
-        if close and facts.num_queued:
-            reason = f"{reason}, but {facts.num_queued} queued frames come first"
-            return WindowDecision(close=False, deadline_s=facts.now_s, reason=reason)
+        close = facts.now_s >= stuck_s or (facts.now_s >= due_s and arrived >= quorum)
+        if close and facts.num_queued:  # they may belong to this window
+            return WindowDecision(close=False, deadline_s=facts.now_s)
         ahead = [] if close else [at_s for at_s in (due_s, stuck_s) if facts.now_s < at_s < math.inf]
-        return WindowDecision(close=close, deadline_s=min(ahead, default=None), reason=reason)
+        return WindowDecision(close=close, deadline_s=min(ahead, default=None))
 
-    def _due(self, facts: WindowFacts) -> tuple[float, str]:
-        """Return the time from which the window may close with a quorum, and the rule that applies."""
+    def _due_s(self, facts: WindowFacts) -> float:
+        """Return the time from which the window may close with a quorum."""
         if facts.level >= WAIT_FOR_ALL:
-            return math.inf, f"sync level {facts.level} waits for all"
+            return math.inf
         grace_s = 0.0
         if self._config.deadline == "none" and facts.is_change:
             grace_s = GRACE_FRAC * self._max_delay_frac * facts.step_s or _stuck_s(facts)
         if facts.level >= WAIT_LONG:
-            wait_s = max(LONG_STEPS * facts.slowest_s, self._wait(facts)[0], grace_s)
-            return facts.opened_s + wait_s, f"sync level {facts.level}: long deadline"
-        if grace_s:
-            return facts.opened_s + grace_s, "grace period"
-        if self._config.deadline == "none":
-            return facts.opened_s, "no other push has arrived"
-        if facts.lapped:
-            return facts.opened_s, "a group has pushed again"
-        wait_s, how = self._wait(facts)
-        return facts.opened_s + wait_s, f"{how} deadline"
+            return facts.opened_s + max(LONG_STEPS * facts.slowest_s, self._wait_s(facts), grace_s)
+        if self._config.deadline == "none" or facts.lapped:
+            return facts.opened_s + grace_s
+        return facts.opened_s + self._wait_s(facts)
 
-    def _wait(self, facts: WindowFacts) -> tuple[float, str]:
-        """Return the time from opening to the deadline, and the rule that gave it."""
+    def _wait_s(self, facts: WindowFacts) -> float:
+        """Return the time from opening to the deadline."""
         config = self._config
         offsets_s = facts.offsets_s
         if config.deadline == "fixed" or len(offsets_s) < config.min_history:
-            return config.fixed_s, "fixed"
+            return config.fixed_s
         median_s = statistics.median(offsets_s)
         mad_s = statistics.median(abs(offset - median_s) for offset in offsets_s)
         spread_s = max(mad_s, SPREAD_FRAC * median_s, SPREAD_S)
@@ -194,10 +179,8 @@ class WindowPolicy:
         widest_s = min(median_s + WIDEST * config.mad_k * spread_s, longest_s)
         near_s = [offset for offset in offsets_s if narrow_s < offset <= widest_s]
         if len(near_s) > FEW_LATE_FRAC * len(offsets_s):
-            return max(near_s), f"mad, widened for {len(near_s)} of {len(offsets_s)} arrivals,"
-        if narrow_s > longest_s:
-            return longest_s, "one-step"
-        return narrow_s, "mad"
+            return max(near_s)
+        return min(narrow_s, longest_s)
 
 
 def _stuck_s(facts: WindowFacts) -> float:

@@ -61,7 +61,6 @@ def test_window_table(
     decision = WindowPolicy(config).decide(facts(arrived, live, now_s, offsets_s=offsets_s))
     assert decision.close is close
     assert decision.deadline_s == (None if deadline_s is None else pytest.approx(deadline_s))
-    assert decision.reason
 
 
 # config, offsets, seconds of a step (0: unknown), deadline after the opening
@@ -143,39 +142,14 @@ def test_a_long_deadline_is_no_shorter_than_the_usual_one_and_waits_for_slow_gro
     assert decide(facts(1, 4, level=2, lapped=True, slowest_s=3.0)).deadline_s == pytest.approx(40.0)
 
 
-@pytest.mark.parametrize(
-    ("now_s", "lapped", "reason"),
-    [
-        (10.5, False, "2 of 4 groups, quorum 2, fixed deadline, but 3 queued frames come first"),
-        (10.1, True, "2 of 4 groups, quorum 2, a group has pushed again, but 3 queued frames come first"),
-    ],
-)
-def test_queued_frames_are_processed_before_a_window_closes(now_s: float, lapped: bool, reason: str) -> None:
+@pytest.mark.parametrize(("now_s", "lapped"), [(10.5, False), (10.1, True)])
+def test_queued_frames_are_processed_before_a_window_closes(now_s: float, lapped: bool) -> None:
     policy = WindowPolicy(FIXED)
     decision = policy.decide(facts(2, 4, now_s, lapped=lapped, num_queued=3))
     assert not decision.close
     assert decision.deadline_s == now_s, "it is asked again as soon as they were processed"
-    assert decision.reason == reason
     assert policy.decide(facts(2, 4, now_s, lapped=lapped)).close
     assert policy.decide(facts(4, 4, now_s, num_queued=3)).close, "nobody is missing"
-
-
-def test_reasons_name_the_rule() -> None:
-    def reason(config: WindowConfig, state: WindowFacts) -> str:
-        return WindowPolicy(config).decide(state).reason
-
-    assert reason(FIXED, facts(0, 4)) == "nothing arrived"
-    assert reason(FIXED, facts(4, 4)) == "all 4 live groups have pushed"
-    assert reason(FIXED, facts(1, 4)) == "1 of 4 groups, quorum 2, fixed deadline not reached"
-    assert reason(MAD, facts(2, 4, 12.0, offsets_s=HISTORY)) == "2 of 4 groups, quorum 2, mad deadline"
-    near = (*(0.2,) * 18, 0.25, 0.26)
-    widened = "1 of 4 groups, quorum 2, mad, widened for 2 of 20 arrivals, deadline not reached"
-    assert reason(MAD, facts(1, 4, offsets_s=near)) == widened
-    assert reason(MAD, facts(2, 4, 12.0, offsets_s=HISTORY, step_s=0.3)) == "2 of 4 groups, quorum 2, one-step deadline"
-    assert reason(FIXED, facts(1, 4, level=1)) == "1 of 4 groups, quorum 2, sync level 1: long deadline not reached"
-    assert reason(FIXED, facts(1, 4, level=2)) == "1 of 4 groups, quorum 2, sync level 2 waits for all"
-    stuck = "1 of 4 groups, quorum 2, a group is blocked after 5 s"
-    assert reason(FIXED, facts(1, 4, 15.0, lapped=True)) == stuck
 
 
 def test_an_integer_quorum_is_not_rounded_up() -> None:
