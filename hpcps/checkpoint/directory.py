@@ -260,12 +260,11 @@ class StopFile:
         return True
 
 
-def resume_hint(folder: str, *, who: str = "the same command", copied: bool = False) -> str:
+def resume_hint(folder: str, *, copied: bool = False) -> str:
     """A sentence that tells the user what a failed job can resume from.
 
     Args:
         folder: the checkpoint directory; empty: there is none.
-        who: the subject of "resumes".
         copied: the hosts may have newer in-memory checkpoints.
     """
     if not folder:
@@ -273,9 +272,9 @@ def resume_hint(folder: str, *, who: str = "the same command", copied: bool = Fa
     with contextlib.suppress(OSError):  # the directory may be lost as well
         for path in CheckpointDirectory(Path(folder)).newest_first():
             if not find_faults(path, reads=False):
-                return f"{who} resumes from {path}{', or from a newer in-memory checkpoint on its hosts' * copied}"
+                return f"the same command resumes from {path}{', or from a newer in-memory checkpoint on its hosts' * copied}"
     if copied:
-        return f"there is no checkpoint in {folder} yet; {who} resumes from the in-memory checkpoint on its hosts"
+        return f"there is no checkpoint in {folder} yet; the same command resumes from the in-memory checkpoint on its hosts"
     return f"there is no checkpoint in {folder} yet, so its training progress is lost"
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
 from hpcps.checkpoint.hooks import SnapshotHook
@@ -42,15 +41,15 @@ class CheckpointFeature(Feature):
         hooks: other features whose state belongs in a checkpoint.
     """
 
-    def __init__(self, context: ServerContext, hooks: Sequence[SnapshotHook]) -> None:
+    def __init__(self, context: ServerContext, hook: SnapshotHook) -> None:
         self._context = context
-        self._hooks = hooks
+        self._hook = hook
         config = context.config.checkpoint
         handlers = context.handlers
         holders = [find_holders(server, context.hosts, config.replicas) for server in range(len(context.hosts))]
         self._replicas = ReplicaStore(context.channel, server=context.index, holders=holders[context.index])
         self._writer: CheckpointWriter | None = None
-        self._job = JobDescription(config=context.config, num_workers=len(context.roles.workers), hooks=hooks)
+        self._job = JobDescription(config=context.config, num_workers=len(context.roles.workers), hook=hook)
         self._saver: Saver | None = None
         self._resumer: Resumer | None = None
         if context.coordinator is not None:
@@ -63,7 +62,7 @@ class CheckpointFeature(Feature):
     def open(self, parts: ServerParts) -> None:
         """Create the writer for the server's shards."""
         context = self._context
-        writer = self._writer = CheckpointWriter(context, parts, replicas=self._replicas, hooks=self._hooks)
+        writer = self._writer = CheckpointWriter(context, parts, replicas=self._replicas, hook=self._hook)
         context.handlers.on_control(WorkerPaused, writer.on_paused)
         context.handlers.on_bulk(BulkKind.SAVED_STATE, writer.on_upload)
         context.handlers.on_control(OpenDirectory, lambda message: self._respond(self._open_directory(writer, message)))
@@ -132,7 +131,7 @@ class CheckpointFeature(Feature):
         return ""
 
     def _on_start(self, request: StartRequest) -> None:
-        for response in answer_start(request, server=self._context.index, hooks=self._hooks):
+        for response in answer_start(request, server=self._context.index, hook=self._hook):
             self._context.channel.send(request.rank, encode_control(response))
 
     def _respond(self, problem: str) -> None:

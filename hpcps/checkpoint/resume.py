@@ -54,7 +54,7 @@ class JobDescription:
 
     config: RunConfig
     num_workers: int
-    hooks: Sequence[SnapshotHook]
+    hook: SnapshotHook
     tensors: Sequence[TensorSpec] = ()
     rules: Sequence[str] = ()
 
@@ -66,7 +66,7 @@ class JobDescription:
             "route": to_json(route),
             "tensors": to_json(tuple(self.tensors)),
             "rules": list(self.rules),
-            **{name: value for hook in self.hooks for name, value in hook.index_fields().items()},
+            **self.hook.index_fields(),
             "num_workers": self.num_workers,
             "is_finite": is_finite,
             "is_closed": False,
@@ -79,8 +79,7 @@ class JobDescription:
             return found
         if index["seed"] != self.config.seed:
             found.append(f"its samples were shuffled with seed {index['seed']}, now {self.config.seed}")
-        for hook in self.hooks:
-            found += hook.mismatches(index)
+        found += self.hook.mismatches(index)
         for saved, current in zip(index["rules"], self.rules, strict=True):
             found += _optimizer_mismatches(RuleSpec.from_json(saved), RuleSpec.from_json(current))
         return found

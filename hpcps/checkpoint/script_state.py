@@ -6,8 +6,8 @@ that lack it. Parameters and optimizer state are in ``update_state.py``, the res
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -129,15 +129,15 @@ class ScriptState(StepHooks):
     Args:
         steps: this worker's optimizer steps.
         checkpoints: has the settings and the script's own objects.
-        snapshot_hooks: the snapshot hooks of the other features.
+        tables: the job's embedding tables, whose rows the servers save.
     """
 
-    def __init__(self, steps: Steps, checkpoints: CheckpointClient, *, snapshot_hooks: Sequence[SnapshotHooks]) -> None:
+    def __init__(self, steps: Steps, checkpoints: CheckpointClient, *, tables: SnapshotHooks) -> None:
         self._steps = steps
         self._worker = steps.worker
         self._models = steps.models
         self._checkpoints = checkpoints
-        self._snapshot_hooks = snapshot_hooks
+        self._tables = tables
         self._rng = RngState(steps.worker.worker_index)
         self._model_state = ModelState(steps)
         self._restored_groups: list[set[int]] = []
@@ -177,7 +177,7 @@ class ScriptState(StepHooks):
 
     def digest(self) -> tuple[int, int]:
         """Hash the models' parameters, and all else in their state dicts except the rows of tables."""
-        with self._without_features():
+        with self._tables.excluded():
             state = self._model_state.save()
         buffers = [checksum(as_bytes(each)) for each in state["buffers"] if not each.is_meta]
         return self._digest_weights(), hash((*buffers, *state["buffer_names"], pack_tree(state["extra"])))
@@ -199,8 +199,7 @@ class ScriptState(StepHooks):
         if not self._steps.gradients.is_between_steps:
             return None
         on_workers = save_update(self._steps, stage)
-        for hook in self._snapshot_hooks:
-            hook.settle()
+        self._tables.settle()
         return self._pack(between_epochs=between_epochs, on_workers=on_workers, loop=loop)
 
     def restore(self, data: bytes) -> dict[str, Any]:
@@ -220,19 +219,18 @@ class ScriptState(StepHooks):
             client.links.restore(saved.get("racks", {}))
         self._restore_late_params(saved)
         steps.find_parameters()
-        for hook in self._snapshot_hooks:
-            hook.invalidate()
-            for table in (table for table, is_seeded in enumerate(saved.get("seeded", ())) if not is_seeded):
-                hook.note_loaded(table, is_seeded=False)
+        self._tables.invalidate()
+        for table in (table for table, is_seeded in enumerate(saved.get("seeded", ())) if not is_seeded):
+            self._tables.note_loaded(table, is_seeded=False)
         restore_update(steps, saved.get("on_workers", {}))
-        with self._without_features():
+        with self._tables.excluded():
             self._restore_script(saved)
         return dict(saved.get("loop", {}))
 
     def start_from(self, path: str) -> None:
         """Load what fits from another job's checkpoint or export. Collective over the workers."""
-        with self._without_features():
-            WarmStart(self._steps, self._snapshot_hooks).run(path)
+        with self._tables.excluded():
+            WarmStart(self._steps, self._tables).run(path)
 
     # --- called by Replay ------------------------------------------------------------------------------
 
@@ -251,7 +249,7 @@ class ScriptState(StepHooks):
         found: dict[tuple[Any, ...], Any] = {RANDOM: self._rng.read()}
         for index, group in enumerate(self._groups):
             found |= {("group", index, key): value for key, value in group.items() if key not in NOT_RESTORED}
-        with self._without_features():
+        with self._tables.excluded():
             for name, state in plain_states(objects).items():
                 is_dict = isinstance(objects[name], dict) and len(state) <= MAX_SMALL_ITEMS
                 found |= {("kept", name, key): state[key] for key in state} if is_dict else {("kept", name): state}
@@ -284,7 +282,7 @@ class ScriptState(StepHooks):
         site = self._steps.site
         objects = {name: each for name, each in self._checkpoints.objects.items() if not self._is_covered(each)}
         dicts = [hold_dict(objects.pop(name)) for name in list(objects) if isinstance(objects[name], dict)]
-        with self._without_features():
+        with self._tables.excluded():
             put_models_back = self._model_state.hold()
             states = {name: read_state(objects[name]) for name in objects}
         groups = [dict(group) for group in self._groups]
@@ -297,7 +295,7 @@ class ScriptState(StepHooks):
             undo()
             for put_dict_back in dicts:
                 put_dict_back()
-            with self._without_features():
+            with self._tables.excluded():
                 put_models_back()
                 for name, state in states.items():
                     write_state(objects[name], state)
@@ -352,7 +350,7 @@ class ScriptState(StepHooks):
         client = self._worker.client
         params = [param for model in models for param in model.params]
         objects = self._checkpoints.objects
-        with self._without_features():
+        with self._tables.excluded():
             state = self._model_state.save()
             tensors = [*params, *state["buffers"]]
             state |= {
@@ -371,7 +369,7 @@ class ScriptState(StepHooks):
                 "num_workers": self._worker.num_workers,
                 "racks": client.links.describe(),
                 "on_workers": on_workers,
-                "seeded": [each for hook in self._snapshot_hooks for each in hook.seeded()],
+                "seeded": self._tables.seeded(),
             }
         return pack_tree(state)
 
@@ -436,13 +434,6 @@ class ScriptState(StepHooks):
         """Return the optimizers' parameters that belong to no model."""
         inside = {id(param) for model in self._models for param in model.module.parameters()}
         return [param for model in self._models for param in model.all_params if id(param) not in inside]
-
-    @contextmanager
-    def _without_features(self) -> Iterator[None]:
-        with ExitStack() as stack:
-            for hook in self._snapshot_hooks:
-                stack.enter_context(hook.excluded())
-            yield
 
 
 def _describe_late_params(model: TrainedModel) -> dict[int, dict[str, Any]]:

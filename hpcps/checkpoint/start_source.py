@@ -60,9 +60,7 @@ def state_kind(optimizer: str, group: Mapping[str, Any]) -> str:
     return " ".join([optimizer, *(name for name in _STATE_OPTIONS if group.get(name))])
 
 
-def answer_start(
-    request: StartRequest, *, server: int, hooks: Sequence[SnapshotHook]
-) -> Iterator[StartEntry | StartResult]:
+def answer_start(request: StartRequest, *, server: int, hook: SnapshotHook) -> Iterator[StartEntry | StartResult]:
     """Load this server's rows, and yield the responses to the first worker."""
     try:
         source = _open(Path(request.path))
@@ -70,7 +68,7 @@ def answer_start(
         seeded = []
         for number, (prefixes, dim) in enumerate(zip(request.tables, request.dims, strict=True)):
             found = [table for prefix in prefixes if (table := _take_table(source, prefix, dim)) is not None]
-            notes.append("".join(hook.start_from(number, found[0]) for hook in hooks) if found else "")
+            notes.append(hook.start_from(number, found[0]) if found else "")
             seeded.append(any(table.is_seeded for table in found))
         for name, shape in zip(request.names, request.shapes, strict=True) if server == 0 else ():
             if _has_value(source, name, shape):

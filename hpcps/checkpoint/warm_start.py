@@ -41,7 +41,7 @@ class WarmStart:
         hooks: the features that keep tables on the servers.
     """
 
-    def __init__(self, steps: Steps, hooks: Sequence[SnapshotHooks]) -> None:
+    def __init__(self, steps: Steps, hooks: SnapshotHooks) -> None:
         self._hooks = hooks
         self._steps = steps
         self._client = steps.worker.client
@@ -50,7 +50,7 @@ class WarmStart:
         extras = [{name: (module, name) for name in read_extra_state(module)} for module in self._modules]
         self._extra = flatten(extras)
         entries = flatten([torch.nn.Module.state_dict(module, keep_vars=True) for module in self._modules])
-        placeholders = [weight for hook in hooks for weight in hook.placeholders()]
+        placeholders = hooks.placeholders()
         self._dims = [weight.shape[1] for weight in placeholders]
         self._tables = [
             [name.removesuffix("weight") for name, each in entries.items() if each is weight] for weight in placeholders
@@ -67,8 +67,7 @@ class WarmStart:
         Raises:
             ConfigError: the path is unreadable, or has nothing in common with the model.
         """
-        for hook in self._hooks:
-            hook.before_load()
+        self._hooks.before_load()
         entries: list[StartEntry] = []
         data = msgspec.msgpack.encode((self._ask(path, entries), len(entries))) if self._is_first else b""
         result, num_entries = msgspec.msgpack.decode(self._client.broadcast_bytes(data), type=tuple[StartResult, int])
@@ -86,8 +85,8 @@ class WarmStart:
         if self._is_first:
             self._report(result, num_states)
         for number, note in enumerate(result.tables):
-            for hook in self._hooks if note else ():
-                hook.note_loaded(number, is_seeded=result.seeded[number])
+            if note:
+                self._hooks.note_loaded(number, is_seeded=result.seeded[number])
 
     def _ask(self, path: str, entries: list[StartEntry]) -> StartResult:
         """Have the servers read, and collect their entries."""

@@ -50,9 +50,9 @@ class Snapshot:
         hooks: other features whose state belongs in the snapshot.
     """
 
-    def __init__(self, store: ShardStore, hooks: Sequence[SnapshotHook]) -> None:
+    def __init__(self, store: ShardStore, hook: SnapshotHook) -> None:
         self._store = store
-        self._hooks = hooks
+        self._hook = hook
         self._copies: dict[int, dict[str, Array]] = {}
         self._pending: set[int] = set()
         """Shards that are not copied yet, and have not changed since `begin`."""
@@ -63,7 +63,7 @@ class Snapshot:
     @property
     def copying(self) -> bool:
         """True until everything is copied."""
-        return bool(self._pending) or any(hook.copying for hook in self._hooks)
+        return bool(self._pending) or self._hook.copying
 
     def begin(self, *, with_values: bool, with_optimizer: bool) -> None:
         """Fix the current state as the one to save, without what the workers upload.
@@ -71,8 +71,7 @@ class Snapshot:
         Raises:
             OSError: a hook has no space for its copy.
         """
-        for hook in self._hooks:
-            hook.begin_snapshot()
+        self._hook.begin_snapshot()
         self._with_values = with_values
         self._with_optimizer = with_optimizer
         self._pending = set(self._store.keys)
@@ -82,18 +81,13 @@ class Snapshot:
         """Copy one shard, or one piece of a hook's state."""
         if self._pending:
             self._copy(min(self._pending))
-            return
-        for hook in self._hooks:
-            if hook.copying:
-                hook.copy_next()
-                return
+        elif self._hook.copying:
+            self._hook.copy_next()
 
     def take(self) -> dict[str, Array]:
         """The copied arrays by their names in the file; those of shards stay valid until the next `begin`."""
         arrays = {f"shards/{key}/{name}": array for key, parts in self._copies.items() for name, array in parts.items()}
-        for hook in self._hooks:
-            arrays |= hook.take_snapshot()
-        return arrays
+        return arrays | self._hook.take_snapshot()
 
     def _copy(self, key: int) -> None:
         if key in self._pending:
@@ -125,20 +119,20 @@ class CheckpointWriter:
     """
 
     def __init__(
-        self, context: ServerContext, parts: ServerParts, *, replicas: ReplicaStore, hooks: Sequence[SnapshotHook]
+        self, context: ServerContext, parts: ServerParts, *, replicas: ReplicaStore, hook: SnapshotHook
     ) -> None:
         self._context = context
         self._channel = context.channel
         self._parts = parts
         self._replicas = replicas
-        self._hooks = hooks
+        self._hook = hook
         self._store = parts.store
         self._paused: dict[str, dict[int, WorkerPaused]] = {}
         """The workers that have paused, by checkpoint location."""
         self._recent: deque[str] = deque(maxlen=_NUM_RECENT)
         """Locations of the last checkpoints for which all workers were accounted for."""
         self._loaded: dict[int, SavedShard] = {}
-        self._snapshot = Snapshot(self._parts.store, self._hooks)
+        self._snapshot = Snapshot(self._parts.store, self._hook)
         self._pending: _PendingFile | None = None
         """The file that waits for the snapshot and the uploads."""
         self._uploads: defaultdict[str, list[tuple[dict[str, Array], BulkMessage]]] = defaultdict(list)
@@ -244,8 +238,7 @@ class CheckpointWriter:
         """Read this server's state from a checkpoint, without applying it. Returns the problem; empty: success."""
         try:
             saved = saved or CheckpointReader(path)
-            for hook in self._hooks:
-                hook.read_checkpoint(saved)
+            self._hook.read_checkpoint(saved)
             store = self._store
             tensors = self._parts.tensors
             self._loaded = {key: saved.shard(store.shard(key), tensors) for key in sorted(store.keys)}
@@ -255,8 +248,7 @@ class CheckpointWriter:
 
     def apply(self) -> None:
         """Replace this server's state by what `read` has read."""
-        for hook in self._hooks:
-            hook.apply_checkpoint()
+        self._hook.apply_checkpoint()
         loaded = self._loaded
         self._loaded = {}
         for key, shard in loaded.items():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -15,6 +14,7 @@ from hpcps.checkpoint.keyed_rows import KeyedRows
 from hpcps.comm.channel import Array
 from hpcps.core.units import MiB, format_bytes
 from hpcps.embedding.cache import CachedRows
+from hpcps.embedding.lookups import Lookups
 from hpcps.embedding.modules import ANY_ID
 from hpcps.embedding.protocol import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.specs import TrainedTable
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 _LOGGED_READ_BYTES = 256 * MiB
 
 
-class TableContents(StepHooks, ABC):
+class TableContents(StepHooks):
     """The part of `Tables` that handles whole tables."""
 
     def __init__(self, tables: Sequence[TrainedTable], steps: Steps, loop: TrainingLoop) -> None:
@@ -44,7 +44,9 @@ class TableContents(StepHooks, ABC):
         self.is_over = False
         self.is_excluded = False
         self.max_matrix_bytes = loop.config.tables.state_dict_bytes
-        self._with_first_values = [table.module for table in tables]
+        modules = [table.module for table in tables]
+        self._with_first_values = modules.copy()
+        self._lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
 
     def load(self) -> None:
         """Send the first worker's initial rows to the servers. Collective over the workers."""
@@ -76,7 +78,7 @@ class TableContents(StepHooks, ABC):
     def before_load(self) -> None:
         """Wait until no worker uses rows, and forget those that this one has. Collective over the workers."""
         if self._tables:
-            self._drop_prefetched()
+            self._lookups.cancel()
             self._rows.barrier()
             self._rows.invalidate()
 
@@ -180,7 +182,3 @@ class TableContents(StepHooks, ABC):
         client.control.register(TableLoadAck, acks.append)
         client.control.send_to_servers(message)
         client.control.wait("the servers to load a table", until=lambda: len(acks) == len(client.roles.servers))
-
-    @abstractmethod
-    def _drop_prefetched(self) -> None:
-        """Forget all rows that were requested in advance."""

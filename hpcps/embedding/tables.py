@@ -19,7 +19,6 @@ from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
 from hpcps.embedding.contents import TableContents
 from hpcps.embedding.gradients import RowGradients
-from hpcps.embedding.lookups import Lookups
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable, check_optimizer_state, check_settings
 from hpcps.embedding.staging import RowStaging
@@ -43,8 +42,6 @@ class Tables(TableContents):
         super().__init__(tables, steps, loop)
         self._any_trained = self.needs_none_grads = any(table.is_trained for table in tables)
         self.gradients = RowGradients(steps.gradients, tables)
-        modules = [table.module for table in tables]
-        self._lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
         self._stagings: dict[torch.device, RowStaging] = {}
         self._has_warned = False
         for number, table in enumerate(tables):
@@ -115,9 +112,6 @@ class Tables(TableContents):
         if device.type != "cpu" and device not in self._stagings:
             self._stagings[device] = RowStaging(device)
         return self._stagings.get(device)
-
-    def _drop_prefetched(self) -> None:
-        self._lookups.cancel()
 
     # --- step hooks ------------------------------------------------------------------------------------
 
@@ -207,7 +201,7 @@ class Tables(TableContents):
 
     def settle(self) -> None:
         if self._tables:
-            self._drop_prefetched()
+            self._lookups.cancel()
             self._rows.flush()
 
     def invalidate(self) -> None:

@@ -29,7 +29,7 @@ __all__ = ["StepFeatures", "make_features", "prepare_model"]
 def make_features(context: ServerContext) -> list[Feature]:
     """Create a server's features, in the order in which the server calls them."""
     embedding = EmbeddingFeature(context)
-    return [embedding, CheckpointFeature(context, hooks=[embedding])]
+    return [embedding, CheckpointFeature(context, hook=embedding)]
 
 
 def prepare_model(module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
@@ -60,7 +60,7 @@ class StepFeatures:
     def attach(self, steps: Steps) -> None:
         """Register the features' hooks with the step."""
         tables = Tables(self._tables, steps, self._job.loop)
-        state = ScriptState(steps, self._job.checkpoints, snapshot_hooks=[tables])
+        state = ScriptState(steps, self._job.checkpoints, tables=tables)
         steps.hooks += [tables, state]
         steps.gradients.hooks.append(tables.gradients)
         for model in steps.models:
