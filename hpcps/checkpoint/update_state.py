@@ -86,7 +86,7 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             steps.site.saved_group = [steps.worker.roles.workers[index] for index in indices], states
         if isinstance(update, LocalUpdate):  # the script has fetched a batch before, and so formed its groups
             update.merger.restart()
-            steps.site.enter_group(steps.gradients)
+            steps.site.enter_group()
         return
     assert isinstance(update, ServerUpdate)
     # Unless the same group sums again, the pushes take over the residuals of its sum.

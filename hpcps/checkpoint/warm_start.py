@@ -127,7 +127,7 @@ class WarmStart:
         site = self._steps.site
         if isinstance(site.update, LocalUpdate):
             site.update.merger.restart()
-            site.enter_group(self._steps.gradients)
+            site.enter_group()
         elif site.on_servers and len(self._client.grouping.groups) > 1:
             publish_values(self._steps)
         else:

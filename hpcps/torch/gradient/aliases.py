@@ -130,11 +130,6 @@ class GradientAliases:
             if alias.is_used and index not in self._continued and not alias.backs(resolved(params[index].grad)):
                 self._aliases.pop(index).move()
 
-    def release_buffer(self, params: Sequence[torch.Tensor]) -> None:
-        """Let the buffer be freed, because another reducer takes over."""
-        self.move_cleared(params)
-        self._aliases.clear()
-
     def note_sharded(self, index: int) -> None:
         """Record that no tensor can show the next value of a gradient."""
         if (tensor := self.take_continued(index)) is not None:

@@ -104,14 +104,6 @@ class GroupGradients:
         self._check_zeroed()
         return not self._carries(bool(self._find_kept()))
 
-    def use_reducer(self, reducer: Reducer) -> None:
-        """Close the reducer, and use another one for the same parameters from the next step on."""
-        self.reducer.wait_free()
-        self.reducer.close()
-        self.collector.aliases.release_buffer(self.reducer.params)
-        self.reducer = self.collector.reducer = reducer
-        self._readiness.reset(reducer.buckets)
-
     def add_parameters(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         """Train more parameters, each with its compression rule."""
         self.reducer.add(params, codecs)

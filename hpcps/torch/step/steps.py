@@ -296,7 +296,7 @@ class Steps:
 
     def enter_group(self) -> None:
         """Start stepping in the new groups. Collective over the workers."""
-        self.site.enter_group(self.gradients)
+        self.site.enter_group()
 
     def flush(self) -> None:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""

@@ -17,7 +17,6 @@ from hpcps.core.layout import TensorSpec
 from hpcps.errors import ConfigError
 from hpcps.policy.optimizer_place import OptimizerFacts, place_optimizer
 from hpcps.torch.device.devices import available_memory
-from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.portability import check_not_shared, for_servers
 from hpcps.torch.model.trained_model import TrainedModel
@@ -84,7 +83,6 @@ class UpdateSite:
         self._has_chosen_transport = False
         self.saved_group: tuple[Sequence[int], Sequence[Mapping[str, Any]]] = (), ()
         """Until the first step after a resume: the members and the optimizer states of this worker's last group."""
-        self._exchange: GroupExchange | None = None
         if "workers" not in self._client.restored_reductions:
             self._client.reductions.pop("workers", None)  # a further optimizer makes the gradient larger
         self._has_chosen_reduction = False
@@ -154,10 +152,14 @@ class UpdateSite:
         if isinstance(self.update, ServerUpdate):
             self.update.refresh()
 
-    def enter_group(self, gradients: GroupGradients) -> None:
+    def enter_group(self) -> None:
         """Start stepping in the new groups."""
-        if self._place.steps_locally:
-            self._enter_local_group(gradients)
+        if self._place.steps_locally and len(self._client.grouping.groups) > 1:
+            members, states = self.saved_group
+            self._local_update().enter_group(states if tuple(members) == self._client.group.workers else ())
+        elif isinstance(self.update, LocalUpdate):
+            self.update = WorkerUpdate(self.worker, self.models, self.update.reducer, self.hooks)
+            self.update.share_state()
         self._choose_reduction()
 
     def detach_states(self) -> None:
@@ -187,16 +189,6 @@ class UpdateSite:
             self.update.close(is_interrupted=is_interrupted)
 
     # --- internals -------------------------------------------------------------------------------------
-
-    def _enter_local_group(self, gradients: GroupGradients) -> None:
-        before = self.update
-        if len(self._client.grouping.groups) > 1:
-            members, states = self.saved_group
-            self._local_update().enter_group(states if tuple(members) == self._client.group.workers else ())
-        elif isinstance(before, LocalUpdate):
-            self._worker_update().share_state()
-        if self.update is not before:
-            gradients.use_reducer(self.update.reducer)
 
     def _level_clocks(self) -> None:
         """Advance ``job.clock`` to that of the group with the most steps."""
@@ -247,8 +239,9 @@ class UpdateSite:
         reducer: Reducer = LocalReducer(params, self._client)
         if self.worker.num_workers > 1:
             self._choose_reduction()
-            self._exchange = self._exchange or GroupExchange(self._client)
-            reducer = ChunkReducer(params, [each.codec for each in self.specs], self._client, self._exchange)
+            reducer = ChunkReducer(
+                params, [each.codec for each in self.specs], self._client, GroupExchange(self._client)
+            )
         self.update = update = WorkerUpdate(self.worker, self.models, reducer, self.hooks)
         return update
 
