@@ -269,12 +269,13 @@ def resume_hint(folder: str, *, copied: bool = False) -> str:
     """
     if not folder:
         return "it has no checkpoint, so its training progress is lost; see --checkpoint-dir"
+    resumes = "the same command resumes from"
     with contextlib.suppress(OSError):  # the directory may be lost as well
         for path in CheckpointDirectory(Path(folder)).newest_first():
             if not find_faults(path, reads=False):
-                return f"the same command resumes from {path}{', or from a newer in-memory checkpoint on its hosts' * copied}"
+                return f"{resumes} {path}{', or from a newer in-memory checkpoint on its hosts' * copied}"
     if copied:
-        return f"there is no checkpoint in {folder} yet; the same command resumes from the in-memory checkpoint on its hosts"
+        return f"there is no checkpoint in {folder} yet; {resumes} the in-memory checkpoint on its hosts"
     return f"there is no checkpoint in {folder} yet, so its training progress is lost"
 
 

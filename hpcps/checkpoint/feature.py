@@ -38,7 +38,7 @@ class CheckpointFeature(Feature):
 
     Args:
         context: the server.
-        hooks: other features whose state belongs in a checkpoint.
+        hook: adds the embedding tables to a checkpoint.
     """
 
     def __init__(self, context: ServerContext, hook: SnapshotHook) -> None:

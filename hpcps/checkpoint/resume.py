@@ -47,7 +47,7 @@ class JobDescription:
     Args:
         config: its settings.
         num_workers: its number of workers.
-        hooks: the features that add their own fields.
+        hook: adds the fields of the embedding tables.
         tensors: the model, once the workers have registered it.
         rules: the update rule of each optimizer, as JSON.
     """

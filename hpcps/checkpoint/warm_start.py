@@ -38,7 +38,7 @@ class WarmStart:
 
     Args:
         steps: this worker's optimizer steps.
-        hooks: the features that keep tables on the servers.
+        hooks: those of the tables on the servers.
     """
 
     def __init__(self, steps: Steps, hooks: SnapshotHooks) -> None:

@@ -47,7 +47,7 @@ class Snapshot:
 
     Args:
         store: the server's shards.
-        hooks: other features whose state belongs in the snapshot.
+        hook: adds the embedding tables to the snapshot.
     """
 
     def __init__(self, store: ShardStore, hook: SnapshotHook) -> None:
@@ -112,7 +112,7 @@ class CheckpointWriter:
         context: the server.
         parts: its shards and their state machine.
         replicas: its in-memory checkpoints.
-        hooks: other features whose state belongs in a checkpoint.
+        hook: adds the embedding tables to a checkpoint.
 
     Attributes:
         failed: the last file could not be written.

@@ -179,9 +179,7 @@ class CoordinatorService:
 
     def on_message(self, message: ControlMessage) -> None:
         """Handle a message from a worker or a server."""
-        if isinstance(message, AssignmentRequest):  # by far the most frequent
-            self._on_batch_message(message)
-        elif isinstance(message, Pause):
+        if isinstance(message, Pause):
             self._on_pause(message)
         elif isinstance(message, SampleSketch):
             for refusal in self._samples.on_sketch(message, self.state.pass_of(message.loader, message.epoch)):

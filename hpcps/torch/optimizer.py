@@ -22,7 +22,6 @@ from hpcps.torch.model.trained_model import Sharding, State, TrainedModel
 from hpcps.torch.server.rules import needs_unsplit
 from hpcps.torch.state.optimizer_state import check_shapes
 from hpcps.torch.step.steps import Steps
-from hpcps.torch.update.base import own_state
 from hpcps.torch.update.replicas import broadcast_tensors
 
 __all__ = ["DistributedOptimizer"]
@@ -254,7 +253,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._wrapped.state = defaultdict(dict)
             try:
                 model.load(state_dict)
-                state = own_state(model)
+                state = model.own_state()
             finally:
                 if steps.site.on_servers:
                     self._wrapped.state = before

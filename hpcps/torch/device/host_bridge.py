@@ -94,7 +94,9 @@ class Bridge:
 
     def fetch_gradients(self, parts: Sequence[slice]) -> None:
         """Download ranges of the gradients that the script changed or that were computed without an exchange."""
-        self._stage.start_download(self.gradient, parts)
+        with self._stage.after_compute():
+            for part in parts:
+                self.gradient.download(part)
         self._stage.stream.synchronize()
 
     def changed(self) -> torch.Tensor:

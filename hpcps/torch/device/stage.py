@@ -7,12 +7,12 @@ backward writes, and its host memory is pinned. Copies run on a side stream, so 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 
-from hpcps.torch.device.devices import accelerator, pin, pinnable_zeros, record_event
+from hpcps.torch.device.devices import accelerator, pin, pinnable_zeros
 
 __all__ = ["DeviceStage", "GradientBuffer", "copy_trial"]
 
@@ -63,13 +63,6 @@ class DeviceStage:
         stream.wait_stream(self.module.current_stream(self.device))
         with self.module.stream(stream):
             yield
-
-    def start_download(self, buffer: GradientBuffer, parts: Iterable[slice]) -> Callable[[], bool]:
-        """Start copying ranges of a gradient to the host. Returns a function that polls for completion."""
-        with self.after_compute():
-            for part in parts:
-                buffer.download(part)
-        return record_event(self.device, self.stream)
 
 
 def copy_trial(device: torch.device, num_bytes: int) -> Callable[[], None]:

@@ -75,7 +75,7 @@ class GroupGradients:
         self.collector = Collector(reducer, self.state, self.sparse, sharded)
         self.share = StepShare(worker)
         self.local = LocalGradients(self.collector, self.hooks, self.start_step, self.share)
-        self.losses = LossWeights(worker, self.state, lambda: self.reducer, self.local.take_changes, is_buffered)
+        self.losses = LossWeights(worker, self.state, reducer, self.local.take_changes, is_buffered)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False

@@ -72,7 +72,7 @@ class LossWeights:
     Args:
         worker: this worker.
         state: the state of its step.
-        reducer: returns the current reducer.
+        reducer: sums its gradients.
         refresh: updates ``state`` if the script has cleared its gradients.
         is_buffered: whether a ``p.grad`` only stands for the reducer's buffer, so that autograd will not add to it.
     """
@@ -81,9 +81,9 @@ class LossWeights:
         self,
         worker: WorkerContext,
         state: StepState,
-        reducer: Callable[[], Reducer],
-        refresh: Callable[[], None] = lambda: None,
-        is_buffered: Callable[[torch.Tensor], bool] = lambda _: False,
+        reducer: Reducer,
+        refresh: Callable[[], None],
+        is_buffered: Callable[[torch.Tensor], bool],
     ) -> None:
         self._is_buffered = is_buffered
         self._refresh = refresh
@@ -220,7 +220,7 @@ class LossWeights:
                 reading = _Reading(report=report, batch_id=batch.batch_id, micro=batch.micro)
             self._last = reading if self._last is None else _joined(self._last, reading)
         if batch.density > EMPTY_DENSITY and not 1 / _LARGE_DENSITY <= batch.density <= _LARGE_DENSITY:
-            self._reducer().note_scaled()
+            self._reducer.note_scaled()
         if batch.is_sum and not self._has_summed and self._worker.worker_index == 0:
             logger.info('the loss has reduction="sum", so the gradient is the sum over all workers')
         self._has_summed |= batch.is_sum
@@ -273,10 +273,10 @@ class LossWeights:
         """Weight a sum. Penalties and a gradient in ``p.grad`` are equal on all members, and must count only once."""
         factor = batch.sum_scale * batch.group_samples / batch.samples
         is_sum = earlier is None or earlier.is_sum
-        held = (param.grad for param in self._reducer().params if param.numel() and param.grad is not None)
+        held = (param.grad for param in self._reducer.params if param.numel() and param.grad is not None)
         is_rescaled = not is_sum or not all(map(self._is_buffered, held))
         scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
-        if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer().params):
+        if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer.params):
             factor = 1.0  # the script trains something of its own, such as a probe
         if factor != 1 and is_rescaled:
             self._handles += [each.term.scale_gradient(factor) for each in form.terms]

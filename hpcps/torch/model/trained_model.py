@@ -90,6 +90,11 @@ class TrainedModel:
         own = set(map(id, self.params))
         return [number for number, param in enumerate(self.all_params) if id(param) in own]
 
+    def own_state(self) -> State:
+        """Return the state that the script's optimizer holds, without running its ``state_dict`` hooks."""
+        state = self.optimizer.state
+        return {number: state[param] for number, param in enumerate(self.all_params) if state.get(param)}
+
     def load(self, state_dict: Mapping[str, Any]) -> None:
         """Call the optimizer's ``load_state_dict``, but keep the group objects, which the script may hold."""
         optimizer = self.optimizer

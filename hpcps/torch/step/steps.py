@@ -208,7 +208,7 @@ class Steps:
         return next((name for name, other in named if other is param), "a parameter outside of the model")
 
     def begin_reduce(self) -> Fields:
-        """Check the control flow, and return this member's numbers for the summary, among them `Update.facts`."""
+        """Check the control flow, and return this member's numbers for the summary, among them the update's."""
         self.worker.flow.begin_step(self.num_steps, self._options)
         return {"num_steps": self.num_steps, **self.site.update.facts()}
 

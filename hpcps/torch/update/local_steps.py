@@ -35,7 +35,7 @@ _OWN_STATE = (
 
 
 class LocalUpdate(WorkerUpdate):
-    """The `Update` of one worker. Construction is collective over the workers, whose parameters must be equal.
+    """The update of one worker. Construction is collective over the workers, whose parameters must be equal.
 
     Args:
         worker: this worker.

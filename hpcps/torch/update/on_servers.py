@@ -27,7 +27,6 @@ from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.shard_reducer import ShardReducer
 from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
-from hpcps.torch.update.base import own_state
 from hpcps.torch.update.remote_state import RemoteState
 from hpcps.worker.client import Array
 from hpcps.worker.columns import Fields
@@ -43,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 
 class ServerUpdate:
-    """The `Update` that runs on the servers. Construction is collective over the workers, after registration.
+    """The update that runs on the servers. Construction is collective over the workers, after registration.
 
     Args:
         worker: this worker.
@@ -97,7 +96,7 @@ class ServerUpdate:
         self._flat.install()
         states: dict[int, dict[str, Array]] = {}
         for model in self._models:
-            state = own_state(model)
+            state = model.own_state()
             states |= self._split(model, state) if state else {}
         first = self._values
         if worker.worker_index == 0 and not worker.roles.is_single_process:

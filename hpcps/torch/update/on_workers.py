@@ -20,7 +20,6 @@ from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
-from hpcps.torch.update.base import own_state
 from hpcps.torch.update.replicas import Replicas
 from hpcps.torch.update.state_transfer import StateTransfer
 from hpcps.worker.columns import Fields
@@ -30,7 +29,7 @@ __all__ = ["WorkerUpdate"]
 
 
 class WorkerUpdate:
-    """The `Update` that runs on the workers.
+    """The update that runs on the workers. `ServerUpdate` has the same methods for the steps.
 
     Args:
         worker: this worker.
@@ -70,6 +69,7 @@ class WorkerUpdate:
         return len(self._client.group.workers) == 1
 
     def facts(self) -> Fields:
+        """Return the extra numbers for each summary."""
         if self._is_alone:
             return {}
         return {"options_digest": zlib.crc32(repr(self._options()).encode()), "was_edited": self._replicas.was_edited()}
@@ -77,6 +77,16 @@ class WorkerUpdate:
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
     ) -> float:
+        """Step an optimizer with the group's gradient.
+
+        Args:
+            gradients: are reduced; `GroupSum.facts` has the members' `facts`.
+            optimizer_index: the optimizer.
+            num_steps: optimizer steps of this worker's script so far.
+            run: steps the script's optimizer; None if the script skipped this batch.
+
+        Returns: seconds that this worker waited for other ranks.
+        """
         self._client.commit_step(gradients.state.num_reduced)
         optimizer = self._models[optimizer_index].optimizer
         push = partial(self._push, optimizer_index, num_steps, gradients.share.frac)
@@ -104,14 +114,14 @@ class WorkerUpdate:
         """Step the script's optimizer on all members alike, and return the seconds spent waiting for them."""
         summed = gradients.state.last
         metrics = self._worker.metrics
+        if summed.total_weight <= 0:
+            return 0.0
         if self._is_alone:
-            if summed.total_weight > 0 and run is not None:
+            if run is not None:
                 self._step(run)
             return 0.0
         began_s = time.monotonic()
         replicas = self._replicas
-        if summed.total_weight <= 0:
-            return time.monotonic() - began_s
         was_edited = bool(summed.facts["was_edited"].any())
         replicas.before_step(was_edited=was_edited)
         self._after_repair()
@@ -128,19 +138,22 @@ class WorkerUpdate:
         return waited_s + time.monotonic() - began_s
 
     def state_of(self, model: TrainedModel) -> State:
-        return own_state(model)
+        """Return the optimizer's state, without running its hooks. Not collective."""
+        return model.own_state()
 
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
+        """Return the optimizer's ``state_dict``. Not collective."""
         return model.optimizer.state_dict()
 
     def prepare_load(self, model: TrainedModel, state: State) -> Callable[[], None] | None:
-        """The script's optimizer has already loaded the state."""
+        """Return the collective call that distributes the state that the first worker's optimizer loaded, if any."""
         return None if self._is_alone else partial(self._replicas.copy_from, params=False)
 
     def settle(self) -> None:
         """Nothing is in flight between two steps."""
 
     def finish(self) -> None:
+        """Give all workers the same final parameters. Collective over the workers."""
         if len(self._client.grouping.groups) == 1:
             # After a mistake of the script, another member may still be in a reduction on the group's communicator.
             self._client.wait_for_workers("the other workers to end training")
@@ -154,9 +167,6 @@ class WorkerUpdate:
         began_s = time.monotonic()
         run()
         self._client.channel.timeline.add("apply", began_s, what="the optimizer step")
-
-    def _broadcast(self, tree: object, source: int) -> Any:
-        return unpack_tree(self._client.broadcast_bytes(pack_tree(tree), source=source, everyone=False))
 
     def _options(self) -> list[dict[str, Any]]:
         """Return the scalar hyperparameters of all parameter groups, which a scheduler may change."""
@@ -175,7 +185,7 @@ class WorkerUpdate:
         """Use the ``lead`` worker's hyperparameters: a scheduler may follow each worker's own loss. Collective."""
         groups = [group for model in self._models for group in model.param_groups]
         own = self._options()
-        theirs = self._broadcast(own, lead)
+        theirs = unpack_tree(self._client.broadcast_bytes(pack_tree(own), source=lead, everyone=False))
         before = [
             {name: group[name] for name in other if name in mine and other[name] != mine[name]}
             for group, mine, other in zip(groups, own, theirs, strict=True)

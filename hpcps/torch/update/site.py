@@ -1,4 +1,4 @@
-"""Holds a job's `Update`, on the workers or on the servers as `place_optimizer` decides when an optimizer is wrapped.
+"""Holds a job's update, on the workers or on the servers as `place_optimizer` decides when an optimizer is wrapped.
 
 The place never changes during a run. On the workers, the update makes local steps while there are several groups.
 """
@@ -23,7 +23,6 @@ from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.libraries import choose_native_reduction
 from hpcps.torch.reduce.reducer import LocalReducer, Reducer
-from hpcps.torch.update.base import Update
 from hpcps.torch.update.local_steps import LocalUpdate
 from hpcps.torch.update.on_servers import ServerUpdate
 from hpcps.torch.update.on_workers import WorkerUpdate
@@ -60,7 +59,7 @@ class UpdateSite:
         ConfigError: the job needs servers that cannot run an optimizer, or the settings are contradictory.
     """
 
-    update: Update = field(init=False)
+    update: WorkerUpdate | ServerUpdate = field(init=False)
 
     worker: WorkerContext
     models: Sequence[TrainedModel]
