@@ -264,7 +264,7 @@ def _decode_v2(line: bytes) -> Event | None:
 def _to_event(fields: dict[str, Any]) -> Event | None:
     if fields["event"] == "run" and isinstance(fields.get("config"), dict):
         fields["config"] = current_settings(fields["config"])
-    return msgspec.convert(fields, _KINDS[fields["event"]]) if fields["event"] in _KINDS else None
+    return msgspec.convert(fields, _KINDS[fields["event"]], str_keys=True) if fields["event"] in _KINDS else None
 
 
 def _decode(decode: Callable[[bytes], Any], line: bytes, place: str) -> Any:

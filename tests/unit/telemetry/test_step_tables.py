@@ -15,7 +15,7 @@ import h5py
 import pytest
 
 from hpcps.core.config import RunConfig
-from hpcps.core.events import RunEvent, StepEvent
+from hpcps.core.events import RunEvent, StepEvent, TraceEvent
 from hpcps.errors import DataError
 from hpcps.telemetry import event_log as metrics
 from hpcps.telemetry import step_tables as steps
@@ -62,6 +62,14 @@ def test_after_each_step_all_so_far_are_read(tmp_path: Path) -> None:
     assert run.steps.t_s.tolist() == sorted(set(run.steps.t_s))
     assert (tmp_path / "events-r001.jsonl").read_text().count('"event":"step"') == 10
     assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()} == {0o600}
+
+
+def test_a_trace_may_be_the_first_line_of_a_later_read(tmp_path: Path) -> None:
+    reader = RunReader(tmp_path)
+    with begin(tmp_path) as log:
+        reader.read()
+        log.write(TraceEvent(trace="request-1", spans=(), lags_s={0: 0.5}))
+    assert [each.lags_s for each in reader.read().traces] == [{0: 0.5}]
 
 
 def test_plain_h5py_reads_a_table_while_it_is_written(tmp_path: Path) -> None:
