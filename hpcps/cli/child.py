@@ -39,9 +39,6 @@ _KILLED = {
 }
 """The likely cause, by exit code."""
 
-_CRASHES = (signal.SIGABRT, signal.SIGBUS, signal.SIGKILL, signal.SIGSEGV, signal.SIGTERM)
-"""MPICH's launcher exits with the bare number of the signal that has ended a rank."""
-
 TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 _SIGNALS = (*TERMINATING, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -178,7 +175,7 @@ def _corrected(code: int, supervisor: Supervisor) -> int:
     if not code and (supervisor.abort is not None or supervisor.open_job is not None):
         say("the launcher has reported success, but the job did not reach its end")  # as mpirun does without a host
         return supervisor.code or LOST
-    return 128 + code if supervisor.code in (0, LOST) and code in _CRASHES else code
+    return code
 
 
 def _remove_stale_rendezvous(environ: Mapping[str, str]) -> None:
