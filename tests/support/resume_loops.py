@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import os
 import random
 import shutil
 import sys
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
@@ -23,6 +25,7 @@ from torch.utils import data
 
 import hpcps
 import hpcps.torch as ht
+from hpcps.core.config import LAUNCH_VARIABLE
 from hpcps.runtime.job import Job
 
 NUM_SAMPLES, BATCH, NUM_BATCHES, NUM_EPOCHS = 46, 8, 6, 3
@@ -274,7 +277,9 @@ def check_case(case: Case, folder: Path, run: Callable[[Callable[[Job], Any]], l
                 shutil.rmtree(path)
             return Script(job, case, is_later=keep > 0).run(str(folder) if saves else "", every)
 
-        return run(worker)
+        # A finished job cannot compare a loader that is made in its epochs, and so ends well only as a restart.
+        with mock.patch.dict(os.environ, {LAUNCH_VARIABLE: folder.name} if case.loader == "drawn subset" else {}):
+            return run(worker)
 
     whole = attempt(1, saves=False)
     for number, every in enumerate([*case.intervals, 1000]):
