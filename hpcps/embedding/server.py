@@ -163,7 +163,7 @@ class RowServer(TableStore):
 
     def _step(self, parts: Sequence[_Parsed]) -> None:
         """Apply one step of a group, given the gradients of all its members."""
-        # A member that skips a batch neither steps its scheduler nor sets this step's learning rate.
+        # The learning rate is that of a member with gradients: one without samples may not have set it.
         header: RowGradients = max((part.header for part in parts), key=lambda own: (any(own.touched), own.num_steps))
         has_gradients = [any(flags) for flags in zip(*(part.header.touched for part in parts), strict=True)]
         for index, bank in enumerate(self._banks):

@@ -91,7 +91,7 @@ class ChunkReducer(Reducer):
         self._arrivals: Sequence[int] = ()
         self._present: Sequence[bool] = ()
         self._restored: Residuals | None = None
-        """Residuals from a checkpoint or from a server-side optimizer, held until the first plan."""
+        """Residuals from a checkpoint, held until the first plan."""
         self.add(params, codecs)
         self.num_shared = len(self.params)
         self._num_planned = len(self._segments)

@@ -123,6 +123,7 @@ def test_a_directory_that_is_named_too_late_is_reported(tmp_path: Path, capsys: 
 def test_a_requeued_job_that_names_another_directory_is_reported(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], second: str, attempt: str, starts_over: bool
 ) -> None:
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
     train("a")
     monkeypatch.setenv("SLURM_RESTART_COUNT", attempt)
     assert train(second) == (second == "a")
