@@ -116,6 +116,8 @@ class CheckpointClient(LoopHooks):
         """The job has resumed from the result of a closed run, and has not trained since."""
         self._final_weights: int | None = None
         """`_Mark.weights` of the last final checkpoint. A resume restores its values, but not a dtype that they got."""
+        self._is_edited = False
+        """The script has changed the weights after its training, so they are no state of that run."""
         self._would_repeat = False
         """It has resumed where only ``job.epochs`` or `knows_position` keeps the script from training again."""
         self._warm_state: WorkerState | None = None
@@ -207,6 +209,7 @@ class CheckpointClient(LoopHooks):
             is_final = saved.get("replay", {}).get("place") == "end"
             self.data.resume(saved, is_finished=is_final)
             self._is_closed = is_final and found.is_closed
+            self._is_edited = saved.get("is_edited", False)
             self._final_weights = saved.get("final_weights")
             self.knows_position = not is_final and saved.get("knows_position", True)
             self._would_repeat = self._is_closed or (is_final and not self.replay.is_waiting)
@@ -286,6 +289,7 @@ class CheckpointClient(LoopHooks):
                 " and --start-from"
             )
         elif is_changed and not is_replaying:
+            self._is_edited |= is_edited and 0 < mark.num_steps == self._mark.num_steps
             loop.finish(merges_buffers=False)
             problem = (failure := self._save_final()) and f"{failure}; once that is fixed, the same command resumes"
         interrupts.name = ""  # the job ends anyway
@@ -315,6 +319,11 @@ class CheckpointClient(LoopHooks):
                 f"cannot save the job to {self.config.dir}: the script trains without job.epochs and without a"
                 " DistributedLoader; write for epoch in job.epochs(n), or call job.checkpoint() and count from"
                 " job.num_steps"
+            )
+        if self._is_edited:
+            raise ConfigError(
+                f"cannot continue the run of {self._found.path}: its script has changed the weights after training, as"
+                " by loading the best ones; to train on from that model, use another directory and --start-from"
             )
         has_counters = any(isinstance(each, dict) for each in self.objects.values()) and not self._is_closed
         is_led = self.replay.in_epoch or self.knows_position or has_counters
@@ -465,6 +474,7 @@ class CheckpointClient(LoopHooks):
             loop = {
                 "replay": self.replay.describe(place),
                 "knows_position": self.knows_position,
+                "is_edited": self._is_edited,
                 "final_weights": self._final_weights,
                 **self.data.describe(),
             }

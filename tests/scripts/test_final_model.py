@@ -523,3 +523,16 @@ def test_a_clean_stop_with_local_steps_blames_nobody(
     monkeypatch.setattr("hpcps.checkpoint.schedule._STOP_POLL_S", 0.0)
     assert run(tmp_path, body, num_workers=2, **MODES["local steps"]) == 85
     assert "saving a checkpoint" in caplog.text and "job.finish" not in caplog.text
+
+
+def test_more_epochs_do_not_continue_from_weights_that_the_script_has_loaded_after_training(tmp_path: Path) -> None:
+    def body(script: Script, count: int) -> dict[str, torch.Tensor]:
+        best = script.state()
+        plain(script, count)
+        script.model.load_state_dict(best)
+        return best
+
+    best = run(tmp_path, partial(body, count=1))
+    with pytest.raises(ConfigError, match="changed the weights after training.*--start-from"):
+        run(tmp_path, partial(body, count=2))
+    assert_equal(exported(tmp_path), best)
