@@ -84,6 +84,7 @@ nav:
       - reference/commands.md
       - reference/settings.md
       - reference/formats.md
+      - reference/file-values.md
       - reference/patches.md
       - Examples: examples.md
       - performance.md

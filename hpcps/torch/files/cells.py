@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import binascii
+import re
 from bisect import bisect_left
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -40,6 +41,8 @@ _PLAIN_TYPES: dict[str | None, Any] = {None: "f4", "float": "f4", "double": "f8"
 _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _EXACT_BELOW = {16: 1 << 11, 32: 1 << 24, 64: 1 << 53}
 """By a float's bits, the size from which it cannot tell neighboring integers apart."""
+_ROUNDED = r"^-?(?:9\d{15}\.0|\d\.\d{10,}e\+1[6-9]|\d\.\d{1,5}E\+1[1-9])$"
+"""An id that has lost digits as a float, in the spellings of pandas and Excel."""
 _BAD_VALUE = (ValueError, pa.ArrowNotImplementedError, pa.ArrowTypeError)
 
 
@@ -108,7 +111,8 @@ def _describe(cell: Any, column: Column) -> str:
     if str(value).strip().lower() in _MISSING and column.fill is None:
         return "is empty, need a value; correct the file, or pass a fill="
     is_float_id = pa.types.is_floating(cell.type) and column.kind in ("int", "hash")
-    if is_float_id and abs(cell.as_py() or 0) >= _EXACT_BELOW[cell.type.bit_width]:
+    is_rounded = column.kind in ("int", "hash") and re.match(_ROUNDED, str(value).strip())
+    if is_rounded or (is_float_id and abs(cell.as_py() or 0) >= _EXACT_BELOW[cell.type.bit_width]):
         return f"is {value!r}, a float so large that it has lost digits; write ids as integers or text, even with gaps"
     shown = "empty" if value is None else f"{value!r:.80}"
     return f"is {shown}, need {'a sequence in which each item is ' if column.split else ''}{_NEEDS[column.kind]}"
@@ -180,7 +184,7 @@ def _parse(text: Any, target: Any, decimal: str) -> Any:
     text = pc.if_else(pc.is_in(text, pa.array(_MISSING)), None, text)
     text = pc.if_else(pc.equal(text, "true"), "1", pc.if_else(pc.equal(text, "false"), "0", text))
     if pa.types.is_integer(target):  # pandas writes 5 as 5.0 in a column that has gaps
-        text = pc.replace_substring_regex(text, r"^\+?(-?\d+)(?:\.0*)?$", r"\1")
+        text = pc.replace_substring_regex(_unrounded(text), r"^\+?(-?\d+)(?:\.0*)?$", r"\1")
     return text.cast(target)
 
 
@@ -192,9 +196,9 @@ def _ids(cells: Any, column: Column) -> Array:
     text = cells.cast(pa.binary()).fill_null(b"") if is_bytes else _text(cells)
     data, bounds = _bytes_of(text)
     has_points = column.kind == "hash" and not is_bytes and ord(".") in data
-    if has_points and pc.any(pc.match_substring_regex(text, r"\.0+$")).as_py():
+    if has_points and pc.any(pc.match_substring_regex(text, r"\.0+$|\+1\d$")).as_py():
         # pandas writes 5 as 5.0 in a column that has gaps, and a database as 5.00. Version 1.10 must not become 1.1.
-        data, bounds = _bytes_of(pc.replace_substring_regex(text, r"^(-?\d+)\.0+$", r"\1"))
+        data, bounds = _bytes_of(pc.replace_substring_regex(_unrounded(text), r"^(-?\d+)\.0+$", r"\1"))
     lengths = bounds[1:] - bounds[:-1]
     if column.kind == "hash":
         ids = hash_texts(data, bounds)
@@ -252,6 +256,13 @@ def _exact(cells: Any) -> Any:
     if (pc.max(pc.abs(cells)).as_py() or 0) >= _EXACT_BELOW[cells.type.bit_width]:
         raise ValueError("rounded")
     return pc.if_else(pc.is_nan(cells), None, cells)
+
+
+def _unrounded(text: Any) -> Any:
+    """Like `_exact`, for floats that were written as text."""
+    if pc.any(pc.match_substring_regex(text, _ROUNDED)).as_py():
+        raise ValueError("rounded")
+    return text
 
 
 def _to_numpy(cells: Any, dtype: Any, fill: float | None) -> Array:

@@ -301,8 +301,12 @@ def test_files_may_store_ids_in_different_types(tmp_path: Path) -> None:
         (parquet({"id": np.float32([1, 2**24])}), "hash", "row 2 of .* has lost digits"),
         (parquet({"id": [Decimal("5.50")]}), "int", "need a whole number"),
         (parquet({"id": np.uint64([2**63])}), "int", "fits int64"),
+        (f"id\n1.0\n{float(2**60 + 1)}\n", "hash", "line 3 of .* has lost digits"),
+        (f"id\n1.0\n{float(2**60 + 1)}\n", "int", "line 3 of .* has lost digits"),
+        (f"id\n1.0\n{float(2**53 + 1)}\n", "int", "line 3 of .* has lost digits"),
+        ("id\n1\n1.15292E+18\n", "hash", "line 3 of .* has lost digits"),
     ],
-    ids=range(9),
+    ids=range(13),
 )
 def test_a_value_that_would_change_is_refused(tmp_path: Path, content: str | bytes, kind: Any, said: str) -> None:
     with pytest.raises(DataError, match=said):
