@@ -15,7 +15,6 @@ from hpcps.core.events import LinksEvent
 from hpcps.errors import version_error
 from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.partition import smallest_cap
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest
 
 __all__ = ["Balancing", "Links"]
@@ -31,20 +30,16 @@ CHANGE_RATIO = 1.5
 class Balancing:
     """What the `Coordinator` knows about the workers' speeds. In its methods, ``step`` counts the global batches."""
 
-    def __init__(
-        self, config: RunConfig, workers: Sequence[int], policies: Policies, *, regrouping: Regrouping, report: Report
-    ) -> None:
+    def __init__(self, config: RunConfig, workers: Sequence[int], *, regrouping: Regrouping, report: Report) -> None:
         self._config = config
         self._workers = tuple(workers)
         self._regrouping = regrouping
         self.progress = Progress()
         capacity = config.capacity if config.heterogeneous else config.capacity.replace(prior=())
-        self.speeds = Speeds(capacity, workers, fit=policies.fit, detect=policies.detect, report=report)
+        self.speeds = Speeds(capacity, workers, report=report)
         self._links = Links(report=report)
-        self.costs = Costs(config.capacity, workers, learn=policies.learn, report=report)
-        self.sizer = BatchSizer(
-            config, workers, speeds=self.speeds, partition=policies.partition, progress=self.progress, report=report
-        )
+        self.costs = Costs(config.capacity, workers, report=report)
+        self.sizer = BatchSizer(config, workers, speeds=self.speeds, progress=self.progress, report=report)
 
     def facts(self, loader: Loader, *, step: int) -> dict[int, WorkerFacts]:
         """The facts from which groups are formed; equal for all workers while speeds are unknown."""

@@ -88,7 +88,6 @@ class BatchSizer:
         config: the run's settings.
         workers: world ranks of the workers, ascending.
         speeds: their speed estimates.
-        partition: the policy that splits a global batch.
         progress: receives the predicted speedup.
         report: receives an event for new local batch sizes.
 
@@ -102,12 +101,12 @@ class BatchSizer:
     workers: Sequence[int]
     _: KW_ONLY
     speeds: Speeds
-    partition: Partition
     progress: Progress
     report: Report
 
     def __post_init__(self) -> None:
         self._workers = tuple(self.workers)
+        self.partition = Partition(self.config.partition)
         self.min_batch_size = self.config.partition.min_batch_size
         self.limits = SizeLimits(self.config.partition, self.workers)
         self.warmup = Warmup(

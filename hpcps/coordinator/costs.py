@@ -77,13 +77,12 @@ class Costs:
     Args:
         config: the number of steps before the first fit, and between later ones.
         workers: world ranks of the workers, ascending.
-        learn: the policy that fits the weights.
         report: receives an event for new weights.
     """
 
-    def __init__(self, config: CapacityConfig, workers: Sequence[int], *, learn: LearnCost, report: Report) -> None:
+    def __init__(self, config: CapacityConfig, workers: Sequence[int], *, report: Report) -> None:
         self._config = config
-        self._policy = learn
+        self._policy = LearnCost(config)
         self._report = report
         kept = max(config.history_steps, config.warmup_steps)
         self._rows: dict[int, deque[CostRow]] = {rank: deque(maxlen=kept) for rank in workers}

@@ -46,14 +46,13 @@ class DivergenceMonitor:
     Args:
         config: the run's settings.
         workers: world ranks of the workers.
-        rail: the policy that chooses the level.
         report: receives an event for every change of level (``guard``), and one for very stale gradients (``stale``).
     """
 
-    def __init__(self, config: RunConfig, workers: Sequence[int], *, rail: DivergencePolicy, report: Report) -> None:
+    def __init__(self, config: RunConfig, workers: Sequence[int], *, report: Report) -> None:
         self._config = config
         self._report = report
-        self._policy = rail
+        self._policy = DivergencePolicy(config.divergence)
         self._state = DivergenceState()
         self._steps = dict.fromkeys(workers, 0)
         self._next_check = CHECK_STEPS

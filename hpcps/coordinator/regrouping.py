@@ -43,10 +43,6 @@ class Regrouping:
     Args:
         config: the run's settings.
         workers: world ranks of the workers, ascending.
-        group: chooses the first groups.
-        regroup: chooses later groups.
-        count: decides whether other groups than those by speed pay off; None: always group by speed.
-        local: chooses the groups of local steps; None: groups push gradients.
         report: receives an event for every new grouping (``grouping``), when the same groups restart to migrate
             embedding rows (``rows``), and when the groups become final (``grouping_fixed``).
 
@@ -56,19 +52,10 @@ class Regrouping:
         merge_waits: their waits for the responses to changes.
     """
 
-    def __init__(
-        self,
-        config: RunConfig,
-        workers: Sequence[int],
-        *,
-        group: GroupWorkers,
-        regroup: Regroup,
-        report: Report,
-        count: ChooseGroups | None = None,
-        local: ChooseLocalGroups | None = None,
-    ) -> None:
-        self._local_policy = local
-        self._local = local if config.wants_local_steps and not config.ddp else None
+    def __init__(self, config: RunConfig, workers: Sequence[int], *, report: Report) -> None:
+        self._given_size = 1 if config.sync_mode == "async" else config.sync_group_size
+        self._local_policy = ChooseLocalGroups(self._given_size, config.fixed_period)
+        self._local = self._local_policy if config.wants_local_steps and not config.ddp else None
         """That policy while the workers support local steps; a DDP script says so once it has a model."""
         self._is_timed = False
         """The policy has seen step times."""
@@ -77,7 +64,7 @@ class Regrouping:
         self.cluster = ClusterFacts(is_on_workers=False)
         self.stalls = Stalls(workers)
         self.merge_waits = MergeWaits()
-        self._count = count
+        self._count = ChooseGroups(config.staleness, config.sync_group_size)
         self._by_speed: GroupingDecision | None = None
         """The grouping by speed, while the cost model has chosen another one."""
         self._has_reported = False
@@ -86,10 +73,9 @@ class Regrouping:
         """The step of this grouping at which the cost model is next consulted."""
         self._config = config
         self._report = report
-        self._groups = group
-        self._given_size = 1 if config.sync_mode == "async" else config.sync_group_size
+        self._groups = GroupWorkers(config.sync_mode, config.sync_group_size)
         self._together = GroupWorkers("sync", 0)
-        self._policy = regroup
+        self._policy = Regroup(config.grouping, config.sync_group_size)
         self._decision = self._together.decide(dict.fromkeys(workers, 1.0), generation=0)
         self._is_formed = config.sync_mode == "sync" or config.ddp
         self._want_together = self._are_together = False
@@ -312,7 +298,7 @@ class Regrouping:
         else:
             present = self._by_speed or self._decision
             by_speed = self._policy.decide(RegroupFacts(present=present, workers=facts, num_steps=num_steps))
-        if self._count is None or not measured or self._config.sync_mode != "hybrid":
+        if not measured or self._config.sync_mode != "hybrid":
             return by_speed
         if not is_first and self.grouping.generation and num_steps < self._config.grouping.hold_steps:
             return self._decision if self._by_speed else by_speed

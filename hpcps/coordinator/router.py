@@ -56,25 +56,16 @@ class Router:
         config: the run's settings.
         route: the initial route.
         facts: each server's throughput and memory, in any order.
-        rebalance: the policy that chooses migrations.
         report: receives an event for every decision (``route``) and every completed migration (``moved``).
 
     Raises:
         ProtocolError: facts are missing or invalid.
     """
 
-    def __init__(
-        self,
-        config: RunConfig,
-        route: Route,
-        *,
-        facts: Sequence[ServerFacts],
-        rebalance: Rebalance,
-        report: Report,
-    ) -> None:
+    def __init__(self, config: RunConfig, route: Route, *, facts: Sequence[ServerFacts], report: Report) -> None:
         self.route = route
         self._report = report
-        self._policy = rebalance
+        self._policy = Rebalance(config.routing)
         self._estimate = EstimateRate()
         self._with_more = RateAtHigherLoad()
         by_server = sorted(facts, key=lambda fact: fact.server)

@@ -32,7 +32,6 @@ from hpcps.core.events import (
 )
 from hpcps.core.layout import Roles, Route
 from hpcps.errors import version_error
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
     AssignmentRequest,
     BarrierEnter,
@@ -74,7 +73,6 @@ class CoordinatorService:
     Args:
         channel: the first server's channel.
         config: the run's settings.
-        policies: the decision policies.
         roles: the ranks of servers and workers.
         events: the event log.
         progress: displays the job's progress; None: print progress lines.
@@ -87,7 +85,6 @@ class CoordinatorService:
         self,
         channel: Channel,
         config: RunConfig,
-        policies: Policies,
         *,
         roles: Roles,
         events: EventLog,
@@ -99,10 +96,9 @@ class CoordinatorService:
         self.roles = roles
         self._progress = progress or ProgressMeter(config, events)
         self._trace_requests = TraceRequests(events.folder) if events.folder is not None else None
-        self.state = Coordinator(config, roles.workers, policies, report=self._report)
-        self._divergence = DivergenceMonitor(config, roles.workers, rail=policies.divergence, report=self._report)
+        self.state = Coordinator(config, roles.workers, report=self._report)
+        self._divergence = DivergenceMonitor(config, roles.workers, report=self._report)
         self._pauses = Pauses(len(roles.workers))
-        self._rebalance = policies.rebalance
         self._ssp = config.staleness.ssp
         self._facts: dict[int, ServerFacts] = {}
         self._router: Router | None = None
@@ -149,7 +145,7 @@ class CoordinatorService:
             lambda facts: with_route(facts, route, self._config, servers=self.roles.servers, rates=rates)
         )
         if route.num_servers > 1:
-            self._router = Router(self._config, route, facts=announced, rebalance=self._rebalance, report=self._report)
+            self._router = Router(self._config, route, facts=announced, report=self._report)
 
     def take_own_messages(self) -> list[ControlMessage]:
         """Take the messages that the coordinator has sent to its own server."""

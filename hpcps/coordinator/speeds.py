@@ -75,8 +75,6 @@ class Speeds:
     Args:
         config: how speed is measured.
         workers: world ranks of the workers, ascending.
-        fit: the policy that fits a line.
-        detect: the change-point detector.
         report: receives an event for every change point.
 
     Attributes:
@@ -86,13 +84,11 @@ class Speeds:
         DataError: priors are given, but not one per worker.
     """
 
-    def __init__(
-        self, config: CapacityConfig, workers: Sequence[int], *, fit: FitCapacity, detect: DetectChange, report: Report
-    ) -> None:
+    def __init__(self, config: CapacityConfig, workers: Sequence[int], *, report: Report) -> None:
         self._config = config
         self._report = report
-        self._fit = fit
-        self._detect = detect
+        self._fit = FitCapacity(config)
+        self._detect = DetectChange(config)
         kept = max(config.history_steps, config.warmup_steps)
         self._workers = {rank: _Worker(history=StepHistory(kept), due=config.warmup_steps) for rank in workers}
         self._unmeasured = set(self._workers)

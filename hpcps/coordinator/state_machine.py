@@ -27,7 +27,6 @@ from hpcps.core.config import RunConfig
 from hpcps.core.layout import Grouping
 from hpcps.errors import version_error
 from hpcps.policy.cost_model import ClusterFacts
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
     PROMPT_BATCHES,
     STREAM_SAMPLES,
@@ -61,22 +60,13 @@ class Coordinator:
     Args:
         config: the run's settings.
         workers: world ranks of the workers, ascending.
-        policies: the decision policies.
         report: called with an event for every decision.
     """
 
-    def __init__(self, config: RunConfig, workers: Sequence[int], policies: Policies, *, report: Report) -> None:
+    def __init__(self, config: RunConfig, workers: Sequence[int], *, report: Report) -> None:
         self._config = config
         self._workers = tuple(workers)
-        self._regrouping = Regrouping(
-            config,
-            workers,
-            group=policies.group,
-            regroup=policies.regroup,
-            count=policies.group_count,
-            local=policies.local_groups,
-            report=report,
-        )
+        self._regrouping = Regrouping(config, workers, report=report)
         self._single_group = self._regrouping.grouping
         self._leads = LeadTracker(workers)
         self._loaders: dict[int, Loader] = {}
@@ -96,7 +86,7 @@ class Coordinator:
         self.checkpoint_hook = CheckpointHook()
         self._interleaves = False
         """The script alternates between two training loaders."""
-        self._balancing = Balancing(config, workers, policies, regrouping=self._regrouping, report=report)
+        self._balancing = Balancing(config, workers, regrouping=self._regrouping, report=report)
         self._speeds = self._balancing.speeds
         self._sizer = self._balancing.sizer
         self.progress = self._balancing.progress

@@ -24,7 +24,6 @@ from hpcps.core.host_memory import free_memory
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.errors import ProtocolError, version_error
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest
 from hpcps.protocol.control import (
     ClockSync,
@@ -90,11 +89,8 @@ class ServerLoop:
 
     def __post_init__(self) -> None:
         self._index = self.roles.servers.index(self.channel.rank)
-        self._policies = Policies.of(self.config)
         self._coordinator = (
-            CoordinatorService(
-                self.channel, self.config, self._policies, roles=self.roles, events=self.events, progress=self.progress
-            )
+            CoordinatorService(self.channel, self.config, roles=self.roles, events=self.events, progress=self.progress)
             if self._index == 0
             else None
         )
@@ -337,7 +333,6 @@ class ServerLoop:
             self.channel,
             first,
             config=self.config,
-            policies=self._policies,
             roles=self.roles,
             new_rule=self.make_rule,
             stats=self.stats,

@@ -11,7 +11,8 @@ from hpcps.comm.channel import Channel
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles, Route, Shard, TensorSpec
 from hpcps.core.pacing import Device
-from hpcps.policy.policies import Policies
+from hpcps.policy.staleness import StalenessPolicy
+from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.control import Register
 from hpcps.protocol.layout_wire import frame_shape, route_from_json, tensors_from_json
 from hpcps.protocol.messages import FrameShape
@@ -60,7 +61,6 @@ def make_parts(
     registration: Register,
     *,
     config: RunConfig,
-    policies: Policies,
     roles: Roles,
     new_rule: MakeRule,
     stats: ServerStats,
@@ -101,8 +101,8 @@ def make_parts(
     smallest = {shard.part: shard for shard in sorted(route.shards, key=lambda shard: -shard.numel)}
     protocol = ServerProtocol(
         own,
-        window=policies.window,
-        staleness=policies.staleness,
+        window=WindowPolicy(config.window, max_delay_frac=config.merge.max_delay_frac),
+        staleness=StalenessPolicy(config.staleness),
         num_workers=len(roles.workers),
         adaptive={part for part, shard in smallest.items() if make_rule(shard).adaptive},
     )

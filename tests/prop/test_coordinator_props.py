@@ -17,7 +17,6 @@ from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.core.layout import Group, Grouping
 from hpcps.policy.grouping import GroupingDecision
-from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import RegroupFacts
 from hpcps.protocol.batch_messages import LoaderOpen
 
@@ -65,7 +64,7 @@ def job(
         staleness=StalenessConfig(ssp=ssp),
     )
     workers = [Worker(rank + 1, unit_s=0.01 / speeds[rank]) for rank in range(num_workers)]
-    made = Coordinator(config, [worker.rank for worker in workers], Policies.of(config), report=lambda event: None)
+    made = Coordinator(config, [worker.rank for worker in workers], report=lambda event: None)
     for worker in workers:
         made.on_loader(LoaderOpen(rank=worker.rank, loader=0, num_samples=num_samples, global_batch=batch, trains=True))
     return made, workers

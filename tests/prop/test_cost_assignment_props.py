@@ -13,7 +13,6 @@ from hpcps.coordinator.costs import CostTermsCache
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.policy.assign import AssignSamples
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control_wire import decode_control, encode_control
 
@@ -86,7 +85,7 @@ def test_every_sample_is_used_once(
     )
     costs = np.array([rng.choice([1.0, rng.lognormvariate(0, 1)]) for _ in range(num_samples)])
     ranks = range(1, num_workers + 1)
-    made = Coordinator(config, ranks, Policies.of(config), report=lambda event: None)
+    made = Coordinator(config, ranks, report=lambda event: None)
     members = [Member(rank, costs, least) for rank in ranks]
     for rank in ranks:
         made.on_loader(

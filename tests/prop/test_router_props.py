@@ -11,7 +11,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from hpcps.coordinator.router import MAX_IN_FLIGHT, Router
 from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import Route, TensorSpec
-from hpcps.policy.rebalance import Rebalance
 from hpcps.policy.routing import HELD_COPIES, PlaceShards
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad
 
@@ -49,7 +48,6 @@ class Routing(RuleBasedStateMachine):
         self.router = Router(
             RunConfig(routing=RoutingConfig(servers=servers, hold_intervals=hold)),
             route,
-            rebalance=Rebalance(RoutingConfig(servers=servers, hold_intervals=hold)),
             facts=[
                 ServerFacts(server=server, bytes_per_s=1e6, memory_bytes=self.memory(server))
                 for server in range(num_servers)

@@ -9,7 +9,7 @@ from hpcps.policy.rebalance import RebalanceDecision, RoutingFacts, ShardMove
 
 __all__ = ["WHERE", "RandomRebalance"]
 
-WHERE = "hpcps.policy.policies.Rebalance"
+WHERE = "hpcps.coordinator.router.Rebalance"
 """The name to patch."""
 
 

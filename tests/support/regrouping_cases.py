@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 from ranks import as_read
 
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
-from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import Regroup
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 
@@ -40,8 +37,8 @@ def coordinator(
         staleness=StalenessConfig(ssp=ssp),
     )
     log: Events = [] if events is None else events
-    policies = dataclasses.replace(Policies.of(config), regroup=regroup_by(config.grouping, group_size))
-    made = Coordinator(config, range(1, num_workers + 1), policies, report=lambda event: log.append(as_read(event)))
+    made = Coordinator(config, range(1, num_workers + 1), report=lambda event: log.append(as_read(event)))
+    made._regrouping._policy = regroup_by(config.grouping, group_size)
     for loader in range(loaders):
         for rank in range(1, num_workers + 1):
             made.on_loader(

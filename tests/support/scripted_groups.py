@@ -8,8 +8,8 @@ from typing import TypeAlias
 
 import pytest
 
+from hpcps.coordinator import regrouping
 from hpcps.core.layout import Group, Grouping
-from hpcps.policy import policies
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.policy.regroup import RegroupFacts
 
@@ -44,9 +44,9 @@ class Scripted:
 
 def follow(monkeypatch: pytest.MonkeyPatch, groupings: Callable[[], Groups], *, every: int = 4) -> None:
     """Let a coordinator of this process, made from now on, form these groups once it has measured all workers."""
-    monkeypatch.setattr(policies, "Regroup", lambda config, size: Scripted(groupings, every))
+    monkeypatch.setattr(regrouping, "Regroup", lambda config, size: Scripted(groupings, every))
     # On a busy host the workers stall, and the cost model would then overrule the script.
-    monkeypatch.setattr(policies.ChooseGroups, "decide", lambda self, by_speed, *facts, **options: by_speed)
+    monkeypatch.setattr(regrouping.ChooseGroups, "decide", lambda self, by_speed, *facts, **options: by_speed)
 
 
 def cycle(groupings: Sequence[Groups]) -> Callable[[], Groups]:

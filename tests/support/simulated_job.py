@@ -17,7 +17,6 @@ from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
 from hpcps.core.events import OptimizerEvent, TopologyEvent
 from hpcps.core.layout import Roles, TensorSpec
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control import DecisionReport, ServerFacts
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
@@ -67,7 +66,7 @@ class SimulatedJob:
         self._progress = ProgressMeter(config, events, displays=[])
         self._progress.due_s = math.inf
         self.service = self._timed(
-            CoordinatorService, self, config, Policies.of(config), roles=roles, events=events, progress=self._progress
+            CoordinatorService, self, config, roles=roles, events=events, progress=self._progress
         )
         facts = {index: ServerFacts(server=index, bytes_per_s=2e9, memory_bytes=0) for index in servers}
         model = (TensorSpec(name="weight", numel=MODEL_BYTES // 4, dtype="float32", param_group=0),)

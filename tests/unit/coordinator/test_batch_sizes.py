@@ -13,7 +13,6 @@ from ranks import as_read
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import PlanError
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
@@ -27,7 +26,6 @@ class Job:
         self.made = Coordinator(
             config,
             range(1, num_workers + 1),
-            Policies.of(config),
             report=lambda event: self.events.append(as_read(event)),
         )
         self.batch = batch

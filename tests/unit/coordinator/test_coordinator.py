@@ -12,7 +12,6 @@ from ranks import as_read
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import (
     AssignmentRequest,
     BarrierEnter,
@@ -45,7 +44,7 @@ def coordinator(
         capacity=CapacityConfig(prior=prior, interval_steps=30),
     )
     log: Events = [] if events is None else events
-    made = Coordinator(config, workers, Policies.of(config), report=lambda event: log.append(as_read(event)))
+    made = Coordinator(config, workers, report=lambda event: log.append(as_read(event)))
     for rank in workers:
         made.on_loader(opened(rank, num_samples=num_samples, batch=batch, trains=trains))
     return made
@@ -143,7 +142,7 @@ def test_a_tail_below_the_minimum_size_joins_the_previous_batch() -> None:
     """Seventeen samples in batches of eight for two workers of at least two: a last batch of one would be no use."""
     for least, expected in ((1, [(4, 4), (4, 4), (1, 0)]), (2, [(4, 4), (5, 4)])):
         config = RunConfig(partition=PartitionConfig(min_batch_size=least))
-        made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
+        made = Coordinator(config, (1, 2), report=lambda event: None)
         for rank in (1, 2):
             made.on_loader(LoaderOpen(rank=rank, loader=0, num_samples=17, global_batch=8, trains=True))
         assignments = [[ask(made, rank, index) for rank in (1, 2)] for index in range(len(expected))]

@@ -13,10 +13,7 @@ from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.assign import AssignSamples
-from hpcps.policy.capacity import CapacityFit, FitCapacity, TimedStep
-from hpcps.policy.change_point import DetectChange
-from hpcps.policy.learn_cost import LearnCost
-from hpcps.policy.policies import Policies
+from hpcps.policy.capacity import CapacityFit, TimedStep
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
@@ -61,12 +58,11 @@ def request(
 def costs_of(*workers: int, events: Events | None = None, **capacity: int) -> Costs:
     log: Events = [] if events is None else events
     config = CapacityConfig(**capacity)
-    return Costs(config, workers, learn=LearnCost(config), report=lambda event: log.append(as_read(event)))
+    return Costs(config, workers, report=lambda event: log.append(as_read(event)))
 
 
 def speeds_of(config: CapacityConfig, *workers: int) -> Speeds:
-    fit, detect = FitCapacity(config), DetectChange(config)
-    return Speeds(config, workers, fit=fit, detect=detect, report=lambda event: None)
+    return Speeds(config, workers, report=lambda event: None)
 
 
 # --- terms -------------------------------------------------------------------------------------------
@@ -105,7 +101,7 @@ def test_no_terms_where_all_samples_cost_the_same() -> None:
 
 @pytest.mark.parametrize(("first", "other"), [("abc", "abd"), ("abc", ""), ("", "abc")])
 def test_workers_that_disagree_on_costs_get_an_error(first: str, other: str) -> None:
-    made = Coordinator(RunConfig(), (1, 2), Policies.of(RunConfig()), report=lambda event: None)
+    made = Coordinator(RunConfig(), (1, 2), report=lambda event: None)
     made.on_loader(opened(1, costs=first))
     message = rf"rank 2 has costs {other or 'none'}, others {first or 'none'}; give the same cost= on every worker"
     with pytest.raises(DataError, match=message) as caught:
@@ -115,7 +111,7 @@ def test_workers_that_disagree_on_costs_get_an_error(first: str, other: str) -> 
 
 def test_costs_of_one_dataset_are_learned() -> None:
     """A recreated loader may have the same features, or given costs; other features are refused."""
-    made = Coordinator(RunConfig(), (1,), Policies.of(RunConfig()), report=lambda event: None)
+    made = Coordinator(RunConfig(), (1,), report=lambda event: None)
     made.on_loader(opened(1, costs="abc", num_features=3))
     made.on_loader(opened(1, costs="abc", num_features=3, loader=1))
     made.on_loader(opened(1, costs="given", loader=2))
@@ -143,7 +139,7 @@ def test_an_assignment_names_the_group_and_its_speeds() -> None:
         capacity=CapacityConfig(prior=(3.0, 1.0)),
         partition=PartitionConfig(max_batch_size=7, caps=(0, 5)),
     )
-    made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
+    made = Coordinator(config, (1, 2), report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(opened(rank, costs="abc"))
     known = {rank: CostTermsCache() for rank in (1, 2)}
@@ -161,7 +157,7 @@ def test_an_assignment_names_the_group_and_its_speeds() -> None:
 
 
 def test_an_assignment_without_costs_is_unchanged() -> None:
-    made = Coordinator(RunConfig(), (1, 2), Policies.of(RunConfig()), report=lambda event: None)
+    made = Coordinator(RunConfig(), (1, 2), report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(opened(rank))
     one, two = assignments(made, (1, 2), 0)
@@ -171,7 +167,7 @@ def test_an_assignment_without_costs_is_unchanged() -> None:
 
 def test_evaluation_is_split_by_cost_over_equal_members() -> None:
     config = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 1.0)))
-    made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: None)
+    made = Coordinator(config, (1, 2), report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(opened(rank, costs="abc", trains=False))
     one, two = assignments(made, (1, 2), 0)
@@ -182,7 +178,6 @@ def test_members_see_different_sizes_in_a_probe() -> None:
     made = Coordinator(
         RunConfig(heterogeneous=True, capacity=CapacityConfig(probe=True)),
         (1, 2),
-        Policies.of(RunConfig(heterogeneous=True)),
         report=lambda event: None,
     )
     for rank in (1, 2):
@@ -322,7 +317,7 @@ def test_a_job_learns_costs_and_partitions_by_speed() -> None:
     """Worker 1 is twice as fast as worker 2 on samples whose time goes with their length."""
     config = RunConfig(heterogeneous=True, capacity=CapacityConfig(interval_steps=30))
     events: Events = []
-    made = Coordinator(config, (1, 2), Policies.of(config), report=lambda event: events.append(as_read(event)))
+    made = Coordinator(config, (1, 2), report=lambda event: events.append(as_read(event)))
     lengths = np.random.default_rng(1).lognormal(0, 0.8, 10_000)
     table = np.stack([np.ones(10_000), lengths / lengths.mean(), lengths**2 / (lengths**2).mean()], axis=1)
     policy = AssignSamples(PartitionConfig())

@@ -11,7 +11,6 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import SharesEvent
 from hpcps.core.layout import Roles, Route, Shard
 from hpcps.errors import ProtocolError
-from hpcps.policy.policies import Policies
 from hpcps.protocol.control import Done, DrainTo, Move, Moved, Register, RouteChange, ServerFacts
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import decode_control
@@ -37,7 +36,7 @@ class Bench:
         channel = SimpleNamespace(rank=0, send=lambda rank, data: self.sent.append((rank, decode_control(data))))
         config = RunConfig(server_num=len(roles.servers))
         events = EventLog(None, rank=0)
-        self.coordination = CoordinatorService(channel, config, Policies.of(config), roles=roles, events=events)  # type: ignore[arg-type]
+        self.coordination = CoordinatorService(channel, config, roles=roles, events=events)  # type: ignore[arg-type]
 
     def open(self) -> None:
         for facts in FACTS:

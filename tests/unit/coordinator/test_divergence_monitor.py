@@ -11,7 +11,6 @@ from hpcps.coordinator.divergence_monitor import CHECK_STEPS, DivergenceMonitor,
 from hpcps.core.config import DivergenceConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.core.events import Event, GuardEvent, StaleEvent
 from hpcps.core.layout import Shard
-from hpcps.policy.divergence import DivergencePolicy
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.batch_messages import AssignmentRequest
@@ -282,7 +281,7 @@ class Job:
         self.events: list[dict[str, object]] = []
         self.hints: list[dict[str, object]] = []
         run = RunConfig(sync_mode="async", **config)  # type: ignore[arg-type]
-        self.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(run.divergence), report=self._report)
+        self.monitor = DivergenceMonitor(run, WORKERS, report=self._report)
 
     def _report(self, event: Event) -> None:
         assert isinstance(event, GuardEvent | StaleEvent)
@@ -374,7 +373,7 @@ def test_polls_follow_the_median_worker() -> None:
 
 def test_one_of_two_workers_without_samples_delays_no_poll() -> None:
     run = RunConfig(sync_mode="async")
-    monitor = DivergenceMonitor(run, (1, 2), rail=DivergencePolicy(run.divergence), report=lambda event: None)
+    monitor = DivergenceMonitor(run, (1, 2), report=lambda event: None)
     levels = []
     for _ in range(CHECK_STEPS):
         levels += [
@@ -416,7 +415,7 @@ def test_one_group_needs_no_divergence_monitor(mode: str, enabled: bool, num_gro
     config = DivergenceConfig(enabled=enabled)
     job = Job(divergence=config)
     run = RunConfig(sync_mode=mode, divergence=config)
-    job.monitor = DivergenceMonitor(run, WORKERS, rail=DivergencePolicy(config), report=job._report)
+    job.monitor = DivergenceMonitor(run, WORKERS, report=job._report)
     for _ in range(4):
         assert job.poll(math.inf, num_groups=num_groups) == []
     assert job.monitor.level == 0

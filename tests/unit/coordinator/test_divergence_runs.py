@@ -30,7 +30,6 @@ from hpcps.core.config import (
 )
 from hpcps.core.layout import Roles
 from hpcps.policy.divergence import DivergenceDecision, DivergenceFacts, DivergencePolicy, DivergenceState
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control import SyncLevel
 from hpcps.protocol.control_base import ControlMessage
@@ -324,7 +323,7 @@ def test_a_level_goes_to_all_servers_and_into_the_progress_line(
     line = Line()
     config = RunConfig(sync_mode="async", log=LogConfig(progress_s=1e-9))
     roles = Roles(servers=(0, 1, 2), workers=(3, 4))
-    coordination = CoordinatorService(line, config, Policies.of(config), roles=roles, events=EventLog(None, rank=0))  # type: ignore[arg-type]
+    coordination = CoordinatorService(line, config, roles=roles, events=EventLog(None, rank=0))  # type: ignore[arg-type]
     for rank in roles.workers:
         coordination.on_message(LoaderOpen(rank=rank, loader=0, num_samples=4000, global_batch=8, trains=True))
 

@@ -9,7 +9,6 @@ from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.policy.chunk_placement import HostRates
 from hpcps.policy.cost_model import ClusterFacts
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen, LocalStepsSupport, Pause
 
 WORKERS = (1, 2, 3, 4)
@@ -28,7 +27,7 @@ SITES = ClusterFacts(
 class Job:
     def __init__(self, cluster=SITES, *, position=None, **settings):
         config = resolve([nested_layer("test", {"sync_mode": "hybrid", **settings})]).config
-        self.coordinator = Coordinator(config, WORKERS, Policies.of(config), report=lambda event: None)
+        self.coordinator = Coordinator(config, WORKERS, report=lambda event: None)
         self.coordinator.update_facts(lambda _: cluster)
         self.index = 0
         self.periods = set()

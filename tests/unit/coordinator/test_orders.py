@@ -7,13 +7,12 @@ import pytest
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import STREAM_SAMPLES, AssignmentRequest, LoaderOpen
 from hpcps.protocol.order_messages import OrderDigest, OrderLength
 
 
 def opened(*, trains: bool = True) -> Coordinator:
-    made = Coordinator(RunConfig(), [1, 2], Policies.of(RunConfig()), report=lambda event: None)
+    made = Coordinator(RunConfig(), [1, 2], report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(LoaderOpen(rank=rank, loader=0, num_samples=8, global_batch=8, trains=trains))
     return made
@@ -52,6 +51,6 @@ def test_different_digests_name_both_ranks() -> None:
 
 
 def test_an_unknown_length_does_not_count_as_progress_after_a_resume() -> None:
-    made = Coordinator(RunConfig(), [1, 2], Policies.of(RunConfig()), report=lambda event: None)
+    made = Coordinator(RunConfig(), [1, 2], report=lambda event: None)
     made.resume_from({"num_batches": 9, "num_samples": 72, "first_loader": 0, "loaders": [[3, 0, STREAM_SAMPLES, 0]]})
     assert made.progress.num_samples == 72

@@ -16,7 +16,6 @@ from hpcps.core.events import Event, GroupingEvent
 from hpcps.core.layout import Group, Grouping
 from hpcps.errors import DataError
 from hpcps.policy.grouping import GroupingDecision
-from hpcps.policy.policies import Policies
 from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, LoaderOpen, RowMigrationRequest
 
@@ -73,7 +72,7 @@ def simulate(
             found.append((min(worker.num_steps for worker in workers), [list(group) for group in event.groups]))
 
     config = RunConfig(sync_mode="hybrid", heterogeneous=True, **settings)  # type: ignore[arg-type]
-    made = Coordinator(config, list(units), Policies.of(config), report=report)
+    made = Coordinator(config, list(units), report=report)
     batch = 16 * len(units)
     for rank in units:
         made.on_loader(LoaderOpen(rank=rank, loader=0, num_samples=batch * num_steps, global_batch=batch, trains=True))

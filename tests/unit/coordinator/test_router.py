@@ -13,7 +13,6 @@ from hpcps.coordinator.router import Router
 from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import Route, TensorSpec
 from hpcps.errors import ProtocolError
-from hpcps.policy.rebalance import Rebalance
 from hpcps.policy.routing import HELD_COPIES, PlaceShards
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad
 
@@ -45,7 +44,6 @@ class Cluster:
         self.router = Router(
             RunConfig().replace(server_num=num_servers, routing=routing),
             route,
-            rebalance=Rebalance(routing),
             facts=[
                 ServerFacts(server=server, bytes_per_s=rates[server] if rates else 1e9, memory_bytes=memory)
                 for server in reversed(range(num_servers))
@@ -302,7 +300,6 @@ def test_invalid_initial_facts_are_refused(servers: list[int], rate: float, erro
         Router(
             RunConfig(),
             make_route(2, 4),
-            rebalance=Rebalance(RunConfig().routing),
             facts=facts,
             report=lambda event: None,
         )

@@ -17,7 +17,6 @@ from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import PlanError
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 from hpcps.worker.batch_times import ShapeCost
 from hpcps.worker.observer import Observer
@@ -77,7 +76,7 @@ class Job:
         )
         self.devices, self.batch, self.ahead, self.rng = devices, batch, ahead, random.Random(0)
         self.events: list[Event] = []
-        self.coordinator = Coordinator(config, range(len(devices)), Policies.of(config), report=self.events.append)
+        self.coordinator = Coordinator(config, range(len(devices)), report=self.events.append)
         self.assigned: list[list[int]] = [[] for _ in devices]
         for rank, device in enumerate(devices):
             self.coordinator.on_loader(

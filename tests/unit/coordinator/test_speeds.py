@@ -12,8 +12,7 @@ from ranks import as_read
 from hpcps.coordinator.speeds import Speeds
 from hpcps.core.config import CapacityConfig
 from hpcps.errors import DataError
-from hpcps.policy.capacity import CapacityFit, FitCapacity, TimedStep
-from hpcps.policy.change_point import DetectChange
+from hpcps.policy.capacity import CapacityFit, TimedStep
 
 Events = list[tuple[str, dict[str, object]]]
 CONFIG = CapacityConfig()
@@ -26,8 +25,6 @@ def speeds(*workers: int, config: CapacityConfig = CONFIG, events: Events | None
     return Speeds(
         config,
         workers or (1,),
-        fit=FitCapacity(config),
-        detect=DetectChange(config),
         report=lambda event: log.append(as_read(event)),
     )
 

@@ -11,7 +11,6 @@ import pytest
 
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
-from hpcps.policy.policies import Policies
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 
 
@@ -21,7 +20,7 @@ def open_job(
     config = RunConfig(
         heterogeneous=True, capacity=CapacityConfig(**capacity), partition=PartitionConfig(multiple=multiple)
     )
-    job = Coordinator(config, range(num_workers), Policies.of(config), report=lambda event: None)
+    job = Coordinator(config, range(num_workers), report=lambda event: None)
     for rank in range(num_workers):
         job.on_loader(
             LoaderOpen(rank=rank, loader=0, num_samples=10**6, global_batch=batch, trains=True, is_script=is_script)

@@ -18,10 +18,9 @@ from hpcps.core.events import Event, GroupingEvent, GroupingKeptEvent, Optimizer
 from hpcps.core.layout import Group, Grouping, Piece, Route, Shard
 from hpcps.policy.capacity import TimedStep
 from hpcps.policy.cost_model import ClusterFacts, CostModel, WorkerFacts
-from hpcps.policy.group_count import ChooseLocalGroups
+from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.paths import choose_path
-from hpcps.policy.policies import Policies
 from hpcps.policy.pull_wait import wait_limit_s
 
 STEP_S, MODEL_BYTES, MBIT = 0.27, 5_000_000, 125_000
@@ -63,7 +62,7 @@ def chosen(speeds: Sequence[int], cluster: ClusterFacts, *, size: int = 0, prese
     workers, config = workers_of(speeds), RunConfig(sync_mode="hybrid", sync_group_size=size)
     by_speed = GroupWorkers("hybrid", size).decide(dict(enumerate(speeds, 1)), generation=1, workers=workers)
     options = {"is_first": present is None, **options}
-    decision = Policies.of(config).group_count.decide(by_speed, workers, cluster, present=present, **options)
+    decision = ChooseGroups(config.staleness, size).decide(by_speed, workers, cluster, present=present, **options)
     return tuple(sorted(group.workers for group in decision.grouping.groups))
 
 
@@ -211,16 +210,9 @@ def test_only_lone_long_steps_are_stalls() -> None:
 
 @pytest.mark.slow
 def test_groups_split_when_stalls_begin_and_merge_when_they_are_over() -> None:
-    config, events, workers = RunConfig(sync_mode="hybrid", heterogeneous=True), list[Event](), workers_of(SIX)
-    policies = Policies.of(config)
-    regrouping = Regrouping(
-        config,
-        list(workers),
-        group=policies.group,
-        regroup=policies.regroup,
-        count=policies.group_count,
-        report=events.append,
-    )
+    config = RunConfig(sync_mode="hybrid", heterogeneous=True, local_steps="off")
+    events, workers = list[Event](), workers_of(SIX)
+    regrouping = Regrouping(config, list(workers), report=events.append)
     regrouping.cluster, sizes = cluster_of(1000), []
     for step in range(700):
         regrouping.consider(lambda: workers, measured=step > 20, index=step)
