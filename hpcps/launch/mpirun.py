@@ -233,15 +233,8 @@ def build_command(
         follows_loss: an earlier step has lost a node, and keeps its resources until Slurm notices that.
 
     Raises:
-        LaunchError: there is no rank, or the slots do not match the ranks.
+        LaunchError: the ranks or the hosts do not fit the components of the Slurm job.
     """
-    num_slots = sum(host.slots for host in hosts)
-    if num_ranks < 1 or (hosts and num_slots != num_ranks):
-        raise LaunchError(
-            f"cannot launch {num_ranks} ranks: need at least 1, and one endpoint for each, got {num_slots};"
-            " correct the number of ranks or the endpoints",
-            op="launch",
-        )
     if launcher.kind == "srun" and len(parts) > 1:
         if hosts and not may_overcommit:
             raise LaunchError(

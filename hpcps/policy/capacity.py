@@ -66,18 +66,13 @@ class TimedStep:
         seconds: step time, finite and above 0.
 
     Raises:
-        DataError: a value is out of range.
+        DataError: the time is out of range.
     """
 
     work: float
     seconds: float
 
     def __post_init__(self) -> None:
-        if not (self.work > 0 and math.isfinite(self.work)):
-            raise DataError(
-                f"cannot use a timed step: got work {self.work}, need a finite number above 0;"
-                " do not time steps without samples"
-            )
         if not (self.seconds > 0 and math.isfinite(self.seconds)):
             raise DataError(
                 f"cannot use a timed step of work {self.work}: got {self.seconds} s,"

@@ -24,7 +24,6 @@ import statistics
 from dataclasses import dataclass
 
 from hpcps.core.config import DivergenceConfig
-from hpcps.errors import PlanError
 
 __all__ = ["TOP_LEVEL", "DivergenceDecision", "DivergenceFacts", "DivergenceState", "DivergencePolicy"]
 
@@ -100,13 +99,6 @@ class DivergenceFacts:
     agreement: float | None = None
     staleness: float = 0.0
     late_frac: float = 0.0
-
-    def __post_init__(self) -> None:
-        if self.agreement is not None and not -1.001 <= self.agreement <= 1.001:
-            raise PlanError(
-                f"cannot check for divergence: got agreement {self.agreement}, need a cosine of -1 to 1;"
-                " correct the measurement"
-            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

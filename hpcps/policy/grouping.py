@@ -6,11 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from hpcps.core.layout import Grouping
-from hpcps.errors import ConfigError
 from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 from hpcps.policy.speed_classes import (
     Members,
-    check_speeds,
     cut_by_size,
     cut_by_speed,
     grouping_of,
@@ -73,10 +71,6 @@ class GroupWorkers:
     """
 
     def __init__(self, sync_mode: str, group_size: int) -> None:
-        if sync_mode not in ("sync", "async", "hybrid"):
-            raise ConfigError(f"cannot accept sync_mode: got {sync_mode!r}, need sync, async or hybrid; choose one")
-        if group_size < 0:
-            raise ConfigError(f"cannot accept sync_group_size: got {group_size}, need 0 or more; raise it")
         self._sync_mode = sync_mode
         self._group_size = group_size
 
@@ -89,11 +83,7 @@ class GroupWorkers:
             speeds: throughput by world rank, in any common unit.
             generation: number of the new grouping.
             workers: batch sizes and step times by world rank, for the prediction; None: unknown.
-
-        Raises:
-            PlanError: there is no worker, or a speed is not finite and above 0.
         """
-        check_speeds(speeds)
         ordered = in_order(speeds)
         classes, runs, how = self._runs(ordered, workers or {})
         model = CostModel(workers or {})

@@ -12,8 +12,6 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from hpcps.errors import DataError, PlanError
-
 __all__ = ["LinkEstimate", "LinkFacts"]
 
 WINDOW_STEPS = 32
@@ -54,9 +52,6 @@ class LinkFacts:
         num_transfers: number of transfers in the estimate.
         trusted: False if the estimate should not be used for transfers of the requested size.
         num_changes: number of link changes detected so far.
-
-    Raises:
-        PlanError: a value is out of range.
     """
 
     latency_s: float
@@ -64,13 +59,6 @@ class LinkFacts:
     num_transfers: int = 0
     trusted: bool = True
     num_changes: int = 0
-
-    def __post_init__(self) -> None:
-        if not (0 <= self.latency_s < math.inf and self.bytes_per_s > 0):
-            raise PlanError(
-                f"cannot describe a link: got a latency of {self.latency_s} s and {self.bytes_per_s} B/s, need a finite"
-                " latency of 0 or more and a rate above 0; correct the measurement"
-            )
 
     def seconds(self, num_bytes: float) -> float:
         """Predicted time of a transfer."""
@@ -105,15 +93,7 @@ class LinkEstimate:
             num_bytes: bytes transferred, at least 1.
             seconds: duration, above 0.
             step: the step of the transfer, non-decreasing.
-
-        Raises:
-            DataError: the size or the duration is out of range.
         """
-        if num_bytes < 1 or not 0 < seconds < math.inf:
-            raise DataError(
-                f"cannot use a transfer of {num_bytes} B in {seconds} s: need at least 1 B and a finite time above"
-                " 0 s; measure with a monotonic clock"
-            )
         begins_step = bool(self._transfers) and step > self._transfers[-1].step
         self._transfers.append(_Transfer(step=step, num_bytes=num_bytes, seconds=seconds))
         while self._transfers[0].step <= step - WINDOW_STEPS:

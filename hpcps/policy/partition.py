@@ -127,9 +127,8 @@ class Partition:
             Sizes in the order of ``fits``; they sum to ``total``.
 
         Raises:
-            PlanError: there is no worker, the caps hold too few samples, or ``caps`` or ``current`` do not match.
+            PlanError: the caps hold too few samples, or are not one per worker.
         """
-        _check_request(total, len(fits))
         high = upper_bounds(total, len(fits), max_batch_size=self._config.max_batch_size, caps=caps)
         low, note = self._lower_bounds(total, high, least)
 
@@ -147,7 +146,6 @@ class Partition:
         reason = f"predicted step {format_seconds(best_s)}, with equal batch sizes {format_seconds(equal_s)}{note}"
         if current is None:
             return sizes(counts=counts, finish_s=best_s, reason=reason)
-        _check_current(current, total, len(fits))
 
         def saved(over: Sequence[int], sigmas: float) -> float:
             """Return the fraction of time that the best split saves over another if the fits are off by ``sigmas``."""
@@ -213,12 +211,7 @@ def smallest_cap(*caps: int) -> int:
 
 
 def equal_batch_sizes(total: int, num_workers: int) -> tuple[int, ...]:
-    """Split a batch evenly; the first workers take the remainder.
-
-    Raises:
-        PlanError: there is no worker, or the total is negative.
-    """
-    _check_request(total, num_workers)
+    """Split a batch evenly; the first workers take the remainder."""
     size, rest = divmod(total, num_workers)
     return tuple(size + (worker < rest) for worker in range(num_workers))
 
@@ -263,9 +256,8 @@ def warmup_batch_sizes(
         multiples: neighbors exchange whole multiples where both keep samples; otherwise, if strict, nothing.
 
     Raises:
-        PlanError: there is no worker, the total is negative, or the caps are too small or not one per worker.
+        PlanError: the caps are too small or not one per worker.
     """
-    _check_request(total, num_workers)
     high = upper_bounds(total, num_workers, max_batch_size=max_batch_size, caps=caps)
     counts = list(even_within(total, high, multiples=multiples))
     if total < 2 * num_workers:
@@ -285,22 +277,6 @@ def warmup_batch_sizes(
         counts[up] += shift
         counts[down] -= shift
     return tuple(counts)
-
-
-def _check_request(total: int, num_workers: int) -> None:
-    if num_workers < 1 or total < 0:
-        raise PlanError(
-            f"cannot split a batch: got {total} samples and {num_workers} workers, need 0 or more samples"
-            " and at least 1 worker; add a worker or correct the batch"
-        )
-
-
-def _check_current(current: Sequence[int], total: int, num_workers: int) -> None:
-    if len(current) != num_workers or sum(current) != total or min(current) < 0:
-        raise PlanError(
-            f"cannot compare with the current batch sizes: got {len(current)} sizes with sum {sum(current)},"
-            f" need {num_workers} sizes of 0 or more with sum {total}; pass the sizes of this batch or none"
-        )
 
 
 def _min_max(fits: Sequence[CapacityFit], total: int, *, low: Sequence[int], high: Sequence[int]) -> tuple[int, ...]:

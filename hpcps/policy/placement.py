@@ -10,7 +10,7 @@ from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.endpoints import host_of, match_name
 from hpcps.core.layout import Roles
 from hpcps.core.units import counted
-from hpcps.errors import ConfigError, LaunchError
+from hpcps.errors import LaunchError
 
 __all__ = ["PlaceRoles", "RolesDecision", "spread_devices"]
 
@@ -53,13 +53,6 @@ class PlaceRoles:
     server_endpoints: tuple[str, ...] = ()
     worker_endpoints: tuple[str, ...] = ()
     replicas: int = 0
-
-    def __post_init__(self) -> None:
-        if self.server_num < 1 or self.worker_num < 0:
-            raise ConfigError(
-                f"cannot accept server_num and worker_num: got {self.server_num} and {self.worker_num},"
-                " need at least 1 and 0 or more; correct them"
-            )
 
     def decide(self, cluster: Cluster, *, holders: Sequence[str] = ()) -> RolesDecision:
         """Choose the roles.

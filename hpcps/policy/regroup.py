@@ -15,7 +15,6 @@ from hpcps.policy.speed_classes import (
     SIMILAR_FACTOR,
     Members,
     by_speed,
-    check_speeds,
     cut_by_size,
     grouping_of,
     how_found,
@@ -72,12 +71,7 @@ class Regroup:
         self._group_size = group_size
 
     def decide(self, facts: RegroupFacts) -> GroupingDecision:
-        """Keep the groups, propose new ones, or adopt a proposal.
-
-        Raises:
-            PlanError: a speed is not finite and above 0.
-        """
-        check_speeds({rank: worker.speed for rank, worker in facts.workers.items()})
+        """Keep the groups, propose new ones, or adopt a proposal."""
         if facts.num_steps < self._config.hold_steps:
             held = f"held: {facts.num_steps} of {self._config.hold_steps} steps since the last change"
             return self._keep(facts, held, classes=facts.present.classes, ask_step=self._config.hold_steps)

@@ -95,7 +95,7 @@ class PlaceShards:
         held_copies: server memory of a shard, in multiples of its size.
 
     Raises:
-        ConfigError: a setting is out of range.
+        ConfigError: ``servers`` names a server that does not exist.
     """
 
     def __init__(
@@ -108,13 +108,6 @@ class PlaceShards:
         memory: Sequence[int] = (),
         held_copies: int = HELD_COPIES,
     ) -> None:
-        if num_servers < 1:
-            raise ConfigError(f"cannot accept server_num: got {num_servers}, need at least 1; pass --server-num 1")
-        largest = max(WIRE_DTYPES.values())
-        if shard_bytes < largest:
-            raise ConfigError(
-                f"cannot accept comm.shard_bytes: got {shard_bytes} B, need at least {largest} B; raise it"
-            )
         if not all(0 <= server < num_servers for server in servers):
             raise ConfigError(
                 f"cannot accept routing.servers: got {list(servers)}, need numbers from 0 to {num_servers - 1};"
@@ -137,15 +130,10 @@ class PlaceShards:
             tensors: the model's trainable tensors in registration order.
 
         Raises:
-            DataError: a tensor has an unsupported dtype, a negative size, or is pinned to a nonexistent server.
+            DataError: a tensor is pinned to a nonexistent server.
             PlanError: no server has enough memory for a shard.
         """
         for spec in tensors:
-            if spec.dtype not in WIRE_DTYPES or spec.numel < 0:
-                raise DataError(
-                    f"cannot route tensor {spec.name!r}: got {spec.numel} elements of {spec.dtype}, need 0 or more"
-                    f" of {' or '.join(sorted(WIRE_DTYPES))}; convert it before creating the optimizer"
-                )
             if spec.server >= self._num_servers:
                 raise DataError(
                     f"cannot route tensor {spec.name!r}: got server {spec.server}, need one below {self._num_servers};"

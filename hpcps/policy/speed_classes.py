@@ -8,7 +8,6 @@ import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from hpcps.core.layout import Grouping
-from hpcps.errors import PlanError
 from hpcps.policy.cost_model import CostModel, Ranks, WorkerFacts
 
 __all__ = [
@@ -16,7 +15,6 @@ __all__ = [
     "SIMILAR_FACTOR",
     "Members",
     "by_speed",
-    "check_speeds",
     "cut_by_size",
     "cut_by_speed",
     "grouping_of",
@@ -38,22 +36,6 @@ ERRORS = 3.0
 
 Members = list[tuple[float, int]]
 """Speed and rank of workers, fastest first."""
-
-
-def check_speeds(speeds: Mapping[int, float]) -> None:
-    """Validate speeds before they are sorted.
-
-    Raises:
-        PlanError: there is no worker, or a speed is not finite and above 0.
-    """
-    if not speeds:
-        raise PlanError("cannot group workers: got no worker, need at least 1; start more ranks")
-    for rank, speed in sorted(speeds.items()):
-        if not (speed > 0 and math.isfinite(speed)):
-            raise PlanError(
-                f"cannot group rank {rank}: got speed {speed}, need a finite speed above 0; fit its capacity first",
-                rank=rank,
-            )
 
 
 def by_speed(item: tuple[float, int]) -> tuple[float, int]:

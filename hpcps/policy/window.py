@@ -34,7 +34,6 @@ import statistics
 from dataclasses import dataclass
 
 from hpcps.core.config import WindowConfig
-from hpcps.errors import PlanError
 
 __all__ = ["WAIT_FOR_ALL", "WAIT_LONG", "WindowDecision", "WindowFacts", "WindowPolicy"]
 
@@ -103,13 +102,6 @@ class WindowFacts:
     level: int = 0
     is_change: bool = False
     num_ahead: int = 0
-
-    def __post_init__(self) -> None:
-        if self.num_arrived < 0 or self.num_live < 0:
-            raise PlanError(
-                f"cannot evaluate a window: got {self.num_arrived} arrived and {self.num_live} live groups,"
-                " need 0 or more; correct the count of groups"
-            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcps.core.config import RunConfig
-from hpcps.errors import ConfigError, DataError
+from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import SETTLE_STEPS, STEP_FIELDS, Diagnosis, Evidence
 from hpcps.telemetry.reader import RunEvents
 from hpcps.telemetry.step_tables import Steps
@@ -52,14 +52,7 @@ def s_star_of_speeds(speeds: Sequence[float]) -> float:
 
     Args:
         speeds: relative speed of each worker, above 0.
-
-    Raises:
-        ConfigError: there is no speed, or one is not above 0.
     """
-    if not speeds or min(speeds) <= 0:
-        raise ConfigError(
-            f"cannot compute S*: got speeds {tuple(speeds)}, need positive ones; write for example 3:2:1:1"
-        )
     return statistics.fmean(speeds) / min(speeds)
 
 

@@ -225,12 +225,6 @@ def test_each_flag_that_was_added_has_its_reason() -> None:
     )
 
 
-@pytest.mark.parametrize(("num_ranks", "hosts"), [(0, ()), (4, HOSTS), (2, HOSTS)])
-def test_ranks_must_fit_the_hosts(num_ranks: int, hosts: tuple[HostSlots, ...]) -> None:
-    with pytest.raises(LaunchError, match=rf"^cannot launch {num_ranks} ranks: need at least 1, and one endpoint"):
-        build_command(O5, num_ranks=num_ranks, argv=["x"], as_root=False, num_cores=8, hosts=hosts)
-
-
 @pytest.mark.parametrize(
     ("endpoints", "expected"),
     [

@@ -91,11 +91,6 @@ def test_impossible_times_are_refused(seconds: float) -> None:
         TimedStep(work=4, seconds=seconds)
 
 
-def test_a_step_without_samples_is_refused() -> None:
-    with pytest.raises(DataError, match="cannot use a timed step: got work 0, need a finite number above 0"):
-        TimedStep(work=0, seconds=1.0)
-
-
 @pytest.mark.parametrize(("fixed_s", "per_sample_s"), [(-1.0, 1.0), (0.0, 0.0), (0.0, float("nan"))])
 def test_impossible_fits_are_refused(fixed_s: float, per_sample_s: float) -> None:
     with pytest.raises(PlanError, match="cannot describe a worker's capacity"):

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import pytest
 
 from hpcps.core.config import DivergenceConfig
-from hpcps.errors import PlanError
 from hpcps.policy.divergence import DivergenceDecision, DivergenceFacts, DivergencePolicy, DivergenceState
 
 CONFIG = DivergenceConfig(loss_rise_frac=0.1, min_agreement=-0.2, hold_steps=50)
@@ -150,8 +149,3 @@ def test_a_comparison_of_former_groups_blocks_nothing() -> None:
         memory = policy.decide(facts, memory).state
         levels.append(memory.level)
     assert levels[-1] == 0
-
-
-def test_an_agreement_beyond_a_cosine_is_refused() -> None:
-    with pytest.raises(PlanError, match="cannot check for divergence: got agreement 1.5, need a cosine of -1 to 1"):
-        DivergenceFacts(mode="async", num_groups=2, step=1, agreement=1.5)

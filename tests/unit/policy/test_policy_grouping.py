@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from hpcps.core.layout import Group, Grouping
-from hpcps.errors import ConfigError, PlanError
 from hpcps.policy.grouping import GroupWorkers
 
 # mode, size, speeds by rank (ranks from 1), groups
@@ -50,19 +49,3 @@ def test_input_order_does_not_matter() -> None:
     policy = GroupWorkers("hybrid", 2)
     forward = policy.decide({1: 1.0, 2: 1.0, 3: 1.0}, generation=0)
     assert forward == policy.decide({3: 1.0, 2: 1.0, 1: 1.0}, generation=0)
-
-
-@pytest.mark.parametrize("speed", [0.0, -1.0, float("nan"), float("inf")])
-def test_impossible_speeds_are_refused(speed: float) -> None:
-    with pytest.raises(PlanError, match=r"cannot group rank 7: got speed .* need a finite speed above 0") as caught:
-        GroupWorkers("hybrid", 0).decide({7: speed}, generation=0)
-    assert caught.value.rank == 7
-
-
-def test_no_worker_and_bad_settings_are_refused() -> None:
-    with pytest.raises(PlanError, match="cannot group workers: got no worker"):
-        GroupWorkers("sync", 0).decide({}, generation=0)
-    with pytest.raises(ConfigError, match="cannot accept sync_mode: got 'fast'"):
-        GroupWorkers("fast", 0)
-    with pytest.raises(ConfigError, match="cannot accept sync_group_size: got -1"):
-        GroupWorkers("hybrid", -1)

@@ -6,8 +6,7 @@ import math
 
 import pytest
 
-from hpcps.errors import DataError, PlanError
-from hpcps.policy.link_estimate import LinkEstimate, LinkFacts
+from hpcps.policy.link_estimate import LinkEstimate
 
 LARGE, SMALL = 4 << 20, 64 << 10
 LATENCY_S, PER_BYTE_S = 100e-6, 8e-9
@@ -141,15 +140,3 @@ def test_many_transfers_per_step_are_kept_up_to_a_bound() -> None:
         for _ in range(50):
             estimate.add(LARGE, seconds(LARGE), step=step)
     assert estimate.facts(LARGE).num_transfers == 128
-
-
-@pytest.mark.parametrize(("num_bytes", "took_s"), [(0, 1.0), (10, 0.0), (10, -1.0), (10, math.inf), (10, math.nan)])
-def test_wrong_transfers_are_refused(num_bytes: int, took_s: float) -> None:
-    with pytest.raises(DataError, match="cannot use a transfer of"):
-        LinkEstimate().add(num_bytes, took_s, step=0)
-
-
-@pytest.mark.parametrize(("latency_s", "bytes_per_s"), [(-1.0, 1.0), (math.inf, 1.0), (0.0, 0.0), (0.0, math.nan)])
-def test_wrong_links_are_refused(latency_s: float, bytes_per_s: float) -> None:
-    with pytest.raises(PlanError, match="cannot describe a link: got a latency of"):
-        LinkFacts(latency_s=latency_s, bytes_per_s=bytes_per_s)

@@ -136,19 +136,6 @@ def test_a_current_partition_outside_the_bounds_is_not_kept() -> None:
     assert "are out of bounds" in decision.reason
 
 
-@pytest.mark.parametrize("current", [(100,), (100, 99), (201, -1)])
-def test_a_current_partition_of_another_batch_is_refused(current: tuple[int, ...]) -> None:
-    with pytest.raises(PlanError, match=r"cannot compare with the current batch sizes: .* need 2 sizes of 0 or more"):
-        partition()(fits_of(1, 1), 200, current=current)
-
-
-def test_no_worker_and_negative_batches_are_refused() -> None:
-    with pytest.raises(PlanError, match="got 4 samples and 0 workers"):
-        partition()([], 4)
-    with pytest.raises(PlanError, match="got -1 samples and 1 workers"):
-        equal_batch_sizes(-1, 1)
-
-
 def test_a_dead_band_of_everything_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"cannot accept capacity.dead_band_frac: got 1.0"):
         CapacityConfig(dead_band_frac=1.0)

@@ -6,7 +6,7 @@ import pytest
 
 from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.units import GiB
-from hpcps.errors import ConfigError, LaunchError
+from hpcps.errors import LaunchError
 from hpcps.policy.placement import PlaceRoles, spread_devices
 
 
@@ -109,11 +109,6 @@ def test_refusal_table(server_num: int, worker_num: int, endpoints: tuple[str, .
     cluster = cluster_of({"a": (0, 8), "b": (0, 8)}, "a a a a b b b b")
     with pytest.raises(LaunchError, match=message):
         PlaceRoles(server_num, worker_num, server_endpoints=endpoints).decide(cluster)
-
-
-def test_bad_settings_are_refused() -> None:
-    with pytest.raises(ConfigError, match="cannot accept server_num and worker_num: got 0 and -1"):
-        PlaceRoles(0, -1)
 
 
 @pytest.mark.parametrize(

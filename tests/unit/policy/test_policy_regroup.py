@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 
 import pytest
 
 from hpcps.core.config import GroupingConfig
 from hpcps.core.layout import Group, Grouping
-from hpcps.errors import PlanError
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.grouping import GroupingDecision, GroupWorkers, Proposal
@@ -196,14 +194,6 @@ def test_groups_of_a_given_size_keep_it(speeds: tuple[float, ...], present: Rank
     assert decision.changed == (set(present) != set(wanted))
     if decision.changed:
         assert "groups of 2 by speed" in decision.reason
-
-
-@pytest.mark.parametrize("speed", [0.0, math.nan, math.inf])
-def test_impossible_speeds_are_refused(speed: float) -> None:
-    given = facts((1, 1), [(1, 2)])
-    workers = {**given.workers, 2: WorkerFacts(speed=speed)}
-    with pytest.raises(PlanError, match="cannot group rank 2: got speed"):
-        Regroup(GroupingConfig(), 0).decide(dataclasses.replace(given, workers=workers))
 
 
 def test_facts_of_a_fit() -> None:

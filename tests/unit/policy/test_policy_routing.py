@@ -122,13 +122,6 @@ def test_a_model_without_elements_has_an_empty_route(tensors: list[TensorSpec]) 
     assert PlaceShards(3, shard_bytes=4096).decide(tensors) == Route(epoch=0, num_servers=3, shards=())
 
 
-def test_tensors_without_a_wire_form_are_refused() -> None:
-    with pytest.raises(DataError, match="cannot route tensor 'h': got 4 elements of float16, need 0 or more of float"):
-        PlaceShards(1, shard_bytes=4096).decide([tensor("h", 4, "float16")])
-    with pytest.raises(DataError, match="cannot route tensor 'n': got -1 elements"):
-        PlaceShards(1, shard_bytes=4096).decide([tensor("n", -1)])
-
-
 # measured rates, what counts
 RATES = [
     ([2.0, 2.0], [2.0, 2.0]),
@@ -237,7 +230,3 @@ def test_bad_settings_are_refused() -> None:
         PlaceShards(2, shard_bytes=4096, servers=(0, 2))
     with pytest.raises(DataError, match="cannot route tensor 'e': got server 2, need one below 2"):
         PlaceShards(2, shard_bytes=4096).decide([tensor("e", 4, server=2)])
-    with pytest.raises(ConfigError, match="cannot accept server_num: got 0"):
-        PlaceShards(0, shard_bytes=4096)
-    with pytest.raises(ConfigError, match=r"cannot accept comm.shard_bytes: got 4 B, need at least 8 B"):
-        PlaceShards(1, shard_bytes=4)

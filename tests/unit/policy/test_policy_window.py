@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from hpcps.core.config import WindowConfig
-from hpcps.errors import PlanError
 from hpcps.policy.window import WindowFacts, WindowPolicy
 
 FIXED = WindowConfig(deadline="fixed", fixed_s=0.5)
@@ -156,8 +155,3 @@ def test_an_integer_quorum_is_not_rounded_up() -> None:
     config = WindowConfig(deadline="fixed", quorum_frac=0.1)
     state = WindowFacts(num_arrived=3, num_live=30, opened_s=0.0, now_s=1.0)
     assert WindowPolicy(config).decide(state).close
-
-
-def test_negative_counts_are_refused() -> None:
-    with pytest.raises(PlanError, match="cannot evaluate a window: got -1 arrived and 2 live groups"):
-        WindowFacts(num_arrived=-1, num_live=2, opened_s=0.0, now_s=0.0)

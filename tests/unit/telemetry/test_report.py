@@ -16,7 +16,7 @@ import pytest
 from hpcps.core.cluster import HostLink
 from hpcps.core.config import EmulateConfig, RunConfig
 from hpcps.core.events import EVENT_VERSION, Event, RunEvent, Span, StepEvent
-from hpcps.errors import ConfigError, DataError
+from hpcps.errors import DataError
 from hpcps.telemetry.diagnosis import SETTLE_STEPS, WorkerTimes
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.reader import read_run
@@ -197,12 +197,6 @@ def test_a_run_without_steps_is_an_error(tmp_path: Path) -> None:
 )
 def test_s_star_of_speeds(speeds: tuple[float, ...], expected: float) -> None:
     assert s_star_of_speeds(speeds) == pytest.approx(expected)
-
-
-@pytest.mark.parametrize("speeds", [(), (1.0, 0.0)])
-def test_s_star_refuses_invalid_speeds(speeds: tuple[float, ...]) -> None:
-    with pytest.raises(ConfigError, match=r"cannot compute S\*: got speeds .* write for example 3:2:1:1"):
-        s_star_of_speeds(speeds)
 
 
 @pytest.mark.slow
