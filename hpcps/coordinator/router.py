@@ -11,6 +11,7 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import asdict
 
 import msgspec
 
@@ -217,10 +218,7 @@ class Router:
         """The current inputs of the policy. Unless ``timed``, the step time is omitted, so the policy only drains."""
         servers = tuple(
             ServerSpeed(
-                byte_s=rate.byte_s,
-                error_frac=rate.error_frac,
-                low_s=rate.low_s,
-                high_s=rate.high_s,
+                **asdict(rate),
                 memory_bytes=self._memory[server],
                 allowed=server in self._allowed,
                 more_byte_s=self._with_more.decide(list(samples)),
@@ -276,4 +274,4 @@ class Router:
 
 def _unmeasured(byte_s: float) -> RateEstimate:
     """The estimate for a server that has done no work yet, with unbounded uncertainty."""
-    return RateEstimate(byte_s=byte_s, error_frac=1.0, low_s=0.0, high_s=math.inf, num_samples=0)
+    return RateEstimate(byte_s=byte_s, error_frac=1.0, low_s=0.0, high_s=math.inf)

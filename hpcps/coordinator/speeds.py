@@ -375,9 +375,7 @@ class Speeds:
                 " give one speed for each worker in rank order"
             )
         for worker, speed in zip(self._workers.values(), prior, strict=False):
-            worker.fit = CapacityFit(
-                fixed_s=0.0, per_sample_s=1 / speed, error_frac=1.0, num_steps=0, reason="given by capacity.prior"
-            )
+            worker.fit = CapacityFit(fixed_s=0.0, per_sample_s=1 / speed, error_frac=1.0, num_steps=0)
 
 
 def _current_fit(worker: _Worker, unit: float) -> CapacityFit:
@@ -385,10 +383,9 @@ def _current_fit(worker: _Worker, unit: float) -> CapacityFit:
     fit = worker.fit
     assert fit is not None
     if fit.num_steps == 0:
-        return fit.scaled(unit, error_frac=fit.error_frac, reason=fit.reason)
+        return fit.scaled(unit, error_frac=fit.error_frac)
     ratio = math.exp(worker.level.level)
-    reason = f"{fit.reason}; now {ratio:.3f} times that, over {worker.level.num_steps} steps"
-    return fit.scaled(ratio, error_frac=worker.level.error_frac, reason=reason, known=worker.last_work)
+    return fit.scaled(ratio, error_frac=worker.level.error_frac, known=worker.last_work)
 
 
 def _median_step(steps: Sequence[TimedStep]) -> TimedStep:

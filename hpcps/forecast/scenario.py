@@ -12,7 +12,7 @@ from hpcps.core.config import PartitionConfig, StalenessConfig
 from hpcps.core.units import MiB
 from hpcps.policy.capacity import CapacityFit
 from hpcps.policy.chunk_placement import HostRates
-from hpcps.policy.cost_model import ASYNC_FACTOR, ClusterFacts, CostModel, WorkerFacts
+from hpcps.policy.cost_model import ASYNC_FACTOR, ClusterFacts, CostModel, Prediction, WorkerFacts
 from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
 from hpcps.policy.grouping import GroupWorkers
 from hpcps.policy.partition import Partition, equal_batch_sizes
@@ -112,25 +112,16 @@ class Scenario:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outlook:
+class Outlook(Prediction):
     """What one mode achieves.
 
     Args:
-        seconds: the time of a global batch.
         num_groups: its sync groups.
         period: the period of their local steps; 0: none.
-        step_factor: its steps to a loss over those of sync mode.
     """
 
-    seconds: float
     num_groups: int
     period: int = 0
-    step_factor: float = 1.0
-
-    @property
-    def cost_s(self) -> float:
-        """The time in which the loss falls as far as in one step of sync mode."""
-        return self.seconds * self.step_factor
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -91,7 +91,6 @@ class CapacityFit:
         slope_error_s: standard error of ``per_sample_s``; may exceed it if step times barely depend on the size.
         known: work at which recent steps confirmed the fit.
         num_steps: number of timed steps in the fit; 0 if the fit was specified by hand.
-        reason: how the fit was obtained.
 
     Raises:
         PlanError: a cost is out of range.
@@ -103,7 +102,6 @@ class CapacityFit:
     slope_error_s: float = 0.0
     known: float = 0.0
     num_steps: int = 0
-    reason: str = "given"
 
     def __post_init__(self) -> None:
         fixed_ok = self.fixed_s >= 0 and math.isfinite(self.fixed_s)
@@ -118,7 +116,7 @@ class CapacityFit:
         """Throughput at large batch sizes, in samples per second."""
         return 1.0 / self.per_sample_s
 
-    def scaled(self, ratio: float, *, error_frac: float, reason: str, known: float = 0.0) -> CapacityFit:
+    def scaled(self, ratio: float, *, error_frac: float, known: float = 0.0) -> CapacityFit:
         """Return the fit of a device that takes ``ratio`` times as long."""
         return CapacityFit(
             fixed_s=self.fixed_s * ratio,
@@ -127,7 +125,6 @@ class CapacityFit:
             slope_error_s=self.slope_error_s * ratio,
             known=known,
             num_steps=self.num_steps,
-            reason=reason,
         )
 
     def delayed(self, seconds: float) -> CapacityFit:
@@ -191,13 +188,12 @@ class FitCapacity:
         latest = statistics.median(works[-_LATEST_STEPS:])
         reach = statistics.median(abs(work - latest) for work in works)
         per_sample_s = statistics.median(step.seconds / step.work for step in steps if abs(step.work - latest) <= reach)
-        reason = f"no significant fixed cost in {len(steps)} steps, all cost taken as per sample"
-        return replace(line, fixed_s=0.0, per_sample_s=per_sample_s, slope_error_s=0.0, reason=reason)
+        return replace(line, fixed_s=0.0, per_sample_s=per_sample_s, slope_error_s=0.0)
 
     def _fit(self, steps: Sequence[TimedStep], prior: CapacityFit | None) -> CapacityFit:
         pairs = [(step.work, step.seconds) for step in steps]
         kept = _inside_cone(pairs)
-        fixed_s, per_sample_s, how, is_new = _shape(kept, prior)
+        fixed_s, per_sample_s, is_new = _shape(kept, prior)
         predicted = [fixed_s + per_sample_s * work for work, _ in pairs]
         error_frac = statistics.median([abs(s - at) / at for (_, s), at in zip(pairs, predicted, strict=True)])
         if is_new:
@@ -206,14 +202,12 @@ class FitCapacity:
             slope_error_s = SIGMA_OF_SLOPE * error_frac * statistics.median(predicted) / sizes_spread
         else:
             slope_error_s = prior.slope_error_s * per_sample_s / prior.per_sample_s if prior is not None else 0.0
-        num_left_out = len(steps) - len(kept)
         return CapacityFit(
             fixed_s=fixed_s,
             per_sample_s=per_sample_s,
             error_frac=error_frac,
             slope_error_s=slope_error_s,
             num_steps=len(steps),
-            reason=f"{how}; {len(steps)} steps, {num_left_out} left out, error {error_frac:.1%}",
         )
 
     def bridge(
@@ -250,7 +244,6 @@ class FitCapacity:
             error_frac=tolerance_frac,
             slope_error_s=abs(per_sample_s - paced_s) / 2,
             num_steps=2,
-            reason=f"line through sizes {known.work:g} and {new.work:g}, which the previous fit mispredicted",
         )
 
 
@@ -278,17 +271,16 @@ def _medians_by_size(steps: Pairs) -> Sizes:
     return [(size, statistics.median(times_s), len(times_s)) for size, times_s in sorted(by_size.items())]
 
 
-def _shape(steps: Pairs, prior: CapacityFit | None) -> tuple[float, float, str, bool]:
-    """Return the fixed and per-sample time, the method used, and whether the slope comes from these steps."""
+def _shape(steps: Pairs, prior: CapacityFit | None) -> tuple[float, float, bool]:
+    """Return the fixed and per-sample time, and whether the slope comes from these steps."""
     sizes = _medians_by_size(steps)
     line = _line(sizes, min_gap_frac=MIN_GAP_FRAC if prior is None else RESHAPE_GAP_FRAC)
     if line is not None:
-        return (*line, f"line through the medians of {len(sizes)} sizes", True)
+        return (*line, True)
     if prior is None:
-        return 0.0, _mean_cost_s(sizes), "sizes too close for a slope, all cost taken as per sample", False
+        return 0.0, _mean_cost_s(sizes), False
     scale = _weighted_median([(seconds / prior.seconds(size), count) for size, seconds, count in sizes])
-    how = f"sizes too close for a slope, earlier fit times {scale:.3f}"
-    return prior.fixed_s * scale, prior.per_sample_s * scale, how, False
+    return prior.fixed_s * scale, prior.per_sample_s * scale, False
 
 
 def _mean_cost_s(sizes: Sizes) -> float:

@@ -35,7 +35,7 @@ class GroupingDecision:
 
     Args:
         grouping: the groups.
-        reason: how they were formed, or why they are kept.
+        reason: how they were formed; empty if `Regroup` keeps them.
         classes: workers of similar speed, fastest class first; a group contains one or more classes.
         changed: the grouping differs from the previous one.
         samples_per_s: predicted throughput of these groups; 0: unknown.
@@ -45,7 +45,7 @@ class GroupingDecision:
     """
 
     grouping: Grouping
-    reason: str
+    reason: str = ""
     classes: Ranks = ()
     changed: bool = True
     samples_per_s: float = 0.0

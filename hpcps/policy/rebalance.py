@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from hpcps.core.config import RoutingConfig
 from hpcps.core.units import counted, format_bytes, format_seconds
 from hpcps.policy.routing import HELD_COPIES
+from hpcps.policy.server_rate import RateEstimate
 
 __all__ = ["Rebalance", "RebalanceDecision", "RoutingFacts", "ServerSpeed", "ShardMove", "ShardLoad"]
 
@@ -34,23 +35,15 @@ STATE_COPIES = 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ServerSpeed:
+class ServerSpeed(RateEstimate):
     """The measured speed of one server.
 
     Args:
-        byte_s: time per gradient byte, above 0.
-        error_frac: relative standard error of ``byte_s``.
-        low_s: the smaller of the two latest load samples; 0 with fewer than two.
-        high_s: the larger of them; infinite with fewer than two.
         memory_bytes: free memory; 0: unknown.
         allowed: the server may hold shards.
         more_byte_s: time per byte at a higher load than the current one; 0: the same as now.
     """
 
-    byte_s: float
-    error_frac: float
-    low_s: float
-    high_s: float
     memory_bytes: int
     allowed: bool = True
     more_byte_s: float = 0.0

@@ -73,24 +73,19 @@ class Regroup:
     def decide(self, facts: RegroupFacts) -> GroupingDecision:
         """Keep the groups, propose new ones, or adopt a proposal."""
         if facts.num_steps < self._config.hold_steps:
-            held = f"held: {facts.num_steps} of {self._config.hold_steps} steps since the last change"
-            return self._keep(facts, held, classes=facts.present.classes, ask_step=self._config.hold_steps)
+            return self._keep(facts, classes=facts.present.classes, ask_step=self._config.hold_steps)
         classes, notes = self._by_size(facts) if self._group_size else self._classes(facts)
         runs = classes
         if not self._group_size:
             runs = join_singletons(classes, facts.workers, present=facts.present.grouping, margin=self._margin)
         groups = ranks_of(runs)
         if set(groups) == set(facts.present.grouping.ranks):
-            return self._keep(facts, "the groups match the speeds", classes=ranks_of(classes))
+            return self._keep(facts, classes=ranks_of(classes))
         known = facts.present.proposal
         proposal = known if known and known.groups == groups else Proposal(groups=groups, since_step=facts.num_steps)
         if facts.num_steps < proposal.since_step + CONFIRM_STEPS:
             return self._keep(
-                facts,
-                f"new groups are proposed and must persist for {CONFIRM_STEPS} steps",
-                classes=facts.present.classes,
-                proposal=proposal,
-                ask_step=proposal.since_step + CONFIRM_STEPS,
+                facts, classes=facts.present.classes, proposal=proposal, ask_step=proposal.since_step + CONFIRM_STEPS
             )
         how = f"groups of {self._group_size} by speed" if self._group_size else how_found(runs)
         sizes = "+".join(str(len(run)) for run in runs)
@@ -104,18 +99,11 @@ class Regroup:
         )
 
     def _keep(
-        self,
-        facts: RegroupFacts,
-        reason: str,
-        *,
-        classes: Ranks,
-        proposal: Proposal | None = None,
-        ask_step: int | None = None,
+        self, facts: RegroupFacts, *, classes: Ranks, proposal: Proposal | None = None, ask_step: int | None = None
     ) -> GroupingDecision:
         rate = CostModel(facts.workers).samples_per_s(facts.present.grouping.ranks)
         return GroupingDecision(
             grouping=facts.present.grouping,
-            reason=reason,
             classes=classes,
             changed=False,
             samples_per_s=rate,

@@ -67,14 +67,12 @@ class RateEstimate:
         error_frac: its relative standard error.
         low_s: the smaller of the two latest samples; 0 with fewer than two.
         high_s: the larger of them; infinite with fewer than two.
-        num_samples: number of samples in the estimate, all since the last change.
     """
 
     byte_s: float
     error_frac: float
     low_s: float
     high_s: float
-    num_samples: int
 
 
 class EstimateRate:
@@ -109,7 +107,6 @@ class EstimateRate:
             error_frac=error,
             low_s=min(samples[-2:]) if known else 0.0,
             high_s=max(samples[-2:]) if known else math.inf,
-            num_samples=count,
         )
 
 

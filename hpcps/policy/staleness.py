@@ -33,11 +33,11 @@ def usual_staleness(recent: Iterable[int], num_groups: int) -> int:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StalenessDecision:
-    """Whether a push is accepted, and its factor: in (0, 1], or 0 if it is rejected."""
+    """Whether a push is accepted, and its factor: in (0, 1], or 0 if it is rejected for ``reason``."""
 
     accept: bool
     factor: float
-    reason: str
+    reason: str = ""
 
 
 class StalenessPolicy:
@@ -69,9 +69,4 @@ class StalenessPolicy:
             )
         late = max(0, staleness - usual)
         factor = max(self._decay(min(late, config.cap) if over else late, config.rate), MIN_FACTOR)
-        clamped = f", counted as the cap {config.cap}" if over else ""
-        return StalenessDecision(
-            accept=True,
-            factor=factor,
-            reason=f"staleness {staleness}{clamped}, usual {usual}, decay {config.decay}: factor {factor:.4g}",
-        )
+        return StalenessDecision(accept=True, factor=factor)

@@ -70,7 +70,6 @@ def test_a_slow_down_is_found_and_reported_with_its_reason() -> None:
     assert (change["worker"], change["steps"]) == (1, 3)
     assert change["ratio"] == pytest.approx(2.0)
     assert known.fits[0].seconds(32) == pytest.approx(0.064)
-    assert "now 2.000 times that, over 3 steps" in known.fits[0].reason
 
 
 def test_a_small_jump_changes_the_curve_but_is_no_event() -> None:
@@ -96,7 +95,6 @@ def test_after_a_change_the_line_is_refitted_from_later_steps() -> None:
         elif index > 10:
             assert (known.fits[0].fixed_s, known.fits[0].per_sample_s) == pytest.approx((0.02, 0.003), rel=1e-6)
     assert [index for index, trigger in enumerate(triggers) if trigger] == [2, 10, 30]
-    assert known.fits[0].reason.startswith("line through the medians of 2 sizes; 31 steps")
     assert len(changes(events)) == 1
 
 
@@ -132,7 +130,6 @@ def test_a_line_that_is_wrong_far_from_the_warm_up_is_corrected_without_an_event
     assert changes(events) == []
     [fit] = known.fits
     assert (fit.seconds(96), fit.seconds(40)) == pytest.approx((0.075, 0.032), rel=0.01)
-    assert "line through sizes 40 and 96" in fit.reason
 
 
 def test_where_the_line_held_before_a_jump_is_a_change_though_sizes_changed_with_it() -> None:

@@ -25,7 +25,6 @@ def test_exact_line_is_found_from_two_sizes() -> None:
     assert fit.num_steps == 20
     assert fit.seconds(100) == pytest.approx(0.21)
     assert fit.seconds(0) == 0.0
-    assert "2 sizes; 20 steps, 0 left out" in fit.reason
 
 
 def test_no_fit_before_the_warm_up_is_over() -> None:
@@ -37,7 +36,6 @@ def test_one_size_puts_all_cost_on_the_samples() -> None:
     assert fit is not None
     assert fit.fixed_s == 0.0
     assert fit.per_sample_s == pytest.approx(0.002)
-    assert "sizes too close" in fit.reason
 
 
 def test_close_sizes_keep_the_shape_of_the_earlier_fit() -> None:
@@ -47,7 +45,6 @@ def test_close_sizes_keep_the_shape_of_the_earlier_fit() -> None:
     assert fit is not None
     assert fit.fixed_s == pytest.approx(0.02)
     assert fit.per_sample_s == pytest.approx(0.002)
-    assert "earlier fit times 2.000" in fit.reason
 
 
 def test_a_lone_stalled_step_of_a_rare_size_does_not_move_the_fit() -> None:
@@ -57,7 +54,6 @@ def test_a_lone_stalled_step_of_a_rare_size_does_not_move_the_fit() -> None:
     assert fit is not None
     assert fit.per_sample_s == pytest.approx(0.001)
     assert fit.num_steps == 21
-    assert "1 left out" in fit.reason
 
 
 def test_stalled_steps_among_distinct_sizes_do_not_move_the_fit() -> None:
@@ -111,7 +107,7 @@ def test_only_sizes_far_apart_change_the_shape_of_an_existing_line() -> None:
 
 def test_a_scaled_curve_keeps_its_shape() -> None:
     fit = CapacityFit(fixed_s=0.01, per_sample_s=0.001, error_frac=0.2, num_steps=20)
-    slow = fit.scaled(2.0, error_frac=0.03, reason="slower")
+    slow = fit.scaled(2.0, error_frac=0.03)
     assert (slow.fixed_s, slow.per_sample_s, slow.error_frac, slow.num_steps) == (0.02, 0.002, 0.03, 20)
 
 
@@ -146,7 +142,6 @@ def test_a_bridge_between_two_sizes(
     assert fit.slope_error_s == pytest.approx(abs(after.seconds / after.work - fit.per_sample_s) / 2), (
         "or the device is another, and all cost is per sample as before"
     )
-    assert f"sizes {known[0]} and {new[0]}" in fit.reason
 
 
 def test_a_batch_of_one_sample_does_not_inflate_the_cost_per_sample() -> None:

@@ -17,32 +17,26 @@ from hpcps.policy.server_rate import EstimateRate, LoadSample, RateAtHigherLoad
 NS = 1e-9
 
 
-# load samples in ns per byte, the newest last; estimate; load samples it rests on; standard error; the newest two
+# load samples in ns per byte, the newest last; estimate; standard error; the newest two
 LOAD_SAMPLES = [
-    ([2.0], 2.0, 1, 0.1, 0.0, math.inf),
-    ([2.0, 2.0], 2.0, 2, 0.0667, 2.0, 2.0),
-    ([2.0] * 16, 2.0, 16, 0.00625, 2.0, 2.0),
-    ([2.0] * 64, 2.0, 16, 0.00625, 2.0, 2.0),
-    ([1.0] * 8 + [4.0], 4.0, 1, 0.0866, 1.0, 4.0),  # one load sample may be a freeze
-    ([1.0] * 8 + [2.5, 4.0], 4.0, 1, 0.097, 2.5, 4.0),  # slowed in the middle of an interval
-    ([1.0] * 8 + [2.5, 4.0, 4.0, 4.0], 4.0, 2, 0.0645, 4.0, 4.0),
-    ([1.0] * 8 + [30.0, 1.0], 1.0, 1, 0.097, 1.0, 30.0),
-    ([1.0, 1.1, 0.9, 1.05, 0.95, 1.1], 1.0247, 6, 0.0515, 0.95, 1.1),
-    ([1.0] * 40 + [1.1] * 4, 1.1, 3, 0.0144, 1.1, 1.1),
+    ([2.0], 2.0, 0.1, 0.0, math.inf),
+    ([2.0, 2.0], 2.0, 0.0667, 2.0, 2.0),
+    ([2.0] * 16, 2.0, 0.00625, 2.0, 2.0),
+    ([2.0] * 64, 2.0, 0.00625, 2.0, 2.0),
+    ([1.0] * 8 + [4.0], 4.0, 0.0866, 1.0, 4.0),  # one load sample may be a freeze
+    ([1.0] * 8 + [2.5, 4.0], 4.0, 0.097, 2.5, 4.0),  # slowed in the middle of an interval
+    ([1.0] * 8 + [2.5, 4.0, 4.0, 4.0], 4.0, 0.0645, 4.0, 4.0),
+    ([1.0] * 8 + [30.0, 1.0], 1.0, 0.097, 1.0, 30.0),
+    ([1.0, 1.1, 0.9, 1.05, 0.95, 1.1], 1.0247, 0.0515, 0.95, 1.1),
+    ([1.0] * 40 + [1.1] * 4, 1.1, 0.0144, 1.1, 1.1),
 ]
 
 
-@pytest.mark.parametrize(("load_samples", "byte_s", "num_load_samples", "error", "low_s", "high_s"), LOAD_SAMPLES)
-def test_estimates(
-    load_samples: list[float], byte_s: float, num_load_samples: int, error: float, low_s: float, high_s: float
-) -> None:
+@pytest.mark.parametrize(("load_samples", "byte_s", "error", "low_s", "high_s"), LOAD_SAMPLES)
+def test_estimates(load_samples: list[float], byte_s: float, error: float, low_s: float, high_s: float) -> None:
     rate = EstimateRate().decide([load_sample * NS for load_sample in load_samples])
     assert rate.byte_s == pytest.approx(byte_s * NS, rel=1e-3)
-    assert (rate.num_samples, rate.low_s, rate.high_s) == (
-        num_load_samples,
-        pytest.approx(low_s * NS),
-        pytest.approx(high_s * NS),
-    )
+    assert (rate.low_s, rate.high_s) == (pytest.approx(low_s * NS), pytest.approx(high_s * NS))
     assert rate.error_frac == pytest.approx(error, rel=0.02)
 
 

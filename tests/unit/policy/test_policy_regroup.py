@@ -113,7 +113,6 @@ def test_nothing_changes_soon_after_a_change() -> None:
     given = facts((1, 1, 0.5, 0.5), [(1, 2, 3, 4)], num_steps=29)
     decision = Regroup(GroupingConfig(hold_steps=30), 0).decide(given)
     assert (decision.changed, decision.ask_step, decision.proposal) == (False, 30, None)
-    assert decision.reason == "held: 29 of 30 steps since the last change"
     assert decision.classes == given.present.classes
     assert settle(facts((1, 1, 0.5, 0.5), [(1, 2, 3, 4)], num_steps=30), config=GroupingConfig(hold_steps=30)).changed
 
