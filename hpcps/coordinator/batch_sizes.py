@@ -109,9 +109,7 @@ class BatchSizer:
         self.partition = Partition(self.config.partition)
         self.min_batch_size = self.config.partition.min_batch_size
         self.limits = SizeLimits(self.config.partition, self.workers)
-        self.warmup = Warmup(
-            self.config.capacity, self.workers, limits=self.limits, partition=self.partition, report=self.report
-        )
+        self.warmup = Warmup(self.config, self.workers, limits=self.limits, report=self.report)
         self._behind = dict.fromkeys(self.workers, 0)
         """Each worker's lag in batches at the last rebalancing."""
         self._reported_s_star = self._reported_memory_gain = 1.0

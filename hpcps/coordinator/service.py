@@ -13,6 +13,7 @@ from collections import deque
 from hpcps.comm.channel import Channel
 from hpcps.comm.tracing import TraceRequests
 from hpcps.coordinator.cluster_facts import with_event, with_route
+from hpcps.coordinator.consistency import ControlFlow
 from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_group, ssp_bound
 from hpcps.coordinator.pauses import Pauses
 from hpcps.coordinator.progress_meter import ProgressMeter
@@ -99,6 +100,7 @@ class CoordinatorService:
         self.state = Coordinator(config, roles.workers, report=self._report)
         self._divergence = DivergenceMonitor(config, roles.workers, report=self._report)
         self._pauses = Pauses(len(roles.workers))
+        self._control_flow = ControlFlow(len(roles.workers))
         self._ssp = config.staleness.ssp
         self._facts: dict[int, ServerFacts] = {}
         self._router: Router | None = None
@@ -259,9 +261,9 @@ class CoordinatorService:
         elif isinstance(message, PositionReport):
             responses = self.state.on_position(message)
         elif isinstance(message, ControlFlowCheck):
-            self.state.on_control_flow(message)
+            self._control_flow.check(message)
         elif isinstance(message, LongWait):
-            self.state.on_long_wait(message)
+            self._control_flow.check_wait(message)
         elif isinstance(message, RowMigrationRequest):
             self.state.on_row_migration(message)
         elif isinstance(message, StepDropped):

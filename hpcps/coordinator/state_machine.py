@@ -16,7 +16,7 @@ from hpcps.coordinator.assignments import Assignments
 from hpcps.coordinator.backlog import Backlog
 from hpcps.coordinator.balancing import Balancing
 from hpcps.coordinator.batches import Batch, Loader, Pass
-from hpcps.coordinator.consistency import ControlFlow, check_early_exit, check_same_data
+from hpcps.coordinator.consistency import check_early_exit, check_same_data
 from hpcps.coordinator.lead_tracker import Beside, LeadTracker
 from hpcps.coordinator.leases import Leases
 from hpcps.coordinator.orders import Orders
@@ -34,10 +34,8 @@ from hpcps.protocol.batch_messages import (
     BarrierEnter,
     BarrierLeave,
     BatchAssignment,
-    ControlFlowCheck,
     LoaderOpen,
     LocalStepsSupport,
-    LongWait,
     PositionReport,
     PositionRequest,
     RowMigrationRequest,
@@ -74,7 +72,6 @@ class Coordinator:
         self._leases = Leases(config, workers)
         self._orders = Orders(len(workers))
         self._barriers: dict[int, set[int]] = {}
-        self._control_flow = ControlFlow(len(workers))
         self._dropped: dict[int, tuple[int, int, float]] = {}
         """By a group's first worker: generation, number and position of the last gradient that a member dropped."""
         self._ssp = config.staleness.ssp
@@ -223,14 +220,6 @@ class Coordinator:
             self._regrouping.reannounce(request.rank)
         ends = [self._assignments.of_end(each, self.grouping, with_groups=False) for each in (*asked, request)]
         return [*((request.rank, end) for end in ends), *self._respond_to_all()]
-
-    def on_control_flow(self, message: ControlFlowCheck) -> None:
-        """A worker announces a collective operation; see `ControlFlow.check`."""
-        self._control_flow.check(message)
-
-    def on_long_wait(self, message: LongWait) -> None:
-        """A worker has waited for a long time; see `ControlFlow.check_wait`."""
-        self._control_flow.check_wait(message)
 
     def on_dropped(self, message: StepDropped) -> list[Response]:
         """A worker dropped a step. A group's first such message goes to the other members, which must drop it too."""

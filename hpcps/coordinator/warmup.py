@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from hpcps.coordinator.batches import Loader
 from hpcps.coordinator.size_limits import SizeLimits
 from hpcps.coordinator.speeds import Report
-from hpcps.core.config import NUM_COMPARED_STEPS, CapacityConfig
+from hpcps.core.config import NUM_COMPARED_STEPS, CapacityConfig, RunConfig
 from hpcps.core.events import SharesEvent
 from hpcps.policy.capacity import TimedStep
 from hpcps.policy.early_speeds import KEPT_STEPS, SURE_STEPS, EarlySpeeds, estimate_early
@@ -28,34 +28,25 @@ class Warmup:
     """The warm-up of a job.
 
     Args:
-        config: how speed is measured.
+        config: the run's settings.
         workers: world ranks of the workers, ascending.
         limits: restrict the sizes.
-        partition: the policy that splits a global batch.
         report: receives an event for new local batch sizes.
 
     Attributes:
         alternates: sizes alternate around equal ones, because a probe wants exact lines and not throughput.
     """
 
-    def __init__(
-        self,
-        config: CapacityConfig,
-        workers: Sequence[int],
-        *,
-        limits: SizeLimits,
-        partition: Partition,
-        report: Report,
-    ) -> None:
-        self.alternates = config.purpose.alternates_sizes
-        self._config = config
+    def __init__(self, config: RunConfig, workers: Sequence[int], *, limits: SizeLimits, report: Report) -> None:
+        self._config = capacity = config.capacity
+        self.alternates = capacity.purpose.alternates_sizes
         self._limits = limits
-        self._partition = partition
+        self._partition = Partition(config.partition)
         self._report = report
         self._steps: dict[int, deque[TimedStep]] = {rank: deque(maxlen=KEPT_STEPS) for rank in workers}
         # The estimate tolerates the usual slow start; a raised setting announces a longer one.
-        is_start_long = config.drop_steps > CapacityConfig().drop_steps
-        self._num_to_drop = dict.fromkeys(workers, config.drop_steps if is_start_long else 0)
+        is_start_long = capacity.drop_steps > CapacityConfig().drop_steps
+        self._num_to_drop = dict.fromkeys(workers, capacity.drop_steps if is_start_long else 0)
 
     def record(self, rank: int, steps: Sequence[TimedStep]) -> None:
         """Record a worker's finished steps."""

@@ -19,16 +19,7 @@ from hpcps.core.layout import Roles
 from hpcps.core.pacing import Device
 from hpcps.errors import ConfigError, LaunchError
 
-__all__ = [
-    "EmulatedDevice",
-    "EmulatedPacer",
-    "Emulation",
-    "Trace",
-    "check_emulation",
-    "read_trace",
-    "server_device",
-    "worker_device",
-]
+__all__ = ["EmulatedPacer", "Emulation", "Trace", "server_device", "worker_device"]
 
 
 class Emulation:

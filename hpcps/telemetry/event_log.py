@@ -9,7 +9,6 @@ import contextlib
 import logging
 import time
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import msgspec
@@ -76,9 +75,7 @@ class EventLog(contextlib.AbstractContextManager["EventLog"]):
                     file.close()
         self._file = self._tables = None
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 

@@ -25,18 +25,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from hpcps.torch.device.rng import SharedRng, States, read_random, write_random
 
-__all__ = [
-    "GlobalBatch",
-    "RankBatches",
-    "RankEpoch",
-    "is_sharded",
-    "with_batch_sampler",
-    "Batches",
-    "RankHolder",
-    "copies_for_ranks",
-    "copy_sampler",
-    "rank_holders",
-]
+__all__ = ["GlobalBatch", "RankBatches", "RankEpoch", "is_sharded", "with_batch_sampler", "Batches"]
 
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
 _MAX_RECORDED = 4

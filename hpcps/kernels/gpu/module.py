@@ -18,19 +18,7 @@ import numpy as np
 from hpcps.errors import NotBuiltError
 from hpcps.kernels.gpu.arrays import address_of
 
-__all__ = [
-    "COMPILE_OPTIONS",
-    "INSTALL_CUPY",
-    "BuiltModule",
-    "Kernel",
-    "KernelModule",
-    "Launcher",
-    "SOURCES",
-    "find_module",
-    "kernel_source",
-    "load_module",
-    "num_tiles",
-]
+__all__ = ["INSTALL_CUPY", "KernelModule", "Launcher", "find_module", "num_tiles"]
 
 INSTALL_CUPY = "pip install 'hpcps[gpu]' with a torch for CUDA 13, or 'hpcps[gpu-cuda12]' with one for CUDA 12"
 """CuPy takes NVRTC and NCCL from torch's dependencies, so both must be built for the same CUDA."""

@@ -277,17 +277,13 @@ class LossCheck:
         self._watch = SizeWatch() if self._trace is None else self._watch  # a running check has not used it yet
         self._first_causes.clear()
 
-    def pause(self) -> None:
-        """Record nothing until the next `begin_forward`."""
-        if self._trace is not None:
-            self._trace.stop()
-
     def stop(self) -> None:
         """End the running check without a result."""
         if self._gather_watch is not None:
             self._gather_watch.stop()
             self._gather_watch = None
-        self.pause()
+        if self._trace is not None:
+            self._trace.stop()
         self._trace = None
 
     def _check_gathered(self, tensors: object, batch: CheckedBatch) -> None:

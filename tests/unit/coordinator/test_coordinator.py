@@ -9,6 +9,7 @@ from collections import defaultdict
 import pytest
 from ranks import as_read
 
+from hpcps.coordinator.consistency import ControlFlow
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
@@ -239,13 +240,13 @@ def test_all_may_leave_a_loop_at_the_same_batch() -> None:
 
 
 def test_a_worker_whose_control_flow_diverges_is_named() -> None:
-    made = coordinator((1, 2))
+    made = ControlFlow(2)
     for rank in (1, 2):
-        made.on_control_flow(ControlFlowCheck(rank=rank, index=0, operation="trains in epoch 1 of loader 0"))
-    made.on_control_flow(ControlFlowCheck(rank=2, index=1, operation="ends the job"))
+        made.check(ControlFlowCheck(rank=rank, index=0, operation="trains in epoch 1 of loader 0"))
+    made.check(ControlFlowCheck(rank=2, index=1, operation="ends the job"))
     message = "cannot continue at rank 1: it trains in epoch 2 of loader 0, while rank 2 ends the job; .* job.any"
     with pytest.raises(DataError, match=message):
-        made.on_control_flow(ControlFlowCheck(rank=1, index=1, operation="trains in epoch 2 of loader 0"))
+        made.check(ControlFlowCheck(rank=1, index=1, operation="trains in epoch 2 of loader 0"))
 
 
 def test_hybrid_with_prior_speeds_begins_with_groups() -> None:
