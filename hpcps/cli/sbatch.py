@@ -22,7 +22,7 @@ from hpcps.cli.run import check_program, program_words
 from hpcps.cli.script_kind import warn_of_torchrun_script
 from hpcps.cli.torchrun_flags import take_torchrun_flags
 from hpcps.core.paths import absolute_path
-from hpcps.errors import ConfigError, HpcpsError, LaunchError
+from hpcps.errors import ConfigError, LaunchError
 
 __all__ = ["main", "make_parser"]
 
@@ -135,20 +135,16 @@ def make_parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:
     """Run the command with the words after ``sbatch``.
 
-    Returns: the exit code of Slurm's sbatch; 2 for an invalid command line; 1 if sbatch is not installed.
+    Returns: the exit code of Slurm's sbatch.
     """
     if "SLURM_JOB_ID" in environ:
         environ = {name: value for name, value in environ.items() if not _OF_ENCLOSING_JOB.match(name)}
-    try:
-        text, how = _script(arguments, environ)
-        if "--dry-run" in how:
-            print(text, end="")
-            return 0
-        if shutil.which("sbatch") is None:
-            raise LaunchError("cannot submit: no sbatch in PATH; load the site's Slurm module, or see --dry-run")
-    except HpcpsError as error:
-        print(f"hpcps sbatch: {error}", file=sys.stderr)
-        return 2 if isinstance(error, ConfigError) else 1
+    text, how = _script(arguments, environ)
+    if "--dry-run" in how:
+        print(text, end="")
+        return 0
+    if shutil.which("sbatch") is None:
+        raise LaunchError("cannot submit: no sbatch in PATH; load the site's Slurm module, or see --dry-run")
     words = ["sbatch", *(flag for flag in how if flag in ("--test-only", "--wait"))]
     return subprocess.run(words, input=text, text=True, check=False, env=environ).returncode
 
