@@ -19,7 +19,7 @@ from hpcps.coordinator.speeds import Report
 from hpcps.core.config import RunConfig
 from hpcps.core.events import MovedEvent, RouteEvent
 from hpcps.core.layout import Route
-from hpcps.errors import ProtocolError, version_error
+from hpcps.errors import version_error
 from hpcps.policy.rebalance import (
     Rebalance,
     RebalanceDecision,
@@ -112,7 +112,10 @@ class Router:
         Raises:
             ProtocolError: the server or one of its shards does not exist.
         """
-        self._check_servers([load.server], "a load")
+        if not 0 <= load.server < self.route.num_servers:
+            raise version_error(
+                f"cannot accept a load: got servers {[load.server]}, need 0 to {self.route.num_servers - 1}"
+            )
         if not all(0 <= key < len(self.route.shards) for key in load.keys):
             raise version_error(
                 f"cannot accept a load of server {load.server}: got shards {load.keys},"
@@ -127,16 +130,7 @@ class Router:
         return self._apply(self._policy.decide(self._facts())) if self.is_idle else []
 
     def on_drain(self, message: DrainTo) -> list[tuple[int, Move]]:
-        """Restrict the shards to the given servers. Migrations that have not started are chosen again.
-
-        Raises:
-            ProtocolError: no server is given, or one that does not exist.
-        """
-        self._check_servers(message.servers, "a choice of servers")
-        if not message.servers:
-            raise ProtocolError(
-                "cannot accept a choice of servers: got none, need at least one to hold the shards; name one"
-            )
+        """Restrict the shards to the given servers. Migrations that have not started are chosen again."""
         self._allowed = set(message.servers)
         self._waiting.clear()
         return self._apply(self._policy.decide(self._facts())) if self.is_idle else []
@@ -178,12 +172,6 @@ class Router:
         for server, more in ((move.source, num_bytes), (move.target, -num_bytes)):
             if self._memory[server] > 0:  # 0: unknown
                 self._memory[server] = max(1, self._memory[server] + more)
-
-    def _check_servers(self, servers: Sequence[int], what: str) -> None:
-        if not all(0 <= server < self.route.num_servers for server in servers):
-            raise version_error(
-                f"cannot accept {what}: got servers {list(servers)}, need 0 to {self.route.num_servers - 1}"
-            )
 
     def _record_load(self, load: ServerLoad) -> None:
         """Update a server's throughput samples and the push frequency of its shards.

@@ -313,10 +313,6 @@ def test_invalid_messages_are_refused() -> None:
         cluster.load(0, 1, keys=[0, 8], pushes=[1, 1])
     with pytest.raises(ProtocolError, match=r"got shards \[-1\], need 0 to 7"):
         cluster.load(0, 1, keys=[-1], pushes=[1])
-    with pytest.raises(ProtocolError, match=r"cannot accept a choice of servers: got servers \[0, 7\], need 0 to 1"):
-        cluster.router.on_drain(DrainTo(rank=3, servers=[0, 7]))
-    with pytest.raises(ProtocolError, match="cannot accept a choice of servers: got none"):
-        cluster.router.on_drain(DrainTo(rank=3, servers=[]))
     move = Move(key=1, epoch=1, target=0)
     with pytest.raises(ProtocolError, match=r"shard 1 moved to server 0 in epoch 1: in flight are \[\]") as caught:
         cluster.finish(move)
