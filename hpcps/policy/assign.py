@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
@@ -16,22 +15,9 @@ import numpy.typing as npt
 from hpcps.core.config import PartitionConfig
 from hpcps.errors import PlanError
 
-__all__ = ["Floats", "AssignSamples", "Assignment"]
+__all__ = ["Floats", "AssignSamples"]
 
 Floats = npt.NDArray[np.float64]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
-    """The assignment of one batch to the members of a group.
-
-    Args:
-        members: the member of each sample, in the order of the costs, shape [num_samples].
-        counts: number of samples per member.
-    """
-
-    members: npt.NDArray[np.int64]
-    counts: tuple[int, ...]
 
 
 class AssignSamples:
@@ -52,9 +38,10 @@ class AssignSamples:
 
     def decide(
         self, costs: Floats, fixed_s: Sequence[float], unit_s: Sequence[float], *, caps: Sequence[int] = ()
-    ) -> Assignment:
-        """Assign every sample. Ties in finish time go to the lower member index, ties in cost to the earlier sample.
+    ) -> npt.NDArray[np.int64]:
+        """Return the member of each sample.
 
+        Ties in finish time go to the lower member index, ties in cost to the earlier sample.
         If there are enough samples, every member reaches the minimum local batch size, filled up with the cheapest
         samples. Assigning 4096 samples to 16 members takes 6 ms.
 
@@ -72,7 +59,7 @@ class AssignSamples:
         order = np.argsort(-costs, kind="stable")
         members = np.empty(len(costs), dtype=np.int64)
         members[order] = _place(costs[order].tolist(), fixed_s, unit_s, free_slots=free_slots, least=least)
-        return Assignment(members=members, counts=tuple(np.bincount(members, minlength=len(unit_s)).tolist()))
+        return members
 
 
 def _place(

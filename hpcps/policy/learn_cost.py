@@ -66,7 +66,7 @@ class CostWeights:
         weights: cost of each feature, 0 or more; they sum to 1.
         error_frac: median relative residual of the steps.
         changed: the weights differ from the current ones.
-        reason: how they were learned, or why the current ones were kept.
+        reason: how they were learned; empty if the current ones were kept.
     """
 
     weights: tuple[float, ...]
@@ -127,8 +127,7 @@ class LearnCost:
         change = max(abs(new - old) for new, old in zip(weights, current, strict=True))
         need = MIN_GAIN_FRAC + 1 / math.sqrt(num_rows)
         if gain <= need or change < MIN_CHANGE:
-            kept = f"kept: new weights gain {max(0.0, gain):.1%}, need {need:.0%}, and differ by {change:.3f}; {how}"
-            return CostWeights(weights=tuple(current), error_frac=before.error_frac, changed=False, reason=kept)
+            return CostWeights(weights=tuple(current), error_frac=before.error_frac, changed=False, reason="")
         return CostWeights(weights=weights, error_frac=found.error_frac, changed=True, reason=f"learned from {how}")
 
 

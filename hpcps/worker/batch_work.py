@@ -46,6 +46,6 @@ class SampleSelector:
             assignment: describes the group's batch.
             costs: the cost of each sample of that batch, shape [group_count].
         """
-        chosen = self._policy.decide(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps)
-        own = msgspec.structs.replace(assignment, count=chosen.counts[assignment.member])
-        return own, chosen.members == assignment.member
+        members = self._policy.decide(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps)
+        is_own = members == assignment.member
+        return msgspec.structs.replace(assignment, count=int(is_own.sum())), is_own

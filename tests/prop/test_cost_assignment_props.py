@@ -49,7 +49,7 @@ class Member:
         if not order.end:
             group = np.arange(order.start, order.start + order.group_count)
             chosen = self._policy.decide(self._costs[group], order.fixed_s, order.unit_s, caps=order.caps)
-            self.used += group[chosen.members == order.member].tolist()
+            self.used += group[chosen == order.member].tolist()
 
 
 @pytest.mark.slow

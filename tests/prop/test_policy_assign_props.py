@@ -40,10 +40,11 @@ def test_bounds_hold(costs: list[float], members: list[tuple[float, float]], lea
     if 0 not in caps and sum(caps) < len(costs):
         caps[0] = 0
     got = AssignSamples(PartitionConfig(min_batch_size=least)).decide(np.array(costs), fixed_s, unit_s, caps=caps)
-    assert len(got.members) == len(costs), "each sample has a place, and so has one only"
-    assert sum(got.counts) == len(costs)
+    assert len(got) == len(costs), "each sample has a place, and so has one only"
+    counts = np.bincount(got, minlength=len(members))
+    assert counts.sum() == len(costs)
     floor = min(least, len(costs) // len(members))
-    for count, cap in zip(got.counts, caps, strict=True):
+    for count, cap in zip(counts, caps, strict=True):
         assert count <= (cap or len(costs))
         assert count >= min(floor, cap or len(costs))
 
@@ -58,7 +59,7 @@ def test_within_the_bound_of_the_best_assignment(costs: list[float], unit_s: lis
     got = AssignSamples(PartitionConfig(min_batch_size=0)).decide(array, nothing, unit_s)
     ways = itertools.product(range(num_members), repeat=len(costs))
     best_s = min(finish_s(array, list(way), nothing, unit_s) for way in ways)
-    assert finish_s(array, got.members.tolist(), nothing, unit_s) <= (2 - 2 / (num_members + 1)) * best_s * (1 + 1e-12)
+    assert finish_s(array, got.tolist(), nothing, unit_s) <= (2 - 2 / (num_members + 1)) * best_s * (1 + 1e-12)
 
 
 @pytest.mark.slow
@@ -75,7 +76,7 @@ def test_never_worse_than_by_count_by_more_than_a_sample(
     counts = Partition(config).decide(fits, len(costs)).counts
     by_count = [member for member, count in enumerate(counts) for _ in range(count)]
     one_sample_s = max(costs) * max(unit_s)
-    got_s = finish_s(array, got.members.tolist(), fixed_s, unit_s)
+    got_s = finish_s(array, got.tolist(), fixed_s, unit_s)
     assert got_s <= finish_s(array, by_count, fixed_s, unit_s) + one_sample_s * (1 + 1e-9)
 
 
@@ -90,5 +91,5 @@ def test_the_order_of_samples_does_not_matter(
     policy = AssignSamples(PartitionConfig())
     one, other = policy.decide(np.array(costs), fixed_s, unit_s), policy.decide(shuffled, fixed_s, unit_s)
     for member in range(len(members)):
-        mine = sorted(np.array(costs)[one.members == member].tolist())
-        assert mine == sorted(shuffled[other.members == member].tolist())
+        mine = sorted(np.array(costs)[one == member].tolist())
+        assert mine == sorted(shuffled[other == member].tolist())

@@ -185,7 +185,8 @@ def test_members_see_different_sizes_in_a_probe() -> None:
     seen = set()
     for index in range(4):
         assignment = assignments(made, (1, 2), index)[0]
-        seen.add(AssignSamples(PartitionConfig()).decide(np.ones(8), assignment.fixed_s, assignment.unit_s).counts)
+        members = AssignSamples(PartitionConfig()).decide(np.ones(8), assignment.fixed_s, assignment.unit_s)
+        seen.add(tuple(np.bincount(members, minlength=2).tolist()))
     assert seen == {(5, 3), (3, 5)}
 
 
@@ -336,9 +337,7 @@ def test_a_job_learns_costs_and_partitions_by_speed() -> None:
             assignment = known[rank].fill(assignment)
             rows = table[assignment.start : assignment.start + assignment.group_count]
             costs = rows @ np.array(assignment.cost_weights) if assignment.cost_weights else np.ones(len(rows))
-            own = rows[policy.decide(costs, assignment.fixed_s, assignment.unit_s).members == assignment.member].sum(
-                axis=0
-            )
+            own = rows[policy.decide(costs, assignment.fixed_s, assignment.unit_s) == assignment.member].sum(axis=0)
             seconds = float(own[1]) * rank
             reports[rank] = ((float(own[0]), seconds), tuple(own.tolist()))
             work.append(seconds)

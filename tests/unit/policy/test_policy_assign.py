@@ -39,8 +39,7 @@ def test_assignment_table(
 ) -> None:
     policy = AssignSamples(PartitionConfig(min_batch_size=least))
     got = policy.decide(np.array(costs, dtype=np.float64), fixed_s, unit_s, caps=caps)
-    assert tuple(got.members.tolist()) == members, name
-    assert got.counts == tuple(members.count(each) for each in range(len(unit_s)))
+    assert tuple(got.tolist()) == members, name
 
 
 @pytest.mark.parametrize(

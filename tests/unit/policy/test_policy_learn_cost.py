@@ -87,7 +87,6 @@ def test_accurate_weights_are_kept() -> None:
         assert again is not None
         assert not again.changed
         assert again.weights == first.weights
-        assert again.reason.startswith("kept: new weights gain")
 
 
 def test_where_length_costs_nothing_all_samples_stay_alike() -> None:
