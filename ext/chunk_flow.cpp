@@ -82,10 +82,7 @@ void ChunkFlow::set_tasks(std::vector<Task> tasks) {
     num_finished_ = 0;
 }
 
-void ChunkFlow::submit(size_t stop, bool reports_sums) {
-    reports_sums_ = reports_sums;
-    num_submitted_ = stop;
-}
+void ChunkFlow::submit(size_t stop) { num_submitted_ = stop; }
 
 bool ChunkFlow::start_submitted() {
     bool any_started = false;
@@ -135,7 +132,6 @@ void ChunkFlow::on_response(Task& task, int64_t size) {
         as_real(task.shape, task.gradient.data,
                 [&](auto* out) { decode(codec, task.into.data, size, out, task.shape.numel); });
     }
-    if (reports_sums_ && size > 0) report.sums.push_back(task.number);
     if (++num_finished_ < tasks_.size()) return;
     num_submitted_ = 0;  // the next gradient is submitted only after Python has seen the report
     num_started_ = 0;

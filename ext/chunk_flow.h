@@ -56,13 +56,12 @@ struct Slot {
 // What has happened since Python last looked.
 struct Report {
     std::vector<std::pair<int64_t, int64_t>> responses;   // chunk and payload size, for each call of `push`
-    std::vector<int64_t> sums;                            // submitted chunks whose sum is in the gradient, if wanted
     std::vector<std::pair<int64_t, int64_t>> not_finite;  // submitted chunks, and their non-finite elements
     bool is_complete = false;                             // the submitted gradient holds its whole sum
     std::vector<std::pair<double, double>> summing;       // begin and end of each sum on this rank
     int64_t sent_bytes = 0, raw_bytes = 0, received_bytes = 0, summed_bytes = 0;
 
-    bool is_urgent() const { return is_complete || !responses.empty() || !sums.empty(); }
+    bool is_urgent() const { return is_complete || !responses.empty(); }
     bool is_empty() const { return !is_urgent() && !(sent_bytes | received_bytes | summed_bytes); }
 };
 
@@ -81,7 +80,7 @@ public:
     void push(Task& task, Span payload, Span into);
 
     // The first `stop` tasks are ready: encode them, and decode their responses into the gradient.
-    void submit(size_t stop, bool reports_sums);
+    void submit(size_t stop);
 
     // Starts the submitted tasks, and returns whether there were any.
     bool start_submitted();
@@ -124,7 +123,6 @@ private:
     std::vector<Task> tasks_;
     std::map<int64_t, size_t> task_index_;
     std::atomic<size_t> num_submitted_{0};
-    std::atomic<bool> reports_sums_{false};
     size_t num_started_ = 0, num_finished_ = 0;
 
     std::vector<Slot> slots_;

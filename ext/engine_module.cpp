@@ -176,8 +176,8 @@ public:
         });
     }
 
-    bool submit(size_t stop, bool reports_sums) {
-        flow.submit(stop, reports_sums);
+    bool submit(size_t stop) {
+        flow.submit(stop);
         return poller.wake();
     }
 
@@ -207,7 +207,6 @@ private:
 void add_engine(nb::module_& module) {
     nb::class_<Report>(module, "EngineReport")
         .def_ro("responses", &Report::responses)
-        .def_ro("sums", &Report::sums)
         .def_ro("not_finite", &Report::not_finite)
         .def_ro("is_complete", &Report::is_complete)
         .def_ro("summing", &Report::summing)
@@ -227,7 +226,7 @@ void add_engine(nb::module_& module) {
         .def("set_residual", &Engine::set_residual, "number"_a, "residual"_a.none())
         .def("set_tasks", &Engine::set_tasks)
         .def("push", &Engine::push)
-        .def("submit", &Engine::submit, "stop"_a, "reports_sums"_a)
+        .def("submit", &Engine::submit, "stop"_a)
         .def("take_report", &Engine::take_report)
         .def("limit_writes", [](Engine& engine, int64_t num_bytes) { engine.flow.limit_bytes = num_bytes; })
         .def("is_sending", [](const Engine& engine) { return engine.flow.is_sending(); })

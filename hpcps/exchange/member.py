@@ -183,7 +183,7 @@ class Member:
         elif batch.stop <= round_.ready[-1][1]:
             return
         round_.ready.append((time.monotonic(), batch.stop))
-        if not self.engine.submit(batch.stop, reports_sums=False):
+        if not self.engine.submit(batch.stop):
             self._transport.call(lambda: None)
 
     def begin(self, round_: Round) -> None:

@@ -20,14 +20,12 @@ class EngineReport(Protocol):
 
     Attributes:
         responses: the chunk and the payload size of each response to a `Engine.push`.
-        sums: the submitted chunks whose sum has reached the gradient, if ``reports_sums`` was set.
         not_finite: the submitted chunks with non-finite elements, and their count.
         is_complete: the submitted gradient holds its whole sum.
         summing: the begin and end time of each sum that this rank has computed.
     """
 
     responses: list[tuple[int, int]]
-    sums: list[int]
     not_finite: list[tuple[int, int]]
     is_complete: bool
     summing: list[tuple[float, float]]
@@ -52,7 +50,7 @@ class Engine(Protocol):
     def push(self, number: int, payload: NDArray[np.uint8], into: NDArray[np.uint8]) -> None:
         """Push a task's payload, and receive the payload of its response."""
 
-    def submit(self, stop: int, *, reports_sums: bool) -> bool:
+    def submit(self, stop: int) -> bool:
         """Replace the first ``stop`` tasks' gradients by their sums; ``stop`` must grow until the gradient is complete.
 
         Returns: False if the caller must wake the progress thread.
