@@ -3,7 +3,7 @@
     head   | kind, 1 B | MessagePack: worker, key, checkpoint location, and the arrays' names, dtypes and shapes |
     body   the arrays
 
-``STATE`` replaces what the server holds, with ``values`` and the optimizer state as ``<piece>/<name>``. ``SAVED_STATE``
+``STATE`` replaces the ``values`` that the server holds, and leaves its optimizer state as it is. ``SAVED_STATE``
 has a location, and goes into that checkpoint's file under the names that `checkpoint.reader` lists.
 """
 

@@ -75,7 +75,7 @@ class OptimizerStateService:
             if (target := self.target(key)) is not None:
                 self.channel.bulk(self.servers[target], bulk.head, bulk.body, then=bulk.release)
             return target is not None
-        self.store.resume_from(key, arrays.pop(VALUES), arrays, version=self.renew(key))
+        self.store.resume_from(key, arrays[VALUES], None, version=self.renew(key))
         bulk.release()
         self.channel.send(rank, encode_control(OptimizerStateMessage(rank=rank, key=key, body=b"")))
         return True

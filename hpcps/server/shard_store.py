@@ -296,18 +296,19 @@ class ShardStore:
         self,
         key: int,
         values: Array,
-        memory: Mapping[str, Array],
+        memory: Mapping[str, Array] | None,
         *,
         residuals: Mapping[str, Array] = MappingProxyType({}),
         version: int,
     ) -> None:
-        """Replace a shard's values and optimizer state. ``residuals`` holds a checkpoint's residuals by name."""
+        """Replace a shard's values, and its optimizer state unless that is None. ``residuals`` are a checkpoint's."""
         self.before_change(key)
         state = self._states[key]
         self._copy_on_write(state)
         state.outer.before_load(state.rule.values, values)
         state.rule.load(values)
-        state.rule.restore(state.outer.take_state(memory))
+        if memory is not None:
+            state.rule.restore(state.outer.take_state(memory))
         self._reset_responses(key)
         self._restored_residuals[key] = {name: residual for name, residual in residuals.items() if residual.any()}
         self._set_version(state, version)

@@ -536,3 +536,24 @@ def test_more_epochs_do_not_continue_from_weights_that_the_script_has_loaded_aft
     with pytest.raises(ConfigError, match="changed the weights after training.*--start-from"):
         run(tmp_path, partial(body, count=2))
     assert_equal(exported(tmp_path), best)
+
+
+def test_weights_that_are_loaded_before_a_finish_leave_the_servers_their_optimizer_state(tmp_path: Path) -> None:
+    def worker(job: Job) -> None:
+        model = nn.Linear(1, 1)
+        optimizer = ht.DistributedOptimizer(torch.optim.Adam(model.parameters()), model, job)
+        loader = ht.DistributedLoader(IDS, 8, job)
+        best = copy.deepcopy(model.state_dict())
+        for _ in job.epochs(1):
+            for (ids,) in loader:
+                model(ids[:, None].float()).mean().backward()
+                optimizer.step()
+        before = copy.deepcopy(optimizer.state_dict()["state"])
+        model.load_state_dict(best)
+        job.finish()
+        assert len(before) == 2
+        assert_equal(copy.deepcopy(optimizer.state_dict()["state"]), before)
+
+    run_ranks(
+        worker, num_workers=2, config=RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path)), optimizer_on="servers")
+    )
