@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 
 FILES = {
     "README.md": "# Home\n\n[guide](docs/guide.md#use---ddp) [all](examples/) [license](LICENSE)\n",
+    "CHANGELOG.md": "# Changelog\n",
     "CONTRIBUTING.md": "# Contributing\n",
     "LICENSE": "Some terms\n",
     "examples/train.py": "layers[0](LICENSE)\n",

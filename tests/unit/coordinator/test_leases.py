@@ -135,8 +135,9 @@ def test_a_worker_that_runs_out_of_memory_loses_at_most_one_lease() -> None:
         job.loop.metrics.watch_memory(lambda: None, lambda: num_failed)
         for number, indices in enumerate(ht.DistributedLoader(torch.arange(60 * 200), 60, job)):
             optimizer.zero_grad()
-            if job.is_first and number >= 66 and len(indices) >= 20:
-                num_failed += 1
+            fails = job.is_first and number >= 66 and len(indices) >= 20
+            num_failed += fails
+            if job.any(fails):
                 continue
             model[0][indices].sum().backward()
             optimizer.step()
