@@ -248,7 +248,7 @@ examples: build # the ten-second examples, alone and under mpirun
 	$(ONE_THREAD) $(PY) examples/hdf5.py --data $(REPORTS)/digits.h5
 
 # What the longer suites build and download, so that CI can do it on idle cores beforehand.
-prepare: .mock-device $(call libraries,libraries deepspeed) .mpi/openmpi .mpi/mpich
+prepare: .mock-device $(call libraries,deepspeed) .mpi/openmpi .mpi/mpich
 	tests/sanitize/asan.sh --build-only
 	tests/sanitize/tsan.sh --build-only
 	tests/fuzz/run.sh --build-only

@@ -12,6 +12,11 @@ from pairs import cover_pairs, option_values
 from soak import SOAK
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--one-case", action="store_true", help="run only one case of each slow test, as CI does")
+
+
+@pytest.hookimpl(trylast=True)  # after -k and -m
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if SOAK:
         return
@@ -21,7 +26,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             functions[item.nodeid.partition("[")[0]].append(item)
     dropped = set()
     for cases in functions.values():
-        dropped |= set(cases) - {cases[index] for index in cover_pairs([option_values(case) for case in cases])}
+        # the last, because lists of values tend to begin with the trivial one
+        kept = [-1] if config.getoption("one_case") else cover_pairs([option_values(case) for case in cases])
+        dropped |= set(cases) - {cases[index] for index in kept}
     config.hook.pytest_deselected(items=list(dropped))
     items[:] = [item for item in items if item not in dropped]
 
