@@ -1,5 +1,6 @@
 """Trains a few steps, and prints every attribute of another library that then runs code of hpcps."""
 
+import functools
 import json
 import os
 import sys
@@ -18,6 +19,7 @@ PACKAGE = os.path.dirname(hpcps.__file__) + os.sep
 
 def runs_hpcps(value):
     value = value.fget if isinstance(value, property) else value
+    value = value.func if isinstance(value, functools.partial) else value
     while isinstance(value, types.FunctionType):
         if value.__code__.co_filename.startswith(PACKAGE):
             return True
