@@ -130,7 +130,7 @@ def test_killed_ranks_change_nothing(run_mpi: RunMpi, undisturbed: dict[int, lis
     script = run_mpi.script(SCRIPT)
     common = ["--sync-mode", *mode.split(), f"--server-num={num_servers}", "--checkpoint-every=15", "--checkpoint-dir"]
     if case not in undisturbed:
-        undisturbed[case] = result(run_mpi.launch(num_ranks, *common, "whole", script, "whole"))
+        undisturbed[case] = result(run_mpi.launch(num_ranks, *common, "whole", script, "whole", timeout_s=120.0))
     whole = undisturbed[case]
     recovery = "--fault-tolerant" if number % 2 else f"--restarts={len(MOMENTS)}"
     command = [sys.executable, "-m", "hpcps", "launch", "-n", str(num_ranks), recovery]
