@@ -148,10 +148,10 @@ exec(sys.argv[3])
         ),
         (Status(stage=Stage.ENDED, code=85), "signal.raise_signal(signal.SIGABRT)", 85),
         (Status(role="worker"), "sys.exit(0)", LOST),
-        (Status(role="worker"), "sys.exit(11)", 139),
+        (Status(role="worker"), "sys.exit(7)", 7),
         (Status(stage=Stage.ABORTING, code=11), "sys.exit(11)", 11),
     ],
-    ids=["stalls", "is deaf", "crashes", "hides a loss", "gives a bare signal", "passes a code on"],
+    ids=["stalls", "is deaf", "crashes", "hides a loss", "has the code of a script's abort", "passes a code on"],
 )
 def test_the_supervisor_corrects_the_launcher(thread, status, then, code):
     words = [sys.executable, "-S", "-c", LAUNCHER, thread.address, frame(status).hex(), then]
