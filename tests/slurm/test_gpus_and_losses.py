@@ -51,6 +51,18 @@ trainer.fit(Model(), torch.utils.data.DataLoader(torch.arange(48.0)[:, None], ba
 place = f"{socket.gethostname()}/{gpus[trainer.local_rank]}"
 os.write(1, f"worker {trainer.global_rank} of {trainer.world_size} has {place}\\n".encode())
 """
+FOR_SRUN = """
+import os, socket, subprocess
+import torch.distributed as dist
+
+slurm = {name.removeprefix("SLURM_"): value for name, value in os.environ.items()}
+first = subprocess.check_output(["scontrol", "show", "hostnames", slurm["JOB_NODELIST"]], text=True).split()[0]
+rank = int(slurm["NODEID"]) * int(slurm["NTASKS_PER_NODE"]) + int(slurm["LOCALID"])
+size = int(slurm["NNODES"]) * int(slurm["NTASKS_PER_NODE"])
+dist.init_process_group("gloo", init_method=f"tcp://{first}:29500", rank=rank, world_size=size)
+os.write(1, f"worker {rank} of {size} has {socket.gethostname()}\\n".encode())
+dist.destroy_process_group()
+"""
 SIX = [*(f"slurm-8/{gpu}" for gpu in range(4)), "slurm-9/0", "slurm-9/1"]
 SURVIVOR = ["--checkpoint-every=5", str(ROOT / "tests" / "net" / "surviving_job.py")]
 
@@ -98,6 +110,12 @@ def test_lightning_trains_each_sample_once_on_four_and_two_gpus(slurm: Slurm) ->
     job = submit(slurm, "--ddp", "-p", "mixed", "--gpus=6", slurm.run.script(LIGHTNING))
     assert gpus_of_workers(slurm, job) == SIX
     assert sorted(map(int, re.findall(r"^sample (\d+)$", slurm.output(job), re.MULTILINE))) == list(range(48))
+
+
+@pytest.mark.slow
+def test_a_script_for_srun_finds_its_ranks_beside_a_node_of_servers(slurm: Slurm) -> None:
+    nodes = ["-p", "cpu", "-n1", ":", "-p", "gpu", "--gpus=slow:2", "--ntasks-per-node=1"]
+    assert gpus_of_workers(slurm, submit(slurm, "--ddp", *nodes, slurm.run.script(FOR_SRUN))) == ["slurm-6", "slurm-7"]
 
 
 def trains(slurm: Slurm, job: str, attempt: str) -> list[str]:

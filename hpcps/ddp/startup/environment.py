@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 
 __all__ = ["connection_variables", "torchrun_environment"]
 
 _LAUNCHER_NAMES = {
-    "RANK": ("OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"),
-    "WORLD_SIZE": ("OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_NTASKS", "SLURM_NPROCS"),
-    "LOCAL_RANK": ("OMPI_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID"),
-    "LOCAL_WORLD_SIZE": ("OMPI_COMM_WORLD_LOCAL_SIZE", "MV2_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS"),
+    "RANK": "(OMPI|MV2)_COMM_WORLD_RANK|PMI_RANK|SLURM_PROCID",
+    "WORLD_SIZE": "(OMPI|MV2)_COMM_WORLD_SIZE|PMI_SIZE|SLURM_(NTASKS|NPROCS|STEP_NUM_TASKS)",
+    "LOCAL_RANK": "(OMPI|MV2)_COMM_WORLD_LOCAL_RANK|MPI_LOCALRANKID|SLURM_LOCALID",
+    "LOCAL_WORLD_SIZE": "(OMPI|MV2)_COMM_WORLD_LOCAL_SIZE|MPI_LOCALNRANKS|SLURM_NTASKS_PER_NODE",
+    "GROUP_RANK": "SLURM_NODEID",
+    "GROUP_WORLD_SIZE": "SLURM_(NNODES|(JOB|STEP)_NUM_NODES)",
 }
-"""Variables from which scripts for mpirun and srun take the same values."""
+"""Patterns of the variables from which scripts for mpirun and srun take the same values."""
 _CONNECTION = re.compile(r"PMIX_(?!MCA_|INSTALL_)|PMI_(FD|PORT|ID)$|OMPI_MCA_(ess|orte)")
 
 
@@ -67,5 +70,11 @@ def torchrun_environment(
         "TORCHELASTIC_RESTART_COUNT": sum(int(count) for count in restarts if count.isdecimal()),
         "TORCHELASTIC_MAX_RESTARTS": environ.get("TORCHELASTIC_MAX_RESTARTS", 0),
     }
-    values |= {other: values[name] for name, others in _LAUNCHER_NAMES.items() for other in others if other in environ}
+    runs = [(count, len(list(equal))) for count, equal in groupby(map(hosts.count, nodes))]
+    others = {pattern: values[name] for name, pattern in _LAUNCHER_NAMES.items()} | {
+        "SLURM_(JOB_|STEP_)?NODELIST": ",".join(nodes),  # scripts take the first for the host of rank 0
+        "SLURM_(STEP_)?TASKS_PER_NODE": ",".join(f"{count}(x{n})" if n > 1 else str(count) for count, n in runs),
+        "SLURM_GTIDS": ",".join(str(index) for index, each in enumerate(hosts) if each == host),
+    }
+    values |= {name: value for pattern, value in others.items() for name in environ if re.fullmatch(pattern, name)}
     return {name: str(value) for name, value in values.items()}

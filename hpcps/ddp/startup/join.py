@@ -68,6 +68,7 @@ def join(process: ProcessState) -> Session:
         rendezvous = sys.modules["torch.distributed.rendezvous"]  # the package's attribute of that name is a function
         patch(rendezvous, "_create_c10d_store", lambda original: partial(_create_store, original, hosts))
         if len(set(Counter(hosts).values())) > 1:
+            os.environ.pop("SLURM_NTASKS_PER_NODE", None)  # no number times the nodes gives the world size
             _allow_unequal_hosts(hosts.count(hosts[index]))
         session = Session(job)
         session.checks.compare_state(process_objects)

@@ -36,6 +36,26 @@ def test_the_environment_counts_workers_only():
     assert "TORCHELASTIC_RUN_ID" in found and "OMPI_COMM_WORLD_RANK" not in found
 
 
+def test_slurm_s_variables_agree_with_each_other():
+    """Three nodes of two tasks each; the first has both servers."""
+    cases = {
+        "NTASKS NPROCS STEP_NUM_TASKS": ("6", "4"),
+        "NNODES JOB_NUM_NODES STEP_NUM_NODES": ("3", "2"),
+        "NODELIST JOB_NODELIST STEP_NODELIST": ("n[1-3]", "n2,n3"),
+        "TASKS_PER_NODE STEP_TASKS_PER_NODE": ("2(x3)", "2(x2)"),
+        "NTASKS_PER_NODE": ("2", "2"),
+        "PROCID": ("5", "3"),
+        "GTIDS": ("4,5", "2,3"),
+        "NODEID": ("2", "1"),
+        "LOCALID": ("1", "1"),
+    }
+    given, expected = ({f"SLURM_{name}": cases[key][side] for key in cases for name in key.split()} for side in (0, 1))
+    found = torchrun_environment(given, hosts=["n2", "n2", "n3", "n3"], worker=3, port=7)
+    assert {name: value for name, value in found.items() if name.startswith("SLURM_")} == expected
+    found = torchrun_environment(given, hosts="abbcc", worker=0, port=7)
+    assert (found["SLURM_TASKS_PER_NODE"], found["SLURM_NTASKS_PER_NODE"]) == ("1,2(x2)", "1")
+
+
 @pytest.mark.parametrize(("gpus", "local_rank"), [((0, 1), "0"), ((1, 2), "1")])
 def test_local_rank_is_a_gpu_that_the_worker_sees(gpus, local_rank):
     assert torchrun_environment({}, hosts="aa", worker=1, port=7, gpus=gpus)["LOCAL_RANK"] == local_rank
