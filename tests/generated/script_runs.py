@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from launching import REFERENCE_RUN, ROOT, RunMpi, clean_environment
+from launching import REFERENCE_RUN, ROOT, STARTUP, RunMpi, clean_environment
 from preloaded_torchrun import torchrun
 from script_choices import Choices
 from script_losses import LOSSES
@@ -34,7 +34,6 @@ SCRIPT = "train.py"
 _TIMEOUT_S = 280
 """For a job that shares two cores with its oracle and another test."""
 _MOCK_PLUGIN = str(ROOT / "tests" / "device" / "plugin")
-_STARTUP = str(Path(__file__).with_name("startup"))
 _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
@@ -124,8 +123,7 @@ def _started(launcher: list[str], choices: Choices, text: str, folder: Path) -> 
     folder.mkdir(parents=True)
     runner = RunMpi(folder)
     runner.script(text, SCRIPT)
-    # This replaces the path that other tests' jobs get, with its stub of torch's compiler.
-    search = [_STARTUP, _MOCK_PLUGIN if choices.device == "mock" else "", os.environ.get("PYTHONPATH", "")]
+    search = [STARTUP, _MOCK_PLUGIN if choices.device == "mock" else "", os.environ.get("PYTHONPATH", "")]
     variables = {**_VARIABLES, "PYTHONPATH": os.pathsep.join(filter(None, search)), "STANDIN_DELAY_US": "0"}
     started = runner.start([sys.executable, "-m", *launcher, SCRIPT], variables)
 

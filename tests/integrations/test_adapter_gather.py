@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from launching import REFERENCE_RUN, ROOT
+from launching import REFERENCE_RUN, STARTUP
 
 SCRIPT = """
 import torch, torch.distributed as dist
@@ -37,6 +37,6 @@ TORCHRUN = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", [HPCPS, [*HPCPS, "--ddp"], TORCHRUN], ids=["adapter", "ddp", "torchrun"])
 def test_lengths_may_differ(run_mpi, launcher):
-    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", *launcher, run_mpi.script(SCRIPT)]
+    command = ["env", f"PYTHONPATH={STARTUP}", sys.executable, "-m", *launcher, run_mpi.script(SCRIPT)]
     job = run_mpi.finish(*run_mpi.start(command), timeout_s=120)
     assert job.rc == 0 and f"resized: {launcher is not TORCHRUN}" in job.output, job.output

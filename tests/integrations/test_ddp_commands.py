@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from launching import ROOT
+from launching import ROOT, STARTUP
 
 from hpcps.cli.main import main
 from hpcps.cli.script_kind import Kind, kind_of
@@ -28,6 +28,7 @@ for step, (x, y) in enumerate(loader):
 print("the script has ended")
 """
 MSE = "nn.functional.mse_loss(out, y)"
+LAUNCH_WITH_COMPILER = ["env", f"PYTHONPATH={STARTUP}", sys.executable, "-m", "hpcps", "launch", "-n3"]
 
 
 @pytest.mark.slow
@@ -87,7 +88,7 @@ def test_a_compiled_model(run_mpi, flags):
         "(125 * nn.functional.mse_loss(plain(data[:][0]), data[:][1])).backward()\n"
         "torch.testing.assert_close(model.module.weight.grad, plain.weight.grad, rtol=1e-4, atol=1e-4)\n"
     )
-    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", "--set=comm.reduce=servers"]
+    command = [*LAUNCH_WITH_COMPILER, "--set=comm.reduce=servers"]
     job = run_mpi.finish(
         *run_mpi.start([*command, "--capacity-prior=3:1", *flags, run_mpi.script(text)]), timeout_s=240
     )
@@ -170,7 +171,7 @@ COMPILED = {
 @pytest.mark.slow
 @pytest.mark.parametrize("flag", COMPILED)
 def test_few_graphs_while_speeds_change(run_mpi, flag):
-    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", flag]
+    command = [*LAUNCH_WITH_COMPILER, flag]
     speeds = ["--emulate-speeds=3:1", "--emulate-sample-s=0.03", "--emulate-script=50:1=9,90:0=45"]
     job = run_mpi.finish(*run_mpi.start([*command, *speeds, run_mpi.script(COMPILED[flag])]), timeout_s=240)
     assert job.rc == 0, job.output

@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from launching import ROOT
+from launching import STARTUP
 
 SCRIPT = """
 import torch, torch.distributed as dist
@@ -38,7 +38,7 @@ for step in range(12):
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["eager", pytest.param("aot_eager", marks=pytest.mark.slow)])
 def test_a_late_count_and_a_side_effect_in_the_last_step(run_mpi, backend):
-    command = ["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", "hpcps", "launch", "-n3", "--ddp"]
+    command = ["env", f"PYTHONPATH={STARTUP}", sys.executable, "-m", "hpcps", "launch", "-n3", "--ddp"]
     speeds = ["--capacity-prior=3:1", "--set=capacity.rebalance=off", "--set=capacity.warmup_steps=1000"]
     script = run_mpi.script(SCRIPT.replace("BACKEND", backend))
     job = run_mpi.finish(*run_mpi.start([*command, *speeds, script]), timeout_s=240)

@@ -11,7 +11,7 @@ from pathlib import Path
 import preloaded_torchrun
 import pytest
 import torch
-from launching import ROOT, RunMpi, clean_environment
+from launching import ROOT, STARTUP, RunMpi, clean_environment
 
 SCRIPTS = Path(__file__).parent / "scripts"
 FRAMEWORKS = ("ddp", "accelerate", "trainer", "lightning")
@@ -27,7 +27,7 @@ LIMIT_S = 280
 
 def run(runner, *words):
     """Run a module with torch's real compiler, which other tests replace to start faster."""
-    job = runner.finish(*runner.start(["env", f"PYTHONPATH={ROOT}", sys.executable, "-m", *words]), timeout_s=LIMIT_S)
+    job = runner.finish(*runner.start([sys.executable, "-m", *words], {"PYTHONPATH": STARTUP}), timeout_s=LIMIT_S)
     assert job.rc == 0, job.output
     return job
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launching import REFERENCE_RUN, ROOT, RunMpi
+from launching import REFERENCE_RUN, ROOT, STARTUP, RunMpi
 
 SCRIPTS = Path(__file__).parent / "scripts"
 DEEPSPEED = Path(os.environ.get("HPCPS_TEST_PROGRAMS", ROOT / ".programs"), "deepspeed", "site-packages").resolve()
@@ -23,7 +23,7 @@ def run(folder, launcher, script, *arguments):
     folder.mkdir()
     runner = RunMpi(folder)
     libraries = [str(DEEPSPEED)] if "deepspeed" in script else []
-    words = ["env", f"PYTHONPATH={':'.join([str(ROOT), *libraries])}", sys.executable, "-m", *launcher]
+    words = ["env", f"PYTHONPATH={':'.join([STARTUP, *libraries])}", sys.executable, "-m", *launcher]
     try:
         job = runner.finish(*runner.start([*words, str(SCRIPTS / script), *arguments]), timeout_s=LIMIT_S)
     finally:

@@ -10,7 +10,7 @@ from importlib import metadata
 from pathlib import Path
 
 import torch
-from launching import REFERENCE_RUN, ROOT, RunMpi
+from launching import REFERENCE_RUN, STARTUP, RunMpi
 
 HERE = Path(__file__).resolve().parent
 DRIVERS = HERE / "drivers"
@@ -65,7 +65,7 @@ def run_driver(name: str, launcher: list[str], *, libraries: Path, folder: Path)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     lists = ["libraries", FURTHER_LISTS[name]] if name in FURTHER_LISTS else ["libraries"]
-    path = ":".join([str(ROOT), *(str(libraries / each / "site-packages") for each in lists)])
+    path = ":".join([STARTUP, *(str(libraries / each / "site-packages") for each in lists)])
     variables = [
         *OFFLINE,
         f"PYTHONPATH={path}",

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from launching import REFERENCE_RUN, ROOT, RunMpi
+from launching import REFERENCE_RUN, STARTUP, RunMpi
+from program_runs import OFFLINE
 
 SCRIPT = str(Path(__file__).with_name("old_trainer.py"))
 LIMIT_S = 280
@@ -23,7 +24,7 @@ def run(folder, packages, launcher):
     """Return the output, and each rank's parameters and number of samples by way of training."""
     folder.mkdir()
     runner = RunMpi(folder)
-    variables = [f"PYTHONPATH={packages}:{ROOT}", "HF_HUB_OFFLINE=1", "HF_HUB_DISABLE_TELEMETRY=1", f"HF_HOME={folder}"]
+    variables = [f"PYTHONPATH={packages}:{STARTUP}", *OFFLINE, f"HF_HOME={folder}"]
     try:
         command = ["env", *variables, sys.executable, "-m", *launcher, SCRIPT]
         job = runner.finish(*runner.start(command), timeout_s=LIMIT_S)

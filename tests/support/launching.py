@@ -21,6 +21,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 REFERENCE_RUN = str(ROOT / "tests" / "support" / "reference_run.py")
 """Goes before a script that torchrun runs for its results."""
+STARTUP = f"{ROOT}:{ROOT / 'tests' / 'support' / 'startup'}"
+"""The PYTHONPATH of a job that needs torch's real compiler, which ``tests/quick`` replaces in other jobs."""
 MARK = "HPCPS_TEST_MARK"
 _INHERITED = ("OMPI_", "PMIX", "PMI_", "PMI2_", "HYD", "PRTE_", "MPI_LOCAL", "SLURM_")
 """Of a run that this process may itself be a part of."""
