@@ -160,14 +160,14 @@ def _compare(script: _Script, baseline_flags: Sequence[str], *, name: str, comma
     pooled = None
     if any(event.warning == BY_COUNT for event in ours.scripts) and gradients_differ(expected, found):
         pooled = _recordings(script.run("equal batches, weighted by their counts", "pooled", _POOLED_FLAGS))
-    print(f"\n{throughput}")
+    print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}\n\n{throughput}")
     print(check_gradients(expected, found, pooled=pooled, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
     print(check_replicas(expected, found))
+    is_unbalanced = any(event.warning.startswith("even") for event in ours.scripts)
+    reason = "hpcps kept equal batch sizes; see the warning" if is_unbalanced else doubt(pooled or expected, found)
     if command:
-        is_unbalanced = any(event.warning.startswith("even") for event in ours.scripts)
-        reason = "hpcps kept equal batch sizes; see the warning" if is_unbalanced else doubt(pooled or expected, found)
         print(f"--loss is NOT confirmed: {reason}" if reason else f"--loss is confirmed; run:\n  {command}")
-    print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}")
+    print(f"\nverdict: NOT confirmed: {reason}" if reason else "\nverdict: agrees")
 
 
 def _shared_flags(request: Request, *, is_patched: bool, num_batches: int) -> list[str]:

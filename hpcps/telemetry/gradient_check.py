@@ -96,16 +96,13 @@ def check_gradients(
         return f"gradient: DIFFERS ({found}), first in step {first + 1}: {cause}"
     verdict = "agrees" if worst <= _ROUNDING_FRAC else "agrees within the rounding of 16-bit or TF32 arithmetic"
     lines = [f"gradient: {verdict} ({found})"]
+    if not uneven:
+        lines = [f"gradient: not checked ({found}), because no work moved; see the warnings, or raise --batches"]
     if pooled is not None:
         from_ddp = max(_differences(baseline, ours).values(), default=0.0)
         lines.append(
             "note: the reference is the mean over all tokens of the global batch; DDP's mean of the ranks' means"
             f" differs by up to {from_ddp:.1e}"
-        )
-    if not uneven:
-        lines.append(
-            "note: all compared steps had equal batch sizes, so balancing is NOT checked; see the warnings, or raise"
-            " --batches"
         )
     return "\n".join(lines)
 

@@ -44,7 +44,7 @@ def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
     )
     assert re.search(r"^torch DDP +[\d.,]+  8:8\nhpcps +[\d.,]+  12:4$", output, re.MULTILINE), output
     assert "gain: " in output and "limit: " in output and "gradient: agrees" in output
-    assert "balancing is NOT checked" not in output and "replicas: equal" in output, output
+    assert "replicas: equal" in output and output.endswith("\nverdict: agrees\n"), output
     assert "the script has ended" not in output
     assert main(["report", str(run_mpi.folder / "hpcps-compare" / "hpcps")]) == 0
     text = capsys.readouterr().out
@@ -64,7 +64,7 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explain
     )
     # the warm-up would balance unequal workers within these steps
     output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=16", run_mpi.script(text))
-    assert "gradient: agrees" in output and "the reference is the mean over all tokens" in output, output
+    assert "gradient: not checked" in output and "the reference is the mean over all tokens" in output, output
     assert "raise --batches" in output
 
 
@@ -86,8 +86,9 @@ def test_a_token_mean_is_checked_against_the_pooled_gradient(run_mpi, inputs, ve
 @pytest.mark.slow
 def test_compare_says_that_a_statistic_of_the_batch_keeps_the_batches_even(run_mpi):
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs="x - x.mean(0)")))
-    assert "uses a statistic of the local batch" in output and "balancing is NOT checked" in output, output
-    assert "gradient: agrees" in output, output
+    assert "uses a statistic of the local batch" in output and "gradient: not checked" in output, output
+    assert "agrees" not in output, output
+    assert output.endswith("\nverdict: NOT confirmed: hpcps kept equal batch sizes; see the warning\n"), output
 
 
 @pytest.mark.slow
@@ -121,7 +122,7 @@ def test_compare_prints_none_for_a_center_that_is_divided_by_the_local_size(run_
 def test_compare_takes_scripts_for_hpcps(run_mpi, name, baseline):
     output = compare(run_mpi, "--batches=12", str(ROOT / "examples" / f"{name}.py"))
     assert f"\n{baseline}  " in output and "gradient: agrees" in output, output
-    assert "balancing is NOT checked" not in output and "replicas: equal" in output, output
+    assert "replicas: equal" in output and output.endswith("\nverdict: agrees\n"), output
 
 
 STEP = """
@@ -151,7 +152,7 @@ def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict)
 def test_compare_finds_replicas_that_differ(run_mpi):
     line = "layers[1].weight.data.add_(0.01 * len(x))"  # an ordinary run samples only the first and the last parameter
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + STEP.format(line=line, casts=False)))
-    assert "replicas: DIFFER" in output, output
+    assert "replicas: DIFFER" in output and output.endswith("NOT confirmed: the replicas differ\n"), output
 
 
 @pytest.mark.slow
@@ -166,4 +167,5 @@ def test_compare_ends_like_an_ordinary_run_if_the_learning_rate_follows_the_batc
 @pytest.mark.slow
 def test_compare_says_if_no_step_was_uneven(run_mpi):
     script = run_mpi.script(HEAD + "loader = [data[:8]] * 99" + LOOP.format(line="", loss=MSE))
-    assert "all compared steps had equal batch sizes" in compare(run_mpi, "--batches=12", script)
+    output = compare(run_mpi, "--batches=12", script)
+    assert "because no work moved" in output and "agrees" not in output, output
