@@ -71,7 +71,8 @@ export PYTHON VENV MPI_DIR FUZZ_SECONDS SOAK
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help venv demo docs site actionlint test coverage test-full $(SUITES:%=test-%) chaos sanitize asan tsan fuzz bench \
-    prepare gpu-compile gpu-check pictures lint format type build native examples clean .mock-device .mpi/openmpi .mpi/mpich
+    prepare gpu-compile gpu-check pictures lint format type build native examples clean .mock-device .mpi/openmpi .mpi/mpich \
+    .programs-beside-slurm
 
 help: ## list the verbs
 	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | $(COLUMNS_AWK)
@@ -125,7 +126,15 @@ test: ## lint, types, the examples and all tests that are not slow, real MPI inc
 test-full: venv ## the whole suite: every test, the sanitizers, and as root the labs; SOAK=yes takes hours
 	@[ "$$(id -u)" = 0 ] || echo "make: test-net and test-slurm are left out: they need root"
 	@$(MAKE) --no-print-directory --keep-going lint type site examples $(QUICK_SUITES:%=test-%) chaos test-generated \
-	    test-programs test-package sanitize gpu-compile $$([ "$$(id -u)" != 0 ] || echo test-net test-slurm)
+	    test-package sanitize gpu-compile $$([ "$$(id -u)" = 0 ] && echo test-net .programs-beside-slurm || echo test-programs)
+
+# Slurm's tests mostly wait, and no program's result depends on the load. Only with job control (set -m) does a job in the
+# background hear SIGINT, which some tests send.
+.programs-beside-slurm: build
+	@mkdir -p $(REPORTS)
+	@set -m; $(MAKE) --no-print-directory test-slurm </dev/null >$(REPORTS)/slurm.log 2>&1 & slurm=$$!; set +m; \
+	    trap 'kill -- -$$slurm' INT TERM; $(MAKE) --no-print-directory test-programs; code=$$?; \
+	    wait $$slurm || code=1; cat $(REPORTS)/slurm.log; exit $$code
 
 # Tests without MPI. Together with slow tests, the unit tests that run no job are left to the coverage gate.
 test-pure: build $(if $(filter no,$(SLOW)),,coverage)
