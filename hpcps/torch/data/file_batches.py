@@ -15,7 +15,7 @@ import weakref
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import msgspec
@@ -50,23 +50,21 @@ _PARTS_PER_WINDOW = 16
 
 
 class LazyBatch(Mapping[str, Any]):
-    """A batch of ``size`` samples that reads a field when it is first used."""
+    """A batch of ``size`` samples that reads a field, with that field's reader, when it is first used."""
 
-    def __init__(self, keys: Sequence[str], read: Callable[[str], Any], *, size: int) -> None:
-        self.size = size
-        self._values = dict.fromkeys(keys)
-        self._read = read
+    def __init__(self, readers: Mapping[str, LaneReader], runs: Sequence[Run]) -> None:
+        self.size = sum(run.stop - run.start for run in runs)
+        self._keys = list(readers)
+        self._read = cache(lambda key: to_tensors(readers[key].read(runs))[key])
 
     def __getitem__(self, key: str) -> Any:
-        if self._values[key] is None:
-            self._values[key] = self._read(key)
-        return self._values[key]
+        return self._read(key)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._values)
+        return iter(self._keys)
 
     def __len__(self) -> int:
-        return len(self._values)
+        return len(self._keys)
 
 
 class FileCosts:
@@ -82,14 +80,12 @@ class FileCosts:
             )
         columns = self._columns(first)
         self._means = np.array([math.fsum(each) / len(each) or 1.0 for each in columns.T.tolist()])
-        known = SampleCosts(columns, learned=self._is_learned)
-        self.digest = known.digest
-        self.num_features = known.num_features
+        self.first = SampleCosts(columns, learned=self._is_learned)
 
     def select(self, nominal: BatchAssignment, group: LazyBatch, *, least: int) -> tuple[BatchAssignment, BatchWork]:
         """Return this worker's part of its group's samples, and its cost."""
         if not group.size:
-            return nominal, BatchWork(own=0.0, group=0.0, features=(0.0,) * self.num_features)
+            return nominal, BatchWork(own=0.0, group=0.0, features=(0.0,) * self.first.num_features)
         table = SampleCosts(self._columns(group) / self._means, learned=self._is_learned)
         costs = np.maximum(table.of(np.arange(group.size), nominal.cost_weights), MIN_COST)
         bounds = cut_by_cost(costs, nominal.fixed_s, nominal.unit_s, caps=nominal.caps, least=least)
@@ -208,13 +204,14 @@ class FileBatches:
             )
         self._warn_of_shared_lanes(order)
         first = range(min(order.num_samples, _COST_SAMPLES))
-        self._costs = None if cost is None else FileCosts(cost, _Readers(dataset, order).lazy(order.runs(first, first)))
+        runs = order.runs(first, first)
+        self._costs = None if cost is None else FileCosts(cost, LazyBatch(_Readers(dataset, order).single, runs))
         index = loop.open_loader(
             self._length,
             global_batch,
             trains=train,
-            costs=self._costs.digest if self._costs else "",
-            num_features=self._costs.num_features if self._costs else 0,
+            costs=self._costs.first.digest if self._costs else "",
+            num_features=self._costs.first.num_features if self._costs else 0,
             samples=self._record.data,
             fingerprints=self._record,
         )
@@ -270,7 +267,7 @@ class FileBatches:
                 runs = partial(self._runs, readers.order, assignment)
                 work = None
                 if self._costs is not None:
-                    group = readers.lazy(runs(assignment.group_start, assignment.group_count))
+                    group = LazyBatch(readers.single, runs(assignment.group_start, assignment.group_count))
                     assignment, work = self._costs.select(assignment, group, least=self._least)
                 if assignment.count:
                     table = readers.whole.read(runs(assignment.start, assignment.count))
@@ -345,24 +342,16 @@ def _fillers_of(table: Table) -> Table:
 
 
 class _Readers:
-    """The readers of one epoch: one for whole samples, and one for each field that costs need."""
+    """The readers of one epoch: one for whole samples, and one for each field, which only costs use."""
 
     def __init__(self, dataset: FileDataset, order: FileOrder, num_threads: int = 0) -> None:
         self.order = order
         self._dataset = dataset
         self._pool = ThreadPoolExecutor(num_threads, "hpcps-files") if num_threads else None
-        self._single: dict[str, LaneReader] = {}
+        self.single = {key: LaneReader(order, {key: column}, self._pool) for key, column in dataset.columns.items()}
         self.whole = LaneReader(order, dataset.columns, self._pool)
-
-    def lazy(self, runs: Sequence[Run]) -> LazyBatch:
-        def read(key: str) -> Any:
-            if key not in self._single:
-                self._single[key] = LaneReader(self.order, {key: self._dataset.columns[key]}, self._pool)
-            return to_tensors(self._single[key].read(runs))[key]
-
-        return LazyBatch(list(self._dataset.columns), read, size=sum(run.stop - run.start for run in runs))
 
     def close(self) -> None:
         if self._pool is not None:
             self._pool.shutdown(wait=False, cancel_futures=True)
-        self._dataset.decoded_bytes += sum(each.decoded_bytes for each in (self.whole, *self._single.values()))
+        self._dataset.decoded_bytes += sum(each.decoded_bytes for each in (self.whole, *self.single.values()))

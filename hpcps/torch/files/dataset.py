@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import hashlib
-import importlib
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Literal, NoReturn, TypeAlias
@@ -158,6 +157,6 @@ class FileDataset(Dataset[Any]):
 
 def _require_pyarrow() -> None:
     try:
-        importlib.import_module("pyarrow")
+        import pyarrow  # noqa: F401
     except ImportError as error:
         raise NotBuiltError(f"cannot read files without pyarrow: {error}; run pip install 'hpcps[files]'") from error

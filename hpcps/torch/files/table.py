@@ -34,9 +34,8 @@ def to_table(columns: Arrays) -> Table:
         if lengths is None:
             arrays.append(from_buffers(pa.binary(values[0].nbytes), len(values), values))
         else:
-            arrays.append(
-                from_buffers(pa.large_binary(), len(lengths), np.append(0, lengths.cumsum()) * values.itemsize, values)
-            )
+            bounds = np.append(0, lengths.cumsum()) * values.itemsize
+            arrays.append(from_buffers(pa.large_binary(), len(lengths), bounds, values))
         row = f"{values.shape[1:] or ''}{values.dtype.str}"
         fields.append(pa.field(key, arrays[-1].type, metadata={"row": row}))
     return pa.RecordBatch.from_arrays(arrays, schema=pa.schema(fields))
