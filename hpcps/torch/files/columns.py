@@ -25,8 +25,8 @@ class Column:
         kind: ``"float"`` or ``"double"`` for numbers, rounded to float32 or float64; ``"label"`` for 0, 1, true or
             false, as float32; ``"int"`` for int64; ``"hex"`` for the low 63 bits of a hexadecimal id; ``"hash"`` for a
             non-negative int64 id of any text, number, UUID or bytes, the same in every run. As numbers, times are
-            nanoseconds and dates are days, since 1970. By default it follows the type in the first file if that is
-            Parquet, and is ``"float"`` otherwise; without a kind, a number too large for float32's digits is refused.
+            nanoseconds and dates are days, since 1970. By default it follows the types in all Parquet files, and is
+            ``"float"`` for text files; without a kind, a number too large for float32's digits is refused.
         fill: the value of an empty cell; None makes it an error, as it always is for a label.
         modulo: take ids modulo this number of table rows; one number, or one for each of ``names``.
         split: the text between the items of a sequence in one cell. The batch then has a ``Jagged``, as it has for a

@@ -31,7 +31,7 @@ class FileDataset(Dataset[Any]):
         paths: a file, a directory or a glob pattern, or a list of them. Folders named like ``day=7`` give their files
             that column. The folder of a Delta Lake, Iceberg or Hudi table is refused; list its current files.
         columns: a list of column names, or a dict from each key of a batch to a `Column` or to that column's kind.
-            By default, all columns of the first file.
+            By default, all columns; every file must have them.
         names: the names of all columns, for text files that have no header.
         header: with ``names``, whether to skip a text file's first line. By default, a header is recognized.
         separator: the character between cells. By default, it is recognized in each file.

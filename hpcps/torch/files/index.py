@@ -48,7 +48,7 @@ class FileIndex:
 
     Attributes:
         files: their paths.
-        columns: ``fields``, or else all columns of the first file, with the defaults that follow from the files.
+        columns: ``fields``, or else all columns, with the defaults that follow from the types in all files.
         digest: a hash of the files' contents, in their order.
         is_counted: `count` has been called.
     """
@@ -67,8 +67,9 @@ class FileIndex:
         spelled = {
             part.partition("=")[0] for path in given for part in path.absolute().parts if not glob.has_magic(part)
         }
-        keys = [key for key in sources[0].partition if key not in spelled]
-        fields = fields or to_fields([name for name in sources[0].header + keys if name])
+        # Every file must have the columns of the widest one, so the order of files cannot hide a column.
+        headers = ([*each.header, *(key for key in each.partition if key not in spelled)] for each in sources)
+        fields = fields or to_fields([name for name in max(headers, key=len) if name])
         self.columns = {key: _complete(column, sources) for key, column in fields.items()}
         lane_bytes = sum(source.num_bytes for source in sources) // num_lanes
         self._spans = {source: source.spans(lane_bytes) for source in sources}
@@ -190,34 +191,42 @@ def _open(path: Path, options: TextOptions, fields: Fields, partition: Mapping[s
 
 
 def _complete(column: Column, sources: Sequence[Source]) -> Column:
-    """Return a column with the defaults of the first file that has a type for it. Kind None stands for float32."""
-    forms = [_form(name, column, sources) for name in column.stored]
-    kinds = {"int" if each in ("date", "time") else each for each in (form.rstrip("[]") for form in forms)}
-    if column.kind is None and "hash" in kinds and len(kinds) > 1:
-        raise DataError(f"cannot read {column.names} of {sources[0].path}: they mix text and numbers; pass their kind")
-    kind: Any = "hash" if kinds == {"hash"} else "int" if kinds == {"int"} or column.modulo is not None else None
-    is_list = any(form.endswith("[]") for form in forms)
+    """Return a column with the defaults that its types in all files give. Kind None stands for float32.
+
+    Arrow's common type of integers and floats is a float, which would round ids. Here it is an integer: the floats are
+    usually ids with gaps, and a fraction among them is refused when it is read.
+    """
+    found = [_forms(name, column, sources) for name in column.stored]
+    paths = {form.rstrip("[]"): path for forms in found for form, path in forms.items()}
+    if column.kind is None and "hash" in paths and len(paths) > 1:
+        raise DataError(
+            f"cannot read {column.names!r} without a kind: there is text in {paths.pop('hash')}, and a number in"
+            f' {min(paths.values())}; pass the kind "hash" for categories, or "int" or "float"'
+        )
+    is_int = all(any(form.startswith(("int", "date", "time")) for form in forms) for forms in found)
+    kind: Any = "hash" if "hash" in paths else "int" if is_int or column.modulo is not None else None
+    is_list = any(form.endswith("[]") for forms in found for form in forms)
     return replace(column, kind=column.kind or kind, split=column.split or ("," if is_list else None))
 
 
-def _form(name: str, column: Column, sources: Sequence[Source]) -> str:
-    """Return a column's first form. Files may differ in it, except where one moment would give two numbers."""
+def _forms(name: str, column: Column, sources: Sequence[Source]) -> dict[str, Path]:
+    """Return a column's forms, each with a file. Files may differ, except where one moment would give two numbers."""
     found: dict[str, Path] = {}
-    values = []
+    values = {}
     for source in sources:
         if (spelling := source.find(name)) in source.partition:
-            values.append(source.partition[spelling])
-        elif (form := source.forms[source.header.index(spelling)]).rstrip("[]") != "null":
+            values[source.path] = source.partition[spelling]
+        elif not (form := source.forms.get(spelling, "untyped")).startswith("null"):
             found.setdefault(form, source.path)
     times = {form for form in found if form.startswith(("date", "time"))}
-    if times and len(times if column.kind == "hash" else found) > 1:
+    if times and len(found) > 1 and column.kind != "hash":
         raise DataError(
-            f"cannot read the column {name!r}: it is a date or time in {found[min(times)]}, but has another type in"
-            f" {next(path for form, path in found.items() if form != min(times))}; write it with one type in all files"
+            f"cannot read the column {name!r}: it is a date or time in {found.pop(min(times))}, but has another type"
+            f" in {min(found.values())}; write it with one type in all files"
         )
     if not values:
-        return next(iter(found), "float")
+        return {form: path for form, path in found.items() if form != "untyped"} or {"float": sources[0].path}
     for number in (pa.int64(), pa.float64(), pa.bool_()):
         with suppress(pa.ArrowInvalid):
-            return form_of(pa.array(values, pa.string()).cast(number).type)
-    return "hash"
+            return {form_of(pa.array(values.values(), pa.string()).cast(number).type): min(values)}
+    return {"hash": min(values)}

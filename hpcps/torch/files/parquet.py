@@ -35,8 +35,10 @@ class ParquetSource(Source):
         super().__init__(path, is_gzip=is_gzip)
         with self._open("") as file:
             self.header = [sys.intern(name) for name in file.schema_arrow.names]
-            self.forms = [sys.intern(form_of(each)) for each in file.schema_arrow.types]
             sizes = [file.metadata.row_group(index).num_rows for index in range(file.num_row_groups)]
+            # pandas gives the columns of an empty frame arbitrary types.
+            forms = (sys.intern(form_of(each)) if any(sizes) else "null" for each in file.schema_arrow.types)
+            self.forms = dict(zip(self.header, forms, strict=True))
         self._starts = [0, *itertools.accumulate(sizes)]
 
     def spans(self, lane_bytes: int) -> list[range]:

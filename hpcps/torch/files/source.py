@@ -54,7 +54,7 @@ class Source(ABC):
     Attributes:
         digest: a hash of its size and of evenly spaced parts; independent of its name.
         header: the names of its own columns; empty if the file is.
-        forms: for each of them, what `cells.form_of` says of its type.
+        forms: for each of them that has a stored type, what `cells.form_of` says of that.
         partition: the columns that only its folders' names hold, with their values.
     """
 
@@ -65,7 +65,7 @@ class Source(ABC):
         self.is_gzip = is_gzip
         self.num_bytes = path.stat().st_size
         self.header: list[str] = []
-        self.forms: list[str] = []
+        self.forms: Mapping[str, str] = {}
         self.partition: Mapping[str, str | None] = {}
         self._modified_ns = path.stat().st_mtime_ns
         self.digest = _digest(path)

@@ -105,7 +105,6 @@ class TextSource(Source):
         separator, header, self._num_skipped = _find_dialect(texts, options, fields=fields, path=path)
         self._separator = separator.encode()
         self.header = [sys.intern(str(name)) for name in header]
-        self.forms = ["float"] * len(header)
         mark_length = head.startswith(codecs.BOM_UTF8) * (1 if self._is_recoded else len(codecs.BOM_UTF8))
         self._start = sum(map(len, lines[: self._num_skipped])) or mark_length
 

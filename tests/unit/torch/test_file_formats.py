@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import itertools
 import shutil
 import sys
 import uuid
@@ -286,7 +287,33 @@ def test_files_may_store_ids_in_different_types(tmp_path: Path) -> None:
     users = [[None], pa.array([5], pa.int8()), [BIG], [3e9 + 1, None], [Decimal("7.00")], ["8"]]
     for at, each in enumerate(users):
         (tmp_path / str(at)).write_bytes(parquet({"user": each}))
-    assert values_of(tmp_path) == {"user": [0, 5, BIG, 3_000_000_001, 0, 7, 8]}
+    assert values_of(tmp_path, {"user": "int"}) == {"user": [0, 5, BIG, 3_000_000_001, 0, 7, 8]}
+    with pytest.raises(DataError, match="'user' without a kind: there is text in .*5, and a number in .*; pass the"):
+        ht.FileDataset(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("contents", "wanted"),
+    [
+        ([parquet({"a": [BIG]}), parquet({"a": [3e9 + 1]}), parquet({"a": [None]})], [BIG, 3_000_000_001, 0]),
+        ([parquet({"a": [BIG]}), parquet({"a": [Decimal("7.00")]}), b"a\n8.0\n"], [BIG, 7, 8]),
+        ([parquet({"a": ["x"]}), b"a\n7\n", parquet({"a": np.zeros(0)})], [reference_hash("x"), reference_hash("7")]),
+        ([parquet({"a": [1]}), parquet({"a": [1.5]})], 'is 1.5, need a whole number .* pass the kind "double"'),
+        ([parquet({"a": [1]}), parquet({"a": [float(BIG)]})], "has lost digits"),
+        ([parquet({"a": ["7"]}), parquet({"a": [np.nan]})], "without a kind: there is text in"),
+        ([parquet({"a": [1]}), parquet({"a": [1], "b": [2]})], "it has no columns named 'b'"),
+    ],
+    ids=range(7),
+)
+def test_the_order_of_files_does_not_change_the_defaults(tmp_path: Path, contents: list[bytes], wanted: Any) -> None:
+    for at, content in enumerate(contents):
+        (tmp_path / str(at)).write_bytes(content)
+    for paths in itertools.permutations(tmp_path.iterdir()):
+        if isinstance(wanted, str):
+            with pytest.raises(DataError, match=wanted):
+                values_of(paths)
+        else:
+            assert sorted(values_of(paths)["a"]) == sorted(wanted)
 
 
 @pytest.mark.parametrize(
