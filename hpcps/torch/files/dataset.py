@@ -36,8 +36,8 @@ class FileDataset(Dataset[Any]):
         header: with ``names``, whether to skip a text file's first line. By default, a header is recognized.
         separator: the character between cells. By default, it is recognized in each file.
         quoting: ``"csv"`` if a quote in a quoted cell is doubled; ``"backslash"`` if it is escaped, as by Spark;
-            ``"none"`` if quotes are ordinary text. The default is ``"csv"``, but unless the separator is a comma or a
-            semicolon, it refuses a quoted cell that holds both a separator and a line break.
+            ``"none"`` if quotes are ordinary text. The default is ``"csv"``, but unless the separator is a comma,
+            it refuses a quoted cell that holds a line break and as many separators as a row.
         decimal: the decimal mark in text files.
         encoding: the encoding of text files without a byte order mark.
         lanes: how many positions in the files each global batch reads from. Use at least twice the number of

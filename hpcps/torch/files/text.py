@@ -196,7 +196,7 @@ class TextSource(Source):
             raise DataError(
                 f"cannot read {self._place([line], 0)}: a quote is not closed at the end of its cell, or only in a"
                 ' later row; pass quoting="none" if quotes are ordinary text, "backslash" if Spark wrote the file, or'
-                ' "csv" if cells hold both separators and line breaks; or correct the file'
+                ' "csv" if quoted cells span lines; or correct the file'
             )
 
     def _find_rows(self, data: bytes, *, has_quotes: bool) -> tuple[Array, Array]:
@@ -204,9 +204,10 @@ class TextSource(Source):
         starts = np.concatenate([[0], np.flatnonzero(np.frombuffer(data, np.uint8) == ord("\n")) + 1])
         lines = np.arange(len(starts))
         if has_quotes:
-            # Programs that join cells by tabs or bars seldom quote, so two stray quotes must not enclose rows.
-            may_hold_rows = self._quoting is not None or self._separator in b",;"
-            bounds = _quoted_bounds(data, self._separator, may_hold_rows=may_hold_rows)
+            # Programs that join cells by other marks than commas seldom quote. Two stray quotes that join rows into one
+            # of the right length enclose a row's separators.
+            most = len(self.header) - 1 if self._quoting is None and self._separator != b"," else len(data)
+            bounds = _quoted_bounds(data, self._separator, max_cells=most)
             lines = lines[np.searchsorted(bounds, starts) % 2 == 0]
             starts = starts[lines]
         stop = 1 + np.argmax(np.append(np.diff(starts) > _MAX_ROW_BYTES, True))
@@ -258,8 +259,11 @@ def _requote(data: bytes, separator: bytes, quoting: str | None) -> bytes:
     return data
 
 
-def _quoted_bounds(data: bytes, separator: bytes, *, may_hold_rows: bool) -> list[int]:
-    """Return the start and end of each quoted cell that spans lines, and then the start of one that is refused."""
+def _quoted_bounds(data: bytes, separator: bytes, *, max_cells: int) -> list[int]:
+    """Return the start and end of each quoted cell that spans lines, and then the start of one that is refused.
+
+    Such a cell is refused if its separators would make it more than ``max_cells``.
+    """
     mark = rb"\x%02x" % ord(separator)
     ending = rb" *\r?[\n%b]" % mark
     simple = rb'\A(?:"(?:[^"\n]|"")*"%b|(?:[^"\n%b][^\n%b]*)?[\n%b])*\z' % (ending, mark, mark, mark)
@@ -268,7 +272,7 @@ def _quoted_bounds(data: bytes, separator: bytes, *, may_hold_rows: bool) -> lis
         return []
     bounds: list[int] = []
     for cell in re.finditer(_OPENING % mark + rb'[^"]*(?:""[^"]*)*(?:"(?=(%b)|)|\Z)' % ending, data):
-        if not cell[1] or (not may_hold_rows and b"\n" in cell[0] and separator in cell[0]):
+        if not cell[1] or (b"\n" in cell[0] and cell[0].count(separator) >= max_cells):
             return [*bounds, cell.start()]
         if b"\n" in cell[0]:
             bounds += cell.span()
@@ -289,7 +293,7 @@ def _find_dialect(lines: Sequence[str], options: TextOptions, *, fields: Fields,
     def split(at: int, separator: str) -> _Dialect:
         line = _requote(lines[at].encode(), separator.encode(), options.quoting).decode()
         mark = re.escape(separator)
-        cells = re.findall(f'{mark}(?:"([^"]*(?:""[^"]*)*)"|([^{mark}]*))', separator + line)
+        cells = re.findall(f'{mark}(?:"([^"]*(?:""[^"]*)*)" *(?![^{mark}\\r\\n])|([^{mark}]*))', separator + line)
         return _Dialect(separator, [(quoted.replace('""', '"') + plain).strip() for quoted, plain in cells], at + 1)
 
     wanted = stored_names(fields)

@@ -395,6 +395,8 @@ def test_a_broken_link_in_a_folder_is_refused(tmp_path: Path) -> None:
 
 QUOTED = {
     "none": ('n\tq\n1\t"best\n2\tlid\n3\tpan 12"\n', ['"best', "lid", 'pan 12"']),
+    "none, with semicolons": ('n;q\n1;"best\n2;pan 12"\n', ['"best', 'pan 12"']),
+    "none, in one column": ('q\n"Hello.\nGoodbye."\n', ['"Hello.', 'Goodbye."']),
     "none, on one line": ('n,q\r\n1,"best" pan\r\n2,"lid"\r\n', ['"best" pan', '"lid"']),
     "backslash": ('n,q\n1,"a \\"b\\",\nc"\n2,"12\\""\n3,"d,\\\\"\n4,\\\\e\n', ['a "b",\nc', '12"', "d,\\", "\\\\e"]),
     "csv": ('n\tq\n1\t"a\n2\t""b"""\n', ['a\n2\t"b"']),
@@ -416,6 +418,10 @@ def test_doubtful_quotes_are_refused_until_their_rule_is_named(
 def test_a_tsv_file_may_quote_as_pandas_does(tmp_path: Path) -> None:
     found = read(tmp_path, 'n\tq\n1\t"a\tb"\n2\t"c\nd"\n3\t"12"""\n', {"q": "hash"})
     assert found["q"] == list(map(reference_hash, ["a\tb", "c\nd", '12"']))
+
+
+def test_the_first_column_of_a_quoted_header_is_not_the_whole_line(tmp_path: Path) -> None:
+    assert read(tmp_path, '"user","n"\n7,1\n7,2\n', {"user": "hash"})["user"] == [reference_hash("7")] * 2
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
