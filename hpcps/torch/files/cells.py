@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import binascii
-import re
 from bisect import bisect_left
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -32,7 +30,7 @@ _NEEDS: dict[str | None, str] = {
     "label": '0 or 1; correct the file, or pass the kind "float"',
     "int": 'a whole number that fits int64; correct the file, or pass the kind "double" or "hash"',
     "hex": 'text of up to 16 hexadecimal digits; correct the file, or pass the kind "hash" or "int"',
-    "hash": "UTF-8 text, bytes or a number; correct the file, or pass its encoding=",
+    "hash": "UTF-8 text, bytes, a number or a valid time; correct the file, or pass its encoding=",
 }
 _BINARY_TYPES = {each.id for each in (pa.binary(), pa.binary(1), pa.large_binary(), pa.binary_view())}
 _TEXT_TYPES = _BINARY_TYPES | {each().id for each in (pa.string, pa.large_string, pa.string_view)}
@@ -41,9 +39,17 @@ _PLAIN_TYPES: dict[str | None, Any] = {None: "f4", "float": "f4", "double": "f8"
 _NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
 _EXACT_BELOW = {16: 1 << 11, 32: 1 << 24, 64: 1 << 53}
 """By a float's bits, the size from which it cannot tell neighboring integers apart."""
-_ROUNDED = r"^-?(?:9\d{15}\.0|\d\.\d{10,}e\+1[6-9]|\d\.\d{1,5}E\+1[1-9])$"
-"""An id that has lost digits as a float, in the spellings of pandas and Excel."""
-_BAD_VALUE = (ValueError, pa.ArrowNotImplementedError, pa.ArrowTypeError)
+_TIMESTAMP = r"^(1[7-9]|2[01])\d\d-(0[1-9]|1[0-2])-(0[1-9]|[12]\d|3[01])[ T]([01]\d|2[0-3])(:[0-5]\d){2}(\.\d{1,9})?"
+"""ISO 8601 with seconds, in years that nanoseconds can hold."""
+_SPELLINGS = (
+    (b"TF", "^(True|TRUE|False|FALSE)$", pa.bool_()),
+    (b"+", r"^-?\d([.,]\d{1,5})?E\+1[1-9]$", pa.float32()),  # Excel keeps only 6 digits, so this id is refused
+    (b".+-", r"^-?(\d([.,]\d+[eE]\+?|[eE]\+)[01]?\d|\d([.,]\d+)?[eE]-\d\d?|9\d{15}\.0)$", pa.float64()),
+    (b":", _TIMESTAMP + "$", pa.timestamp("ns")),
+    (b":", _TIMESTAMP + r"(Z|[-+][01]\d(:?[0-5]\d)?)$", pa.timestamp("ns", "UTC")),
+)
+"""Text that stands for a typed value: some bytes of which it holds at least one, its pattern, and the type."""
+_BAD_VALUE = (ValueError, OverflowError, pa.ArrowNotImplementedError, pa.ArrowTypeError)
 
 
 def form_of(stored: Any) -> str:
@@ -74,8 +80,7 @@ def convert(cells: Mapping[str, Any], fields: Fields, *, place: Callable[[int], 
             try:
                 parts.append(read(cells[name]))
             except _BAD_VALUE as error:
-                row = _first_bad(cells[name], read)
-                problem = _describe(cells[name][row], column)
+                row, problem = _find_problem(cells[name], read, column)
                 raise DataError(f"cannot read {place(row)}: column {name!r} {problem}") from error
         table[key] = parts[0] if isinstance(column.names, str) else (interleave([each for each, _ in parts]), None)
     return table
@@ -93,29 +98,26 @@ def _as_stored(parts: list[Any], column: Column) -> Array | None:
     return matrix if column.kind == "int" or not np.isnan(matrix.max()) else None
 
 
-def _first_bad(cells: Any, read: Callable[[Any], object]) -> int:
-    def fails(last: int) -> bool:
-        with suppress(*_BAD_VALUE):
+def _find_problem(cells: Any, read: Callable[[Any], object], column: Column) -> tuple[int, str]:
+    """Return the first row that cannot be read, and why."""
+
+    def error_up_to(last: int) -> Exception | None:
+        try:
             read(cells[: last + 1])
-            return False
-        return True
+        except _BAD_VALUE as error:
+            return error
+        return None
 
-    return bisect_left(range(len(cells) - 1), True, key=fails)
-
-
-def _describe(cell: Any, column: Column) -> str:
-    if pa.types.is_temporal(cell.type):
-        cell = cell.cast(pa.string())
+    row = bisect_left(range(len(cells) - 1), True, key=lambda last: error_up_to(last) is not None)
+    cell = cells[row].cast(pa.string()) if pa.types.is_temporal(cells.type) else cells[row]
     value = (cell.cast(pa.binary()) if cell.type == pa.string() else cell).as_py()
     value = value.decode(errors="replace") if isinstance(value, bytes) else value
     if str(value).strip().lower() in _MISSING and column.fill is None:
-        return "is empty, need a value; correct the file, or pass a fill="
-    is_float_id = pa.types.is_floating(cell.type) and column.kind in ("int", "hash")
-    is_rounded = column.kind in ("int", "hash") and re.match(_ROUNDED, str(value).strip())
-    if is_rounded or (is_float_id and abs(cell.as_py() or 0) >= _EXACT_BELOW[cell.type.bit_width]):
-        return f"is {value!r}, a float so large that it has lost digits; write ids as integers or text, even with gaps"
+        return row, "is empty, need a value; correct the file, or pass a fill="
     shown = "empty" if value is None else f"{value!r:.80}"
-    return f"is {shown}, need {'a sequence in which each item is ' if column.split else ''}{_NEEDS[column.kind]}"
+    if isinstance(error_up_to(row), OverflowError):
+        return row, f"is {shown}, a float so large that it has lost digits; write ids as integers or text"
+    return row, f"is {shown}, need {'a sequence in which each item is ' if column.split else ''}{_NEEDS[column.kind]}"
 
 
 def _read(cells: Any, *, column: Column, modulo: int, decimal: str) -> tuple[Array, Array | None]:
@@ -141,7 +143,7 @@ def _values(cells: Any, column: Column, modulo: int, decimal: str) -> Array:
         cells = cells.dictionary_decode()
     if isinstance(cells, pa.ExtensionArray):
         cells = _uuid_text(cells.storage) if cells.type == pa.uuid() else cells.storage
-    values = _ids(cells, column) if column.kind in ("hash", "hex") else _numbers(cells, column, decimal)
+    values = (_ids if column.kind in ("hash", "hex") else _numbers)(cells, column, decimal)
     return values - values // modulo * modulo if modulo else values  # numpy vectorizes //, but not %
 
 
@@ -156,7 +158,7 @@ def _numbers(cells: Any, column: Column, decimal: str) -> Array:
         cells = pc.multiply_checked(counts, _NANOSECONDS[cells.type.unit])
     if column.kind == "int":
         if not pa.types.is_signed_integer(cells.type):
-            cells = _exact(cells).cast(target)
+            cells = (_exact(cells) if pa.types.is_floating(cells.type) else cells).cast(target)
         return _to_numpy(cells, np.int64, column.fill)
     if not (pa.types.is_integer(cells.type) or pa.types.is_floating(cells.type)):
         cells = cells.cast(target)
@@ -180,25 +182,29 @@ def _parse(text: Any, target: Any, decimal: str) -> Any:
         text[:64].cast(target)  # a cast that fails in every cell is slow
         return text.cast(target)
     except pa.ArrowInvalid:
-        text = pc.ascii_lower(_text(text))
+        text = pc.ascii_lower(_respelled(_text(text)) if pa.types.is_integer(target) else _text(text))
     text = pc.if_else(pc.is_in(text, pa.array(_MISSING)), None, text)
     text = pc.if_else(pc.equal(text, "true"), "1", pc.if_else(pc.equal(text, "false"), "0", text))
     if pa.types.is_integer(target):  # pandas writes 5 as 5.0 in a column that has gaps
-        text = pc.replace_substring_regex(_unrounded(text), r"^\+?(-?\d+)(?:\.0*)?$", r"\1")
+        text = pc.replace_substring_regex(text, r"^\+?(-?\d+)(?:\.0*)?$", r"\1")
     return text.cast(target)
 
 
-def _ids(cells: Any, column: Column) -> Array:
+def _ids(cells: Any, column: Column, decimal: str) -> Array:
     """Hash or parse the text of each value. Trained tables depend on these ids."""
     if column.kind == "hex" and cells.type.id not in _TEXT_TYPES and cells.null_count < len(cells):
         raise ValueError("not text")
     is_bytes = column.kind == "hash" and cells.type.id in _BINARY_TYPES
     text = cells.cast(pa.binary()).fill_null(b"") if is_bytes else _text(cells)
+    if column.kind == "hash" and not is_bytes and cells.type.id in _TEXT_TYPES:
+        if decimal != ".":
+            text = pc.replace_substring_regex(text, r"^(-?\d+),(\d+)$", r"\1.\2")
+        text = _respelled(text)
+        if ord(".") in _bytes_of(text)[0] and pc.ends_with(text, "0").true_count:
+            # pandas writes 5 as 5.0 in a column that has gaps, a database as 5.00. Version 1.10 must not become 1.1.
+            zeros = r"^(?:-(0)|(-?\d+))\.0+$|^(\d\d:\d\d:\d\d)(?:(\.\d*[1-9])|\.)0+$"
+            text = pc.replace_substring_regex(text, zeros, r"\1\2\3\4")
     data, bounds = _bytes_of(text)
-    has_points = column.kind == "hash" and not is_bytes and ord(".") in data
-    if has_points and pc.any(pc.match_substring_regex(text, r"\.0+$|\+1\d$")).as_py():
-        # pandas writes 5 as 5.0 in a column that has gaps, and a database as 5.00. Version 1.10 must not become 1.1.
-        data, bounds = _bytes_of(pc.replace_substring_regex(_unrounded(text), r"^(-?\d+)\.0+$", r"\1"))
     lengths = bounds[1:] - bounds[:-1]
     if column.kind == "hash":
         ids = hash_texts(data, bounds)
@@ -214,6 +220,16 @@ def _ids(cells: Any, column: Column) -> Array:
     return ids if column.fill == 0 else _filled(ids, lengths == 0, column.fill)
 
 
+def _respelled(text: Any) -> Any:
+    """Give a boolean, float or timestamp the text that it has as a typed value. No cell affects another."""
+    data = _bytes_of(text)[0].tobytes()
+    for marks, pattern, stored in _SPELLINGS:
+        if any(mark in data for mark in marks) and (found := pc.match_substring_regex(text, pattern)).true_count:
+            typed = pc.replace_substring(text.filter(found), ",", ".").cast(stored)
+            text = pc.replace_with_mask(text, found, _text(typed))
+    return text
+
+
 def _text(cells: Any) -> Any:
     """Return the cells as strings without outer spaces. A number or a time has one text, whatever its stored type."""
     if pa.types.is_floating(cells.type):
@@ -222,10 +238,13 @@ def _text(cells: Any) -> Any:
         return pc.if_else(pc.equal(pc.floor(cells), cells), whole.cast(pa.string()), cells.cast(pa.string()))
     if pa.types.is_timestamp(cells.type):
         cells = cells.view(pa.timestamp(cells.type.unit))  # in UTC
+    elif pa.types.is_duration(cells.type):
+        cells = cells.cast(pa.duration("ns"))
     text = cells if cells.type == pa.string() else cells.cast(pa.string())
     if getattr(cells.type, "scale", 0) or pa.types.is_timestamp(cells.type) or pa.types.is_time(cells.type):
-        # Drop a fraction's last zeros. Arrow writes a small DECIMAL with an exponent, and 0 as 0E-10.
-        return pc.replace_substring_regex(pc.ascii_lower(text), r"(?:(\.\d*[1-9])|\.)0*(e|$)|^(0)e.*", r"\1\2\3")
+        # Drop midnight, as pandas does, and a fraction's last zeros. Arrow writes a small DECIMAL as 1.50E-8 or 0E-10.
+        zeros = r" 00:00:00(?:\.0*)?$|(?:(\.\d*[1-9])|\.)0*(e|$)|^(0)e.*"
+        return pc.replace_substring_regex(pc.ascii_lower(text), zeros, r"\1\2\3")
     if _bytes_of(text)[0].view(np.int8).min(initial=127) > ord(" "):
         return text
     text.validate(full=True)  # the readers do not check for UTF-8
@@ -251,28 +270,17 @@ def _bytes_of(text: Any) -> tuple[Array, Array]:
 
 def _exact(cells: Any) -> Any:
     """Prepare floats to be ids: NaN is an empty cell, and one that its writer may have rounded is refused."""
-    if not pa.types.is_floating(cells.type):
-        return cells
     if (pc.max(pc.abs(cells)).as_py() or 0) >= _EXACT_BELOW[cells.type.bit_width]:
-        raise ValueError("rounded")
+        raise OverflowError("rounded")
     return pc.if_else(pc.is_nan(cells), None, cells)
-
-
-def _unrounded(text: Any) -> Any:
-    """Like `_exact`, for floats that were written as text."""
-    if pc.any(pc.match_substring_regex(text, _ROUNDED)).as_py():
-        raise ValueError("rounded")
-    return text
 
 
 def _to_numpy(cells: Any, dtype: Any, fill: float | None) -> Array:
     """Read the buffers of a numeric column: Arrow's own conversion makes floats of ids with gaps, and loads pandas."""
-    if not len(cells):
-        return np.zeros(0, dtype)
     validity, data = cells.buffers()
     code = "f" if pa.types.is_floating(cells.type) else "i" if pa.types.is_signed_integer(cells.type) else "u"
     stop = cells.offset + len(cells)
-    stored: Array = np.frombuffer(data, f"{code}{cells.type.byte_width}", stop)
+    stored: Array = np.frombuffer(data or b"", f"{code}{cells.type.byte_width}", stop)
     values = stored[cells.offset :].astype(dtype, copy=False)
     if not cells.null_count:
         return values

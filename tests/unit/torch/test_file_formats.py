@@ -7,7 +7,7 @@ import itertools
 import shutil
 import sys
 import uuid
-from datetime import date, datetime, timezone
+from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -244,6 +244,10 @@ DECIMALS = [pa.decimal32(6, 2), pa.decimal128(38, 10), pa.decimal256(50, 1)]
         ("2024-05-01 12:00:00", NOON, TIMES),
         ("2024-05-01 12:00:00.25", NOON.replace(microsecond=250_000), TIMES),
         ("2024-05-01", NOON.date(), [pa.date32(), pa.date64()]),
+        ("2024-05-01", NOON.replace(hour=0), TIMES),
+        ("12:00:00.25", time(12, 0, 0, 250_000), [pa.time32("ms"), pa.time64("ns")]),
+        ("60000000000", timedelta(minutes=1), [pa.duration("s"), pa.duration("ns")]),
+        ("true", True, [pa.bool_()]),
     ],
 )
 def test_a_value_has_one_hash_in_every_format(tmp_path: Path, spelled: str, value: Any, types: list[Any]) -> None:
@@ -253,8 +257,39 @@ def test_a_value_has_one_hash_in_every_format(tmp_path: Path, spelled: str, valu
         assert read(tmp_path, parquet({"id": pa.array([None, value, None], stored)}), {"id": "hash"})["id"] == wanted
 
 
+WRITTEN = {
+    "true": ["True", "TRUE"],
+    "false": ["False", "FALSE"],
+    "2024-05-01": ["2024-05-01 00:00:00", "2024-05-01T00:00:00.000", "2024-04-30T20:00:00.000-04:00"],
+    "2024-05-10 12:00:00": ["2024-05-10 12:00:00.000000Z", "2024-05-10 12:00:00+00", "2024-05-10 21:00:00+09:00"],
+    "2024-05-01 12:00:00.25": ["2024-05-01 12:00:00.250", "2024-05-01T17:30:00.250000000+0530"],
+    "12:00:00": ["12:00:00.000000"],
+    "12:00:00.25": ["12:00:00.250000"],
+    "3000000001": ["3000000001.0", "3.000000001E9", "3.000000001e+9"],
+    "100000": ["1e+05"],
+    "0.00001": ["1e-05", "1.0E-5"],
+    "0": ["-0.0", "0.00"],
+}
+"""By the text of a typed value, how pandas, pyarrow, Polars, DuckDB, Spark, R and Excel write it."""
+
+
+def test_the_spellings_of_a_value_have_its_id(tmp_path: Path) -> None:
+    texts = [text for spellings in WRITTEN.values() for text in spellings]
+    wanted = [reference_hash(value) for value, spellings in WRITTEN.items() for _ in spellings]
+    for content in ("\n".join(["id", *texts]), parquet({"id": texts})):
+        assert read(tmp_path, content, {"id": "hash"})["id"] == wanted
+    assert [ht.FileDataset.hash([None, text]).tolist() for text in texts] == [[0, each] for each in wanted]
+
+
+def test_floats_in_text_are_the_same_ids(tmp_path: Path) -> None:
+    assert read(tmp_path, "id\n3.000000001E9\n1e+05\n", {"id": "int"})["id"] == [3_000_000_001, 100_000]
+    found = read(tmp_path, "n;id\n1;5,0\n2;5,5\n3;a,0\n", {"id": "hash"}, decimal=",")
+    assert found["id"] == list(map(reference_hash, ["5", "5.5", "a,0"]))
+
+
 def test_text_stays_text(tmp_path: Path) -> None:
-    texts = ["007", "7", "1.10", "1.1", "1e3", "NA", "null", "True", "0x1F", "2024-05-01T12:00"]
+    texts = ["007", "7", "1.10", "1.1", "1e3", "NA", "null", "Yes", "tRue", "True love", "0x1F", "2024-05-01T12:00"]
+    texts += ["12e45678", "6.02E23", "00:00:00", "0000-00-00 00:00:00", "2024-05-01 24:00:00", "at 12:00:00.50"]
     found = read(tmp_path, "\n".join(["id", *texts, "5.00"]), {"id": "hash"})
     assert found["id"] == list(map(reference_hash, [*texts, "5"]))
 
@@ -332,8 +367,10 @@ def test_the_order_of_files_does_not_change_the_defaults(tmp_path: Path, content
         (f"id\n1.0\n{float(2**60 + 1)}\n", "int", "line 3 of .* has lost digits"),
         (f"id\n1.0\n{float(2**53 + 1)}\n", "int", "line 3 of .* has lost digits"),
         ("id\n1\n1.15292E+18\n", "hash", "line 3 of .* has lost digits"),
+        ("n;id\n1;1,15292E+18\n", "hash", "line 2 of .* has lost digits"),
+        ("id\n1\n1.152921504606847E18\n", "hash", "line 3 of .* has lost digits"),
     ],
-    ids=range(13),
+    ids=range(15),
 )
 def test_a_value_that_would_change_is_refused(tmp_path: Path, content: str | bytes, kind: Any, said: str) -> None:
     with pytest.raises(DataError, match=said):
