@@ -24,15 +24,7 @@ from hpcps.torch.state.optimizer_state import join_optimizer_state
 from hpcps.torch.state.serialization import unpack_tree
 from hpcps.worker.client import Array
 
-__all__ = [
-    "describe_modules",
-    "insert_tables",
-    "read_states",
-    "seeded_tables",
-    "table_matrix",
-    "table_prefixes",
-    "write_states",
-]
+__all__ = ["describe_modules", "insert_tables", "read_states", "table_matrix", "table_prefixes", "write_states"]
 
 States: TypeAlias = list[dict[str, Any]]
 """The ``state_dict`` of each model or optimizer."""
@@ -83,39 +75,25 @@ def read_states(reader: CheckpointReader) -> tuple[States, States]:
     return models, optimizers
 
 
-def seeded_tables(saved: CheckpointReader) -> list[bool]:
-    """`SavedTable.is_seeded` of each table; empty for a checkpoint that does not say."""
-    return list(unpack_tree(saved.script_state()).get("seeded", ()))
-
-
 def table_prefixes(models: States, sizes: Sequence[tuple[str, int, int]]) -> list[list[str]]:
     """For each table, the prefixes of its entries after `flatten`. A table that modules share has several."""
     entries = flatten(models).items()
     return [_prefixes(entries, weight) for weight in _placeholders(models, sizes)]
 
 
-def insert_tables(
-    models: States,
-    sizes: Sequence[tuple[str, int, int]],
-    parts: Sequence[dict[str, Array]],
-    *,
-    whole: bool | Sequence[bool],
-    seeded: Sequence[bool] = (),
-    folder: Path | None = None,
-) -> None:
+def insert_tables(models: States, saved: CheckpointReader, *, whole: bool | Sequence[bool], folder: Path) -> None:
     """Insert embedding tables into the state dicts of their models.
 
     Args:
         models: state dicts without the tables.
-        sizes: name, number of rows and width of each table.
-        parts: the rows that each server saved.
+        saved: the checkpoint that has the tables.
         whole: for all tables or for each, export a dense ``torch.nn.Embedding`` weight, with initial values in
             untrained rows. Otherwise, and always for tables with unbounded ids, export `KeyedRows`.
-        seeded: the result of `seeded_tables`.
         folder: holds the temporary files that back large tensors.
     """
+    sizes = saved.metadata.get("tables", [])
     forms = [whole] * len(sizes) if isinstance(whole, bool) else whole
-    tables = saved_tables(sizes, parts, seeded=seeded)
+    tables = saved_tables(sizes, saved.tables(), seeded=unpack_tree(saved.script_state()).get("seeded", ()))
     for table, weight, is_whole in zip(tables, _placeholders(models, sizes), forms, strict=True):
         if is_whole and table.num_rows != ANY_ID:
             entries = {"weight": table_matrix(table, folder)}

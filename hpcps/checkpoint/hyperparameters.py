@@ -103,13 +103,7 @@ def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def _subclasses(root: type) -> set[type]:
-    found = {root}
-    stack = [root]
-    while stack:
-        new: set[type] = set(type.__subclasses__(stack.pop())) - found
-        found |= new
-        stack += new
-    return found
+    return {root}.union(*map(_subclasses, type.__subclasses__(root)))
 
 
 def _is_scheduler(kind: type) -> bool:

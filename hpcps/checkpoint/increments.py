@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from hpcps.checkpoint.export import insert_tables, read_states, seeded_tables, table_prefixes
+from hpcps.checkpoint.export import insert_tables, read_states, table_prefixes
 from hpcps.checkpoint.export_file import Export, export_id, flatten, read_export, write_tensors
 from hpcps.checkpoint.reader import CheckpointReader
 from hpcps.checkpoint.sorted_rows import Patch, compare_keyed, compare_matrices, merge_keyed, merge_matrix
@@ -38,10 +38,9 @@ def write_increment(path: Path, saved: CheckpointReader, *, since: Sequence[Path
     """
     old = apply_increments(since, path.parent)
     models, _ = read_states(saved)
-    sizes = saved.metadata.get("tables", [])
-    tables = table_prefixes(models, sizes)
+    tables = table_prefixes(models, saved.metadata.get("tables", []))
     forms = [f"{first}weight" in old.state or (whole and f"{first}ids" not in old.state) for first, *_ in tables]
-    insert_tables(models, sizes, saved.tables(), whole=forms, seeded=seeded_tables(saved), folder=path.parent)
+    insert_tables(models, saved, whole=forms, folder=path.parent)
     state = flatten(models)
     model_id = export_id(state)
     lines = []

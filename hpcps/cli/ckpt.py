@@ -125,7 +125,7 @@ def _export(options: argparse.Namespace) -> int:
     if any(out.resolve() == each.resolve() for each in options.since or ()):
         raise StorageError(f"cannot export to {out}: the increment needs that file as its base; give another name")
     from hpcps.checkpoint.directory import newest_checkpoint
-    from hpcps.checkpoint.export import insert_tables, read_states, seeded_tables, write_states
+    from hpcps.checkpoint.export import insert_tables, read_states, write_states
     from hpcps.checkpoint.increments import write_increment
     from hpcps.checkpoint.reader import CheckpointReader
     from hpcps.checkpoint.saved_table import saved_tables
@@ -140,9 +140,8 @@ def _export(options: argparse.Namespace) -> int:
             return 0
         models, optimizers = read_states(saved)
         sizes = saved.metadata.get("tables", [])
-        parts = saved.tables()
-        _announce_size(out, saved_tables(sizes, parts), whole=whole)
-        insert_tables(models, sizes, parts, whole=whole, seeded=seeded_tables(saved), folder=out.parent)
+        _announce_size(out, saved_tables(sizes, saved.tables()), whole=whole)
+        insert_tables(models, saved, whole=whole, folder=out.parent)
         write_states(out, models, optimizers)
     print(f"{out}: {'the model' if out.suffix == '.safetensors' else 'model and optimizer'} of {path}")
     return 0
