@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 from hpcps.core.config import RoutingConfig
 from hpcps.embedding.partition import PartitionRows, RowLoadSample, RowPartition
@@ -18,13 +17,11 @@ class RowLoadMonitor:
     Args:
         config: the sampling interval, and the gain that a migration must bring.
         num_servers: servers of the job.
-        clock: monotonic time in seconds.
     """
 
-    def __init__(self, config: RoutingConfig, num_servers: int, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, config: RoutingConfig, num_servers: int) -> None:
         self._interval_steps = config.interval_steps
         self._policy = PartitionRows(config)
-        self._clock = clock
         self._responses = [RowResponse(number=0, changed=[])] * num_servers
         self.reset()
 
@@ -34,7 +31,7 @@ class RowLoadMonitor:
         self._start_sample()
 
     def _start_sample(self) -> None:
-        self._before, self._began_s, self._num_steps = list(self._responses), self._clock(), 0
+        self._before, self._began_s, self._num_steps = list(self._responses), time.monotonic(), 0
 
     def on_response(self, server: int, response: RowResponse) -> None:
         """Record the load counters in a server's response."""
@@ -54,7 +51,7 @@ class RowLoadMonitor:
         steps = self._num_steps
         self._samples.append(
             RowLoadSample(
-                step_s=(self._clock() - self._began_s) / steps,
+                step_s=(time.monotonic() - self._began_s) / steps,
                 busy_s=tuple((after.busy_s - before.busy_s) / steps for before, after in pairs),
                 num_rows=tuple((after.num_rows - before.num_rows) / steps for before, after in pairs),
                 num_stored=self.num_stored,

@@ -152,9 +152,7 @@ def update_rows(
     """
     optimizer = ROW_OPTIMIZERS[spec.rule]
     used = {name: options[name] for name in optimizer.options}
-    for name in optimizer.lazy_options:
-        if options.get(name):
-            used[name] = options[name]
+    used |= {name: options[name] for name in optimizer.lazy_options if options.get(name)}
     lr_factor = _lr_factor(optimizer, batch_frac)
     used["lr"] *= lr_factor
     if "lr_decay" in used:  # step counts the steps of all groups

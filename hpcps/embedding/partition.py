@@ -119,16 +119,11 @@ class PartitionRows:
             return None, f"{summary}, which is no bottleneck"
         if any(gain_s < min_gain_frac * longest_s for gain_s, longest_s in zip(gains, longest, strict=True)):
             return None, f"{summary}, which is balanced enough"
-        migrated_frac = _migrated_frac(partition, better)
+        migrated_frac = np.count_nonzero(partition._owners != better._owners) / _HASH_SIZE
         cost_s = _MOVE_COST * migrated_frac * newest[-1].num_stored * longest[-1] / min(newest[-1].num_rows)
         if statistics.median(gains) * self._config.horizon_steps < cost_s:
             return None, f"{summary}; migrating rows costs {format_seconds(cost_s)}, more than it would save"
         return better, f"{summary}; the new split is {', '.join(f'{frac:.0%}' for frac in better.fractions)}"
-
-
-def _migrated_frac(before: RowPartition, after: RowPartition) -> float:
-    """The fraction of the hash space that changes its owner."""
-    return int(np.count_nonzero(before._owners != after._owners)) / _HASH_SIZE
 
 
 def initial_partition(rates: Sequence[float]) -> RowPartition:

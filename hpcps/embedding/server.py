@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -83,7 +83,6 @@ class RowServer(TableStore):
         memory: the memory budget of all tables; None: unbounded.
         folder: directory for snapshots that exceed the budget; empty: snapshots stay in memory.
         device: sets the pace; its unit of work is a byte.
-        clock: monotonic time in seconds.
     """
 
     def __init__(
@@ -95,7 +94,6 @@ class RowServer(TableStore):
         memory: kernels.RowMemory | None = None,
         folder: str = "",
         device: Device | None = None,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(server, tables, num_servers=len(channel.servers), memory=memory, folder=folder)
         self._channel = channel
@@ -108,13 +106,12 @@ class RowServer(TableStore):
         self._num_senders = 0
         """Servers whose rows for the newest partition have arrived."""
         self._device = device or REAL_DEVICE
-        self._clock = clock
         self._busy_s = 0.0
         self._num_rows = 0
 
     def on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a row message: a lookup, gradients, initial values, a repartition, or another server's rows."""
-        began_s = self._clock()
+        began_s = time.monotonic()
         num_bytes = bulk.body.size
         header = unpack_rows(bulk.head)
         if isinstance(header, Repartition):
@@ -129,7 +126,7 @@ class RowServer(TableStore):
             self._num_senders = 0
             self._channel.bulk_parts(worker, pack_rows(RowResponse(number=number, changed=[])), [])
         self._device.pace(max(self._num_steps, default=0), num_bytes, began_s=began_s)
-        self._busy_s += self._clock() - began_s
+        self._busy_s += time.monotonic() - began_s
 
     def _dispatch(self, header: Any, bulk: BulkMessage) -> None:
         try:

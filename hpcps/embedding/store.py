@@ -74,11 +74,10 @@ class TableStore:
 
     def apply_checkpoint(self) -> None:
         """Restore this server's rows from the checkpoint passed to `read`."""
-        tables = self._saved
-        self._saved = []
-        for index, saved in enumerate(tables):
+        for index, saved in enumerate(self._saved):
             self._reset(index, saved.initial)
             self._fill(index, saved, with_state=True)
+        self._saved = []
 
     def start_from(self, index: int, saved: SavedTable) -> str:
         """Give a table the rows of another job's table of the same width; returns what it got, for the log."""
