@@ -73,7 +73,6 @@ class _Mark(NamedTuple):
 
     num_steps: int
     epoch: int
-    num_table_edits: int
     weights: int
     rest_of_model: int
 
@@ -128,7 +127,6 @@ class CheckpointClient(LoopHooks):
         """The script has called ``job.finish`` within that loop."""
         self._reads_ahead = False
         """The script took a second batch before it trained on the first, so it may hold batches that count as used."""
-        self._num_table_edits = 0
         self._stage = ShardStage(loop.client)
         self._num_queries = 0
         self._held: dict[str, set[int]] = {}
@@ -202,6 +200,7 @@ class CheckpointClient(LoopHooks):
             raise ConfigError(found.refusal)
         if self._is_first:
             write_record(config, resumed=bool(found.path))
+        self.loop.export_command = f"hpcps ckpt export {shlex.quote(config.dir)} model.safetensors --trained-rows"
         self.data.prepare(config.dir)
         if found.path:
             saved = state.restore(found.script_state)
@@ -276,6 +275,7 @@ class CheckpointClient(LoopHooks):
             return None
         loop = self.loop
         loop.leave_epochs(lambda epoch: True)
+        loop.join_loads()
         mark = self._take_mark()
         is_edited = mark.weights not in (self._mark.weights, self._final_weights)
         is_changed, is_edited, is_replaying = self._any(
@@ -345,7 +345,6 @@ class CheckpointClient(LoopHooks):
         return any(source is each for each in self.objects.values())
 
     def admits_edit(self) -> bool:
-        self._num_table_edits += not self.replay.is_held
         return not self.replay.is_held
 
     def skips_epoch(self, loader: int) -> bool:
@@ -425,7 +424,7 @@ class CheckpointClient(LoopHooks):
     # --- protocol --------------------------------------------------------------------------------------
 
     def _take_mark(self) -> _Mark:
-        return _Mark(self._state.num_steps, self.loop.metrics.epoch, self._num_table_edits, *self._state.digest())
+        return _Mark(self._state.num_steps, self.loop.metrics.epoch, *self._state.digest())
 
     def _any(self, *flags: bool, what: str) -> list[bool]:
         """Return for each flag whether any worker has set it. Collective over the workers."""

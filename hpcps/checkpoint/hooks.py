@@ -66,6 +66,9 @@ class SnapshotHook(abc.ABC):
 class SnapshotHooks(Protocol):
     """The worker's side of a feature whose state is on the servers, which save it."""
 
+    loaded: dict[int, int]
+    """By table, a digest of the rows that the script has loaded since its last step."""
+
     def settle(self) -> None:
         """Wait until the servers have applied all that the feature pushed."""
 

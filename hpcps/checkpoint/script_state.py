@@ -176,11 +176,12 @@ class ScriptState(StepHooks):
         check_schedulers([model.param_groups for model in self._models], self._checkpoints.objects)
 
     def digest(self) -> tuple[int, int]:
-        """Hash the models' parameters, and all else in their state dicts except the rows of tables."""
+        """Hash the models' parameters with the rows that the script has loaded, and all else in their state dicts."""
         with self._tables.excluded():
             state = self._model_state.save()
         buffers = [checksum(as_bytes(each)) for each in state["buffers"] if not each.is_meta]
-        return self._digest_weights(), hash((*buffers, *state["buffer_names"], pack_tree(state["extra"])))
+        weights = self._digest_weights() + sum(self._tables.loaded.values())
+        return weights, hash((*buffers, *state["buffer_names"], pack_tree(state["extra"])))
 
     def _digest_weights(self) -> int:
         """The script may have replaced parameters, as by ``load_state_dict(assign=True)``."""
@@ -220,6 +221,7 @@ class ScriptState(StepHooks):
         self._restore_late_params(saved)
         steps.find_parameters()
         self._tables.invalidate()
+        self._tables.loaded.clear()
         for table in (table for table, is_seeded in enumerate(saved.get("seeded", ())) if not is_seeded):
             self._tables.note_loaded(table, is_seeded=False)
         restore_update(steps, saved.get("on_workers", {}))

@@ -315,7 +315,7 @@ class TablesConfig(Section, frozen=True, kw_only=True):
     memory_bytes: Annotated[int, "memory for a server's rows, such as 64GB; the rest spills to disk; 0: unbounded"] = 0
     dir: Annotated[str, "directory for spilled rows; empty: the system's temporary directory"] = ""
     state_dict_bytes: Annotated[
-        Natural, "largest table that is a matrix in a state_dict; also the most rows that a model keeps after its job"
+        Natural, "largest table that is a matrix in a state_dict; the most saved rows that a model keeps after its job"
     ] = 4096 * MiB
 
     def _check(self) -> None:

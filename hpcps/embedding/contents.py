@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -19,7 +20,8 @@ from hpcps.embedding.modules import ANY_ID
 from hpcps.embedding.protocol import BeginTableLoad, EndTableLoad, TableLoadAck
 from hpcps.embedding.specs import TrainedTable
 from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks, iter_ids
-from hpcps.errors import ConfigError
+from hpcps.errors import ConfigError, DataError
+from hpcps.kernels import checksum
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.training_loop import TrainingLoop
@@ -41,6 +43,9 @@ class TableContents(StepHooks):
         self._steps = steps
         self._loop = loop
         self._metrics = loop.metrics
+        loop.join_loads = self.join_loads
+        self.loaded: dict[int, int] = {}
+        """By table, the digest of the rows that this worker has sent to the servers since the last step."""
         self.is_over = False
         self.is_excluded = False
         self.max_matrix_bytes = loop.config.tables.state_dict_bytes
@@ -55,19 +60,18 @@ class TableContents(StepHooks):
         is_first = self._loop.worker.worker_index == 0
         if is_first:
             self._rows.send_partition()
-        for number, table in enumerate(self._tables if is_first else ()):
-            given = table.module.first_values
-            padding = table.module.padding_idx
-            if given is not None:
-                self._write(number, given)
-            elif padding is not None:
+        for number, table in enumerate(self._tables):
+            if not is_first:
+                table.module.first_values = None
+            elif table.module.first_values is not None:
+                self._write(number, table.module.first_values)
+            elif (padding := table.module.padding_idx) is not None:
                 self._rows.load(number, np.array([padding]), np.zeros((1, table.spec.dim), np.float32))
         self._rows.barrier()
-        for table in self._tables if not is_first else ():
-            table.module.first_values = None
 
     def check_step(self, optimizer_index: int) -> None:
         """Free the initial rows at the first gradient, after which no further optimizer resets the servers."""
+        self.loaded.clear()
         while self._with_first_values and self._steps.num_gradients:
             self._with_first_values.pop().release_first_values()
 
@@ -99,11 +103,7 @@ class TableContents(StepHooks):
         """
         own = self._tables[table]
         spec = own.spec
-        if self.is_over:
-            raise ConfigError(
-                f"cannot read the rows of table {spec.name!r}: the job is over, and they were too large to keep on this"
-                " worker; save or copy the model inside 'with hpcps.init()', or export the job's checkpoint"
-            )
+        self._check_open(table)
         self._metrics.pause()
         ids, initial = self._rows.list_stored(table)
         if (num_bytes := 4 * ids.size * spec.dim) > _LOGGED_READ_BYTES:
@@ -118,11 +118,13 @@ class TableContents(StepHooks):
     def before_close(self) -> None:
         """Give the tables their rows, so that the script can save and use its model after the job.
 
-        The first worker reads at most ``tables.state_dict_bytes``, and so do all others together.
+        The first worker reads at most ``tables.state_dict_bytes``, and so do all others together. Trained rows that
+        no checkpoint has would be lost, so the first worker reads all of those.
         """
         num_bytes = sum(4 * each.spec.dim * self._rows.count_stored(at) for at, each in enumerate(self._tables))
         worker = self._loop.worker
-        if num_bytes * (worker.num_workers - 1 if worker.worker_index else 1) > self.max_matrix_bytes:
+        fits = num_bytes * (worker.num_workers - 1 if worker.worker_index else 1) <= self.max_matrix_bytes
+        if not fits and (worker.worker_index or self._loop.export_command or not self._steps.num_steps):
             return
         try:
             for number, table in enumerate(self._tables):
@@ -131,21 +133,32 @@ class TableContents(StepHooks):
             logger.warning("the embedding tables lose their rows with the job: cannot write to TMPDIR: %s", error)
 
     def write_all(self, table: int, rows: torch.Tensor | KeyedRows) -> None:
-        """Replace all rows with the first worker's, which the servers have on return. Collective over the workers."""
+        """Replace all rows with the first worker's, which the servers have on return.
+
+        Collective over the workers; the others may be in `join_loads`.
+
+        Raises:
+            DataError: the first worker does not load this table.
+        """
         if not all(hook.admits_edit() for hook in self._loop.hooks):
             return
-        name = self._tables[table].spec.name
-        self._loop.before_collective(f"loads the rows of table {name!r}")
-        self._loop.client.end_of_data()
+        if self._begin_load(table, is_seeded=isinstance(rows, KeyedRows) and rows.initial is not None) != table:
+            raise DataError(
+                f"cannot load table {self._tables[table].spec.name!r} at rank {self._loop.client.rank}: the first"
+                " worker does not, and only its rows count; call load_state_dict on all workers"
+            )
         self._metrics.pause()
-        self.before_load()
-        self.note_loaded(table, is_seeded=isinstance(rows, KeyedRows) and rows.initial is not None)
         if self._loop.worker.worker_index == 0:
             self._write(table, rows)
             if not self._steps.num_gradients:  # a further optimizer would reset the servers
                 self._tables[table].module.keep_rows(rows)
         self._rows.barrier()
         self._metrics.resume()
+
+    def join_loads(self) -> None:
+        """Take part in the loads that the first worker makes alone before it gets here. Collective over the workers."""
+        while self._tables and self._begin_load(-1) >= 0:
+            self._rows.barrier()
 
     @contextlib.contextmanager
     def excluded(self) -> Iterator[None]:
@@ -155,6 +168,23 @@ class TableContents(StepHooks):
             yield
         finally:
             self.is_excluded = False
+
+    def _check_open(self, table: int) -> None:
+        if self.is_over:
+            raise ConfigError(
+                f"cannot read the rows of table {self._tables[table].spec.name!r}: the job is over, and they were too"
+                " large to keep on this worker; use the model inside 'with hpcps.init()', or "
+                + (f"export it: {self._loop.export_command}" if self._loop.export_command else "only if job.is_first")
+            )
+
+    def _begin_load(self, table: int, *, is_seeded: bool = False) -> int:
+        """Return the table that the first worker loads, or -1, once no worker uses rows. Collective."""
+        what = "loads the rows of a table, waits at a barrier or ends training"
+        table, is_seeded = struct.unpack("i?", self._loop.gather_bytes(struct.pack("i?", table, is_seeded), what)[0])
+        if table >= 0:
+            self.before_load()
+            self.note_loaded(table, is_seeded=is_seeded)
+        return table
 
     def _write(self, table: int, given: Any) -> None:
         if not isinstance(given, KeyedRows):
@@ -170,8 +200,10 @@ class TableContents(StepHooks):
     def _send(self, table: int, chunks: Iterable[tuple[Array, Array]]) -> None:
         """Send each chunk while the servers store the previous one, and wait until they have all."""
         pending = self._rows.request({})
+        self.loaded[table] = hash((table,))
         for ids, rows in chunks:
             self._rows.load(table, ids, rows)
+            self.loaded[table] = hash((self.loaded[table], checksum(rows.reshape(-1).view(np.uint8))))
             self._rows.wait(pending)
             pending = self._rows.request({})
         self._rows.wait(pending)

@@ -149,10 +149,6 @@ class TableState(torch.nn.Module):
         self._check_matrix(matrix)
         self.first_values = concat_chunks(iter_chunks(matrix), (self.num_embeddings, self.embedding_dim))
 
-    def begin_with(self, matrix: torch.Tensor) -> None:
-        """Alias of `initialize_from`."""
-        self.initialize_from(matrix)
-
     def keep_rows(self, rows: torch.Tensor | KeyedRows) -> None:
         """Use a copy of loaded rows as the initial ones.
 

@@ -63,11 +63,7 @@ class Tables(TableContents):
 
     def look_up(self, table: int, ids: Ids, *, exact: bool = False, stored_only: bool = False) -> Array:
         """Return the rows of sorted, distinct ids."""
-        if self.is_over:
-            raise ConfigError(
-                "cannot look up rows of embedding tables: the job is over, and they were too large to keep on this"
-                " worker; do so inside 'with hpcps.init()'"
-            )
+        self._check_open(table)
         return self._lookups.rows(table, ids, exact=exact, stored_only=stored_only)
 
     def has_optimizer(self, table: int) -> bool:
@@ -82,13 +78,10 @@ class Tables(TableContents):
 
     def as_tensor(self, table: int, ids: Ids, found: Array, device: torch.device) -> torch.Tensor:
         """Return some rows on a device. If autograd is enabled, their gradients will be pushed."""
-        rows = torch.from_numpy(found)
-        staging = self._staging(device)
-        if staging is not None:
-            rows = staging.to_device(rows)
+        rows = self.bring(torch.from_numpy(found), device)
         if torch.is_grad_enabled() and self._is_trained(table):
             rows.requires_grad_()
-            take = partial(self._on_gradient, table, ids, staging)
+            take = partial(self._on_gradient, table, ids, self._staging(device))
             rows.register_post_accumulate_grad_hook(take)  # type: ignore[no-untyped-call]
         return rows
 

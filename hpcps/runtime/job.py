@@ -267,6 +267,7 @@ class Job:
 
     def barrier(self) -> None:
         """Wait for all workers. Collective."""
+        self.loop.join_loads()
         self.loop.before_collective("waits at a barrier")
         self.loop.client.barrier()
 

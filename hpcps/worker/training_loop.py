@@ -56,6 +56,8 @@ class TrainingLoop:
         num_epochs: epochs that the script has announced through ``job.epochs``.
         num_loaders: the index of the next loader.
         defer_regrouping: if set, gets the assignments that `adopt` would follow, to change groups at a later point.
+        join_loads: takes part in what the first worker has loaded alone; runs at a barrier and at the end.
+        export_command: exports the job's checkpoint; empty: it saves none.
         location: the evaluation batch that the script is in, appended to waypoints: some workers may not get it.
     """
 
@@ -82,6 +84,8 @@ class TrainingLoop:
         self.is_interrupted = False
         """The job ends before the script does, as at its time limit."""
         self.defer_regrouping: Callable[[BatchAssignment], None] | None = None
+        self.join_loads: Callable[[], None] = lambda: None
+        self.export_command = ""
         self.location = ""
         self._epochs = worker.batch.open_epochs
         self._warned_peek = False
@@ -333,6 +337,7 @@ class TrainingLoop:
     def finish(self, *, merges_buffers: bool = True) -> None:
         """Flush all pushes, wait for all workers, and pull the final parameters. Collective over the workers."""
         self.leave_epochs(lambda epoch: epoch.exited or epoch.trains)
+        self.join_loads()
         for hook in self.hooks:
             hook.before_finish()
         self.before_collective("ends training")
@@ -346,6 +351,7 @@ class TrainingLoop:
             hook.before_close()
         self.metrics.close_step()
         self.leave_epochs(lambda epoch: True)
+        self.join_loads()
         self.before_collective("ends the job")
         self.client.end_of_data()
         if self.stepper is not None:

@@ -169,6 +169,24 @@ def test_rows_that_are_loaded_after_the_loop_are_saved(tmp_path: Path) -> None:
     assert_equal(run(tmp_path, body, has_table=True), exported(tmp_path)["0.weight"])
 
 
+@pytest.mark.parametrize(
+    "mode", [each if each == "workers" else pytest.param(each, marks=pytest.mark.slow) for each in MODES]
+)
+@pytest.mark.parametrize("ending", ["closes", "breaks"])
+def test_the_first_worker_alone_loads_the_best_rows(tmp_path: Path, mode: str, ending: str) -> None:
+    def body(script: Script) -> Any:
+        best = script.state()
+        for _ in script.job.epochs(1):
+            script.epoch()
+            if ending == "breaks":
+                break
+        if script.job.is_first:
+            script.model.load_state_dict(best)
+        return best
+
+    assert_equal(run(tmp_path, body, num_workers=2, has_table=True, **MODES[mode]), exported(tmp_path))
+
+
 def test_an_unchanged_model_is_written_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written, write = [], writer.write_file
     monkeypatch.setattr(writer, "write_file", lambda path, arrays: written.append(path) or write(path, arrays))
@@ -293,24 +311,27 @@ def test_a_finished_script_that_counts_from_zero_is_refused(tmp_path: Path, fini
     assert names(tmp_path) == ["step-00000012"]
 
 
-def test_a_second_run_cannot_replace_the_result_without_training(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_table", [False, True])
+def test_a_second_run_cannot_replace_the_result_without_training(tmp_path: Path, has_table: bool) -> None:
     """Its copy of the best weights is not registered, so the second run loads the initial ones."""
 
     def body(script: Script) -> None:
-        best = script.state()
+        part = script.model[0] if has_table else script.model
+        best = copy.deepcopy(part.state_dict())
         for _ in script.job.epochs(2):
             script.epoch()
-            best = script.state()
-        script.model.load_state_dict(best)
+            best = copy.deepcopy(part.state_dict())
+        part.load_state_dict(best)
 
-    run(tmp_path, body)
+    run(tmp_path, body, has_table=has_table)
     before = exported(tmp_path)
     with pytest.raises(StorageError, match="changed its weights without training.*register what it loads"):
-        run(tmp_path, body)
+        run(tmp_path, body, has_table=has_table)
     assert_equal(exported(tmp_path), before)
 
 
-def test_registered_best_weights_are_loaded_in_every_run(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_table", [False, True])
+def test_registered_best_weights_are_loaded_in_every_run(tmp_path: Path, has_table: bool) -> None:
     def body(script: Script) -> Any:
         best: dict[str, Any] = {}
         script.job.checkpoint(best=best)
@@ -320,8 +341,9 @@ def test_registered_best_weights_are_loaded_in_every_run(tmp_path: Path) -> None
         script.model.load_state_dict(best["state"])
         return best["state"]
 
-    first = run(tmp_path, body)
-    assert_equal([run(tmp_path, body), exported(tmp_path)], [first, first])
+    first = run(tmp_path, body, has_table=has_table)
+    for _ in range(2):
+        assert_equal([run(tmp_path, body, has_table=has_table), exported(tmp_path)], [first, first])
 
 
 # --- pruning -------------------------------------------------------------------------------------------

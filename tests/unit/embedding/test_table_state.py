@@ -5,16 +5,19 @@ from __future__ import annotations
 import copy
 import io
 import pickle
+import shlex
 import shutil
 from functools import partial
 
 import pytest
+import safetensors.torch
 import torch
 from ranks import run_ranks
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import hpcps.torch as ht
+from hpcps.cli.main import main
 from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
 from hpcps.embedding import client, contents, weight
 from hpcps.errors import ConfigError
@@ -136,6 +139,27 @@ def test_rows_that_were_too_large_to_keep_are_refused_after_the_job():
             use(other)
     with pytest.raises(ConfigError, match="were lost when the previous job ended"), ht.init() as job:
         ht.DistributedOptimizer(torch.optim.SGD(other.parameters()), other, job)
+
+
+@pytest.mark.parametrize("has_directory", [False, True])
+def test_rows_of_any_size_stay_with_the_first_worker_or_in_a_checkpoint(has_directory, tmp_path, monkeypatch):
+    def worker(job):
+        model, optimizer = build("hashed", job)
+        job.checkpoint(tmp_path / "saved" if has_directory else "")
+        step(model, optimizer, EARLY)
+        return model, model.state_dict()
+
+    config = RunConfig(tables=TablesConfig(state_dict_bytes=1))
+    model, state = run_ranks(worker, num_workers=2, config=config).results[0]
+    if not has_directory:
+        assert_equal(model.state_dict(), state)
+        return
+    for use in (nn.Module.state_dict, outputs):
+        with pytest.raises(ConfigError, match=f"the job is over.*hpcps ckpt export {tmp_path}/saved") as refusal:
+            use(model)
+    monkeypatch.chdir(tmp_path)
+    assert main(shlex.split(str(refusal.value).partition(" hpcps ")[2])) == 0
+    assert_equal(safetensors.torch.load_file(tmp_path / "model.safetensors")["table.rows"], state["table.rows"])
 
 
 @pytest.mark.parametrize("state", [{}, {"table.weight": torch.empty(0, DIM)}, {"table.ids": EARLY}])

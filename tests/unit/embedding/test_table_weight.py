@@ -97,14 +97,36 @@ def test_rows_are_loaded_between_epochs(mode: str) -> None:
     run_ranks(worker, num_workers=3, num_servers=2, config=RunConfig(sync_mode=mode))
 
 
-def test_one_worker_cannot_load_rows_alone() -> None:
+@pytest.mark.parametrize("then", [Job.barrier, Job.finish, Job.close])
+def test_the_first_worker_loads_rows_while_the_others_wait(then: Callable[[Job], None]) -> None:
+    def worker(job: Job) -> dict[str, torch.Tensor]:
+        model = nn.ModuleDict({name: ht.ServerEmbedding(NUM_ROWS, DIM) for name in ("table", "other")})
+        train(model, optimizer_of(model, job), job)
+        if job.is_first:
+            model.load_state_dict(best)
+        then(job)
+        return dict(model.state_dict())
+
+    best = {"table.weight": FIRST, "other.weight": -FIRST}
+    torch.testing.assert_close(run_ranks(worker, num_workers=3, num_servers=2).results, [best] * 3, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("index", "then", "message"),
+    [
+        (0, lambda job: job.sum(1), "loads the rows of a table"),
+        (1, Job.close, "cannot load table 'table' at rank 2: the first worker does not"),
+    ],
+)
+def test_other_loads_of_one_worker_are_refused(index: int, then: Callable[[Job], object], message: str) -> None:
     def worker(job: Job) -> None:
         model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
         optimizer_of(model, job)
-        if job.is_first:
+        if job.worker_index == index:
             model.load_state_dict({"table.weight": FIRST})
+        then(job)
 
-    with pytest.raises(HpcpsError, match="loads the rows of table 'table'"):
+    with pytest.raises(HpcpsError, match=message):
         run_ranks(worker, num_workers=2)
 
 
@@ -245,10 +267,9 @@ def test_rows_that_are_loaded_between_two_optimizers_stay() -> None:
     run_ranks(worker, num_workers=2)
 
 
-@pytest.mark.parametrize("method", ["initialize_from", "begin_with"])
-def test_a_table_is_initialized_from_a_copy_of_a_matrix(method: str) -> None:
+def test_a_table_is_initialized_from_a_copy_of_a_matrix() -> None:
     model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
-    getattr(model.table, method)(given := FIRST.clone())
+    model.table.initialize_from(given := FIRST.clone())
     given.zero_()
     with ht.init() as job:
         optimizer_of(model, job)
