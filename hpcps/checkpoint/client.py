@@ -222,10 +222,17 @@ class CheckpointClient(LoopHooks):
         """Resume, and announce a loop over so many epochs. Collective over the workers.
 
         Raises:
+            ConfigError: the script has overwritten the weights that the job has resumed from.
             DataError: a finished job would skip these epochs on other data.
         """
         loop = self.loop
         self.resume()
+        keeps_edits = self.replay.is_waiting and not self.replay.is_held
+        if keeps_edits and self._mark is not None and self._take_mark().weights != self._mark.weights:
+            raise ConfigError(
+                f"cannot resume from {self.config.dir}: the script has changed the restored weights before job.epochs;"
+                " load or initialize them before job.checkpoint, or only if that returns False"
+            )
         is_first_loop = not loop.uses_epochs
         has_stopped = self.replay.begin_loop(count)
         self._is_checked = self._has_finished = False
@@ -277,7 +284,8 @@ class CheckpointClient(LoopHooks):
         loop.leave_epochs(lambda epoch: True)
         loop.join_loads()
         mark = self._take_mark()
-        is_edited = mark.weights not in (self._mark.weights, self._final_weights)
+        # The first worker's weights are saved; another may load its own average, which differs from them.
+        is_edited = self._is_first and mark.weights not in (self._mark.weights, self._final_weights)
         is_changed, is_edited, is_replaying = self._any(
             mark != self._mark, is_edited, self.replay.is_replaying, what="ends the job"
         )

@@ -346,6 +346,19 @@ def test_registered_best_weights_are_loaded_in_every_run(tmp_path: Path, has_tab
         assert_equal([run(tmp_path, body, has_table=has_table), exported(tmp_path)], [first, first])
 
 
+def test_workers_may_load_averages_of_their_own_in_every_run(tmp_path: Path) -> None:
+    def body(script: Script) -> Any:
+        own = {"state": script.state()}
+        own["state"]["2.bias"] += script.job.worker_index
+        script.job.checkpoint(own=own)
+        plain(script, 1)
+        script.model.load_state_dict(own["state"])
+        return own["state"]
+
+    first = run(tmp_path, body, num_workers=2)
+    assert_equal([run(tmp_path, body, num_workers=2), exported(tmp_path)], [first, first])
+
+
 # --- pruning -------------------------------------------------------------------------------------------
 
 
@@ -454,6 +467,23 @@ def test_an_unsaved_scheduler_is_refused_before_the_first_step(tmp_path: Path, k
 
     with pytest.raises(InterruptedError):
         run(tmp_path, body)
+
+
+@pytest.mark.parametrize("has_table", [False, True])
+def test_initial_weights_cannot_replace_those_of_a_resume(tmp_path: Path, has_table: bool) -> None:
+    def body(script: Script, *, asks: bool) -> Any:
+        first = script.model[0]
+        initial = copy.deepcopy(first.state_dict())
+        first.load_state_dict(initial)
+        if not (script.job.checkpoint() and asks):
+            first.load_state_dict(initial)
+        return plain(script)
+
+    whole = interrupt(tmp_path, partial(body, asks=False), has_table=has_table)
+    with pytest.raises(ConfigError, match="changed the restored weights before job.epochs; .* before job.checkpoint"):
+        run(tmp_path, partial(body, asks=False), has_table=has_table)
+    (tmp_path / "saved" / ".hpcps-lock").unlink(missing_ok=True)
+    assert_equal(run(tmp_path, partial(body, asks=True), has_table=has_table), whole)
 
 
 @pytest.mark.parametrize("uses_epochs", [True, False])
