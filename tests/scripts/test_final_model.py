@@ -169,9 +169,8 @@ def test_rows_that_are_loaded_after_the_loop_are_saved(tmp_path: Path) -> None:
     assert_equal(run(tmp_path, body, has_table=True), exported(tmp_path)["0.weight"])
 
 
-@pytest.mark.parametrize(
-    "mode", [each if each == "workers" else pytest.param(each, marks=pytest.mark.slow) for each in MODES]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["workers", "async", "local steps"])
 @pytest.mark.parametrize("ending", ["closes", "breaks"])
 def test_the_first_worker_alone_loads_the_best_rows(tmp_path: Path, mode: str, ending: str) -> None:
     def body(script: Script) -> Any:
@@ -311,7 +310,7 @@ def test_a_finished_script_that_counts_from_zero_is_refused(tmp_path: Path, fini
     assert names(tmp_path) == ["step-00000012"]
 
 
-@pytest.mark.parametrize("has_table", [False, True])
+@pytest.mark.parametrize("has_table", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_a_second_run_cannot_replace_the_result_without_training(tmp_path: Path, has_table: bool) -> None:
     """Its copy of the best weights is not registered, so the second run loads the initial ones."""
 
@@ -330,7 +329,7 @@ def test_a_second_run_cannot_replace_the_result_without_training(tmp_path: Path,
     assert_equal(exported(tmp_path), before)
 
 
-@pytest.mark.parametrize("has_table", [False, True])
+@pytest.mark.parametrize("has_table", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_registered_best_weights_are_loaded_in_every_run(tmp_path: Path, has_table: bool) -> None:
     def body(script: Script) -> Any:
         best: dict[str, Any] = {}
@@ -346,6 +345,7 @@ def test_registered_best_weights_are_loaded_in_every_run(tmp_path: Path, has_tab
         assert_equal([run(tmp_path, body, has_table=has_table), exported(tmp_path)], [first, first])
 
 
+@pytest.mark.slow
 def test_workers_may_load_averages_of_their_own_in_every_run(tmp_path: Path) -> None:
     def body(script: Script) -> Any:
         own = {"state": script.state()}
@@ -469,6 +469,7 @@ def test_an_unsaved_scheduler_is_refused_before_the_first_step(tmp_path: Path, k
         run(tmp_path, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_table", [False, True])
 def test_initial_weights_cannot_replace_those_of_a_resume(tmp_path: Path, has_table: bool) -> None:
     def body(script: Script, *, asks: bool) -> Any:
