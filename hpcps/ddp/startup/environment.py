@@ -8,15 +8,6 @@ from itertools import groupby
 
 __all__ = ["connection_variables", "torchrun_environment"]
 
-_LAUNCHER_NAMES = {
-    "RANK": "(OMPI|MV2)_COMM_WORLD_RANK|PMI_RANK|SLURM_PROCID",
-    "WORLD_SIZE": "(OMPI|MV2)_COMM_WORLD_SIZE|PMI_SIZE|SLURM_(NTASKS|NPROCS|STEP_NUM_TASKS)",
-    "LOCAL_RANK": "(OMPI|MV2)_COMM_WORLD_LOCAL_RANK|MPI_LOCALRANKID|SLURM_LOCALID",
-    "LOCAL_WORLD_SIZE": "(OMPI|MV2)_COMM_WORLD_LOCAL_SIZE|MPI_LOCALNRANKS|SLURM_NTASKS_PER_NODE",
-    "GROUP_RANK": "SLURM_NODEID",
-    "GROUP_WORLD_SIZE": "SLURM_(NNODES|(JOB|STEP)_NUM_NODES)",
-}
-"""Patterns of the variables from which scripts for mpirun and srun take the same values."""
 _CONNECTION = re.compile(r"PMIX_(?!MCA_|INSTALL_)|PMI_(FD|PORT|ID)$|OMPI_MCA_(ess|orte)")
 
 
@@ -71,7 +62,13 @@ def torchrun_environment(
         "TORCHELASTIC_MAX_RESTARTS": environ.get("TORCHELASTIC_MAX_RESTARTS", 0),
     }
     runs = [(count, len(list(equal))) for count, equal in groupby(map(hosts.count, nodes))]
-    others = {pattern: values[name] for name, pattern in _LAUNCHER_NAMES.items()} | {
+    others = {  # by pattern, the variables that scripts for mpirun and srun read
+        "(OMPI|MV2)_COMM_WORLD_RANK|PMI_RANK|SLURM_PROCID": worker,
+        "(OMPI|MV2)_COMM_WORLD_SIZE|PMI_SIZE|SLURM_(NTASKS|NPROCS|STEP_NUM_TASKS)": len(hosts),
+        "(OMPI|MV2)_COMM_WORLD_LOCAL_RANK|MPI_LOCALRANKID|SLURM_LOCALID": local_rank,
+        "(OMPI|MV2)_COMM_WORLD_LOCAL_SIZE|MPI_LOCALNRANKS|SLURM_NTASKS_PER_NODE": hosts.count(host),
+        "SLURM_NODEID": nodes.index(host),
+        "SLURM_(NNODES|(JOB|STEP)_NUM_NODES)": len(nodes),
         "SLURM_(JOB_|STEP_)?NODELIST": ",".join(nodes),  # scripts take the first for the host of rank 0
         "SLURM_(STEP_)?TASKS_PER_NODE": ",".join(f"{count}(x{n})" if n > 1 else str(count) for count, n in runs),
         "SLURM_GTIDS": ",".join(str(index) for index, each in enumerate(hosts) if each == host),
