@@ -64,7 +64,7 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explain
     )
     # the warm-up would balance unequal workers within these steps
     output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=16", run_mpi.script(text))
-    assert "gradient: not checked" in output and "the reference is the mean over all tokens" in output, output
+    assert "gradient: agrees" in output and "the reference is the mean over all tokens" in output, output
     assert "raise --batches" in output
 
 
