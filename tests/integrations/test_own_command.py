@@ -178,7 +178,7 @@ def test_accelerate_launch_trains_on_the_workers(run_mpi, flags):
         ("mp.spawn(note, args=(torch.ones(1).share_memory_(),), nprocs=2)", "a tensor in shared memory"),
         ("mp.spawn(note, nprocs=2, join=False)", "pass join=True"),
         ("os.environ['HIP_VISIBLE_DEVICES'] = '7'; mp.spawn(note, nprocs=2)", "write HIP_VISIBLE_DEVICES=7 hpcps"),
-        ("multiprocessing.Process(target=train, args=(0, word)).start()", "use torch.multiprocessing.spawn in place"),
+        ("p = multiprocessing.Process(target=train, args=(0, word)); p.start(); p.join()", "spawn in place of the"),
         ("p = multiprocessing.Process(target=Trainer().run); p.start(); p.join()", "spawn in place of the loop"),
         ("p = Rank(); p.start(); p.join()", "use torch.multiprocessing.spawn in place"),
         ("torchrun[3] = '--nproc_per_node=3'; subprocess.run(torchrun)", "write hpcps launch --ddp --worker-num 3"),
@@ -188,6 +188,14 @@ def test_other_ranks_are_stopped_before_they_start(run_mpi, line, text):
     job = launch_parent(run_mpi, line)
     assert job.rc and text in job.output, job.output
     assert not re.search(r"started \d|parent \d", job.output) and not list(job.folder.glob("rank*.json"))
+
+
+@pytest.mark.slow
+def test_a_rank_in_a_child_process_fails_a_job_whose_script_does_not_wait_for_it(run_mpi):
+    """The script goes on beside its child, as in plain Python, and may end before the child makes its group."""
+    job = launch_parent(run_mpi, "multiprocessing.Process(target=train, args=(0, word)).start()")
+    assert job.rc and "use torch.multiprocessing.spawn in place" in job.output, job.output
+    assert not list(job.folder.glob("rank*.json"))
 
 
 @pytest.mark.slow
