@@ -114,7 +114,7 @@ def test_lightning_trains_each_sample_once_on_four_and_two_gpus(slurm: Slurm) ->
 
 @pytest.mark.slow
 def test_a_script_for_srun_finds_its_ranks_beside_a_node_of_servers(slurm: Slurm) -> None:
-    nodes = ["-p", "cpu", "-n1", ":", "-p", "gpu", "--gpus=slow:2", "--ntasks-per-node=1"]
+    nodes = ["-p", "cpu", "-n1", ":", "-p", "gpu", "--nodes=2", "--ntasks-per-node=1", "--gpus-per-node=slow:1"]
     assert gpus_of_workers(slurm, submit(slurm, "--ddp", *nodes, slurm.run.script(FOR_SRUN))) == ["slurm-6", "slurm-7"]
 
 
