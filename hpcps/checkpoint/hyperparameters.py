@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from hpcps.core.instances import subclasses
 from hpcps.errors import ConfigError
 from hpcps.torch.state.undo import walk
 
@@ -32,7 +33,7 @@ def check_schedulers(param_groups: Sequence[object], objects: Mapping[str, Any])
     the objects that refer to a scheduler class, which takes about a tenth of a second.
     """
     saved = {id(each) for _, each in _schedulers(objects)}
-    kinds = [kind for kind in _subclasses(object) if _is_scheduler(kind)]
+    kinds = [kind for kind in subclasses([object]) if _is_scheduler(kind)]
     for each in (each for each in gc.get_referrers(*kinds) if type(each) in kinds and id(each) not in saved):
         groups = getattr(getattr(each, "optimizer", None), "param_groups", None)
         if any(groups is own for own in param_groups):
@@ -100,10 +101,6 @@ def _schedulers(objects: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         if hasattr(each, "state_dict") and not isinstance(each, torch.nn.Module | torch.optim.Optimizer):
             inner = [part for part in walk(getattr(each, "__dict__", {})) if _is_scheduler(type(part))]
             yield from _schedulers({f"part {len(inner) - at} of {name}": part for at, part in enumerate(inner)})
-
-
-def _subclasses(root: type) -> set[type]:
-    return {root}.union(*map(_subclasses, type.__subclasses__(root)))
 
 
 def _is_scheduler(kind: type) -> bool:
