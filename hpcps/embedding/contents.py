@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -179,11 +178,13 @@ class TableContents(StepHooks):
 
     def _begin_load(self, table: int, *, is_seeded: bool = False) -> int:
         """Return the table that the first worker loads, or -1, once no worker uses rows. Collective."""
-        what = "loads the rows of a table, waits at a barrier or ends training"
-        table, is_seeded = struct.unpack("i?", self._loop.gather_bytes(struct.pack("i?", table, is_seeded), what)[0])
+        self._loop.before_collective("loads the rows of a table, waits at a barrier or ends training")
+        # The coordinator compares the waypoints first. Otherwise the gather could pair with another worker's job.sum.
+        self._loop.client.barrier()
+        table, seeded = map(int, self._loop.client.gather([table, is_seeded], "the first worker's load")[0])
         if table >= 0:
             self.before_load()
-            self.note_loaded(table, is_seeded=is_seeded)
+            self.note_loaded(table, is_seeded=bool(seeded))
         return table
 
     def _write(self, table: int, given: Any) -> None:
