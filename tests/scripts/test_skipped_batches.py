@@ -242,7 +242,10 @@ def test_a_member_that_steps_while_the_others_accumulate_gets_an_error() -> None
                 optimizer.step()
                 optimizer.zero_grad()
 
-    with pytest.raises(DataError, match=r"this step at rank 2: rank . adds another gradient to this one; .*any"):
+    # The others' message about their step races with the next reduction, which finds the skipped batch too.
+    by_message = "this step at rank 2: rank . adds another gradient to this one"
+    by_reduction = "rank 2 has no gradient for a batch that other workers have computed"
+    with pytest.raises(DataError, match=rf"({by_message}; |{by_reduction}, ).*job\.any"):
         run_ranks(worker, num_workers=3, timeout_s=10)
 
 
