@@ -84,7 +84,7 @@ class Session(LoopHooks):
         self.streams = Streams(worker, self.loaders, agree=self._balancer.agree_on_draw)
         self._switch = BalancingSwitch(worker, self.notices, is_uneven=lambda: self._balancer.is_uneven)
         self._models = Models(worker, self.notices)
-        self._local = LocalSteps(job.loop, self.notices, before_regroup=self._balancer.before_regroup)
+        self._local = LocalSteps(job.loop, self.notices)
         self.checks = StateChecks(worker, self.notices, balancer=self._balancer, switch=self._switch)
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._batch = Match(None, 0, False)

@@ -305,7 +305,7 @@ class Pause(ControlMessage, frozen=True, kw_only=True):
         wants_merge: its script is about to read the model.
         num_calls: the collectives of all workers that it has called since the groups formed.
         call: the name of the one that it is about to call, if any. The script's end counts as one.
-        site: the file and line of that call, unless it is a part of the training loop.
+        site: the file and line of that call, if the script makes it between two steps.
     """
 
     rank: Natural

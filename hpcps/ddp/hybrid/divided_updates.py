@@ -11,7 +11,8 @@ from typing import Any
 
 import torch
 
-from hpcps.ddp.micro.collectives import call_site, num_collectives
+from hpcps.torch.intercept.sites import script_site
+from hpcps.torch.intercept.wait_patches import num_collectives
 from hpcps.torch.model.write_watch import WriteWatch
 from hpcps.torch.trace.nested import tensors_in
 
@@ -25,11 +26,11 @@ class DividedUpdates:
     """Watches one rank from each reduction to the next forward pass, given the model's parameters and process group.
 
     Attributes:
-        site: where the ranks exchange the parts of their update; "" if they do not.
+        site: where the ranks exchange the parts of their update; None if they do not.
     """
 
     def __init__(self, params: Sequence[torch.Tensor], group: Any) -> None:
-        self.site = ""
+        self.site: str | None = None
         self._params = params
         self._group = group
         sizes = [param.numel() for param in params if param.dim() > 1] or [max(param.numel() for param in params)]
@@ -38,7 +39,7 @@ class DividedUpdates:
         self._num_expected = 0
         self._depth = 0
         self._watch: tuple[WriteWatch, str] | None = None
-        self._received_at = ""
+        self._received_at: str | None = None
         self._num_received = 0
         self._num_updates = 0
         self._has_stepped = False
@@ -55,9 +56,9 @@ class DividedUpdates:
         self._num_elems += sum(size for size in sizes if size > 1)
         if self._num_elems >= self._least_elems:
             if self._depth:
-                self.site = call_site()
+                self.site = script_site()
             elif self._watch is None:
-                self._watch = WriteWatch(self._params), call_site()
+                self._watch = WriteWatch(self._params), script_site()
 
     def before_step(self) -> None:
         """Run before the step of an optimizer."""
@@ -71,7 +72,7 @@ class DividedUpdates:
         self._depth = max(0, self._depth - 1)
         self._has_stepped = True
         if 0 < self._num_expected < num_collectives(self._group):  # from C++, so their size is unknown
-            self.site = call_site()
+            self.site = script_site()
 
     def settle(self) -> None:
         """Run before an optimizer or a merge writes to the parameters."""
@@ -82,10 +83,10 @@ class DividedUpdates:
     def begin_forward(self) -> None:
         """Run before the first forward pass after a reduction."""
         self.settle()
-        if self._received_at or self._has_stepped:
+        if self._received_at is not None or self._has_stepped:
             self._num_updates += 1
-            self._num_received = self._num_received + 1 if self._received_at else 0
+            self._num_received = self._num_received + 1 if self._received_at is not None else 0
             if self._num_received >= min(_ROUTINE_STEPS, self._num_updates):
                 self.site = self._received_at
-        self._received_at = ""
+        self._received_at = None
         self._has_stepped = False

@@ -12,7 +12,7 @@ take the plain mean, which leaves the carried part as it is.
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import msgspec
 import torch
@@ -23,14 +23,13 @@ from hpcps.ddp.gradients.reduction import Reduction, describe_params, make_reduc
 from hpcps.ddp.hybrid.divided_updates import DividedUpdates
 from hpcps.ddp.hybrid.pauses import Pauses
 from hpcps.ddp.hybrid.script_optimizers import ScriptOptimizers
-from hpcps.ddp.micro.collectives import num_collectives, unintercepted
 from hpcps.ddp.notices import Notices
 from hpcps.errors import ConfigError
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.protocol.update_rule import stored_spec
+from hpcps.torch.intercept.wait_patches import num_collectives
 from hpcps.torch.model.flat import describe_shared_memory
 from hpcps.torch.model.shard_parameters import ShardParameters
-from hpcps.torch.trace.op_trace import untraced
 from hpcps.torch.update.derived_state import DerivedState
 from hpcps.worker.merger import Merger
 from hpcps.worker.path_trials import choose_push_transport, survey_links
@@ -101,14 +100,12 @@ class LocalSteps:
     Args:
         loop: this worker's training loop.
         notices: what the user is told.
-        before_regroup: completes what the workers have begun in the old groups.
     """
 
-    def __init__(self, loop: TrainingLoop, notices: Notices, *, before_regroup: Callable[[], None]) -> None:
+    def __init__(self, loop: TrainingLoop, notices: Notices) -> None:
         self._worker = worker = loop.worker
         self._client = loop.client
         self._notices = notices
-        self._before_regroup = before_regroup
         self._is_wanted = (
             worker.config.wants_local_steps
             and worker.num_workers > 1
@@ -159,9 +156,11 @@ class LocalSteps:
         self._module = model.module
         params = list(state.params.values())
         self._divided = DividedUpdates(params, getattr(model, "process_group", None))
+        ids = set(map(id, params))
         self._pauses = Pauses(
             self._worker,
             self._notices,
+            trained={each for each in model.module.modules() if not ids.isdisjoint(map(id, each.parameters()))},
             merge=self._merge,
             end_pushes=self._end_pushes,
             on_collective=self._divided.on_collective,
@@ -190,7 +189,7 @@ class LocalSteps:
     def on_read(self) -> None:
         """Run before a forward pass without gradients."""
         if self._pauses is not None:
-            self._pauses.on_read("forward")
+            self._pauses.on_read()
 
     def before_training(self, *, may_be_last: bool) -> None:
         """Run first before a training forward pass of any model, which ``may_be_last`` in its step."""
@@ -210,7 +209,7 @@ class LocalSteps:
         if not self._has_step:
             return
         self._has_step = False
-        with self._worker.metrics.waiting(), unintercepted(), untraced():
+        with self._worker.metrics.waiting():
             self._divided.begin_forward()
             if self._merger is not None:
                 if reason := self._objection:  # the groups would not stop at the same step
@@ -280,7 +279,7 @@ class LocalSteps:
     @property
     def _objection(self) -> str:
         assert self._optimizers is not None
-        if site := self._divided.site:
+        if (site := self._divided.site) is not None:
             return f"the script divides one update among all workers, which exchange its parts at {site}"
         return self._optimizers.objection
 
@@ -306,10 +305,9 @@ class LocalSteps:
         return {name: each for name, each in named if not (each is None or id(each) in trained or name in ignored)}
 
     def _before_optimizer_step(self) -> None:
-        with untraced():
-            self._divided.before_step()
-            if self._merger is not None:
-                self._merger.find_writes()
+        self._divided.before_step()
+        if self._merger is not None:
+            self._merger.find_writes()
 
     def _after_optimizer_step(self) -> None:
         self._divided.after_step()
@@ -317,8 +315,7 @@ class LocalSteps:
         if self._pauses is not None:
             self._pauses.note_change()
         if self._merger is not None and self._carried is not None:
-            with untraced():
-                self._merger.note_step()
+            self._merger.note_step()
             self._carried.end()
 
     def _count_step(self) -> None:
@@ -333,17 +330,16 @@ class LocalSteps:
     def _merge(self) -> bool:
         """Merge between two steps, unless a rank has put other weights into its model for a while."""
         assert self._merger is not None
-        with untraced():
-            self._divided.settle()
-            if self._merger.find_replaced().any():
-                return False
-            self._has_step = False
-            self._is_deferred = False
-            self._merger.find_writes()
-            # The optimizer may have stepped since an earlier merge.
-            self._merger.count_step(0, weight=self._batch_frac, batch_frac=self._batch_frac)
-            self._merger.merge()
-            self._derived.merge(self._batch_frac)
+        self._divided.settle()
+        if self._merger.find_replaced().any():
+            return False
+        self._has_step = False
+        self._is_deferred = False
+        self._merger.find_writes()
+        # The optimizer may have stepped since an earlier merge.
+        self._merger.count_step(0, weight=self._batch_frac, batch_frac=self._batch_frac)
+        self._merger.merge()
+        self._derived.merge(self._batch_frac)
         return True
 
     def _regroup(self, assignment: BatchAssignment) -> None:
@@ -351,7 +347,6 @@ class LocalSteps:
         assert state is not None and self._pauses is not None and self._optimizers is not None
         self._next_groups = None
         self._last_groups = assignment
-        self._before_regroup()
         if self._merger is None:
             self._whole_reduction = state.reduction
         else:
@@ -378,8 +373,8 @@ class LocalSteps:
             self._group_reduction = self._whole_reduction or make_reduction(client, state.params, self._specs)
             self._carried = CarriedGradient(params)
             self._notices.say(
-                "each group steps the script's optimizer by itself. The groups merge when all workers have left the"
-                " training loop and one reads the model, so the final model is the merged one; a saved optimizer state"
+                "each group steps the script's optimizer by itself. The groups merge when the script saves or"
+                " evaluates its model while no worker trains on, as at its end; a saved optimizer state"
                 " is that of the saving rank's group, like all else that is computed from weights or gradients"
             )
         assert self._carried is not None and self._optimizers is not None
@@ -398,7 +393,7 @@ class LocalSteps:
         """Say once that a collective of all workers keeps the groups in lockstep."""
         assert isinstance(model, DistributedDataParallel) and self._pauses is not None
         count = num_collectives(model.process_group)
-        site = self._pauses.routine_collective
+        site = self._pauses.collective_site
         self._num_waiting = self._num_waiting + 1 if count > self._num_collectives or site is not None else 0
         if self._num_waiting == _WAITING_STEPS:
             if site:
@@ -406,7 +401,7 @@ class LocalSteps:
             elif count > self._num_collectives:
                 cause = "a forward pass runs a collective, as for DDP's broadcast_buffers=True or SyncBatchNorm"
             else:
-                cause = "the workers exchange micro-batches or the samples of an iterable dataset"
+                cause = "the workers balance their work"
             self._notices.say_groups_wait(cause)
         self._num_collectives = count
-        self._pauses.routine_collective = None
+        self._pauses.collective_site = None

@@ -1,27 +1,28 @@
 """A worker's side of ``coordinator/pauses.py``: what its script does between two steps decides whether groups merge.
 
-A call that the script has also made after the previous step, from the same lines, is *routine*: a part of its loop,
-such as gradient clipping or a moving average. It never pauses, or the groups would merge in every step.
-``parameters()`` is routine if any earlier step has called it from there, as for a log of the weights' norm.
+A worker pauses before each collective of all workers, and before the script saves, copies, loads, moves or evaluates
+the trained model or exhausts a loader. ``parameters()`` also serves clipping, ``zero_grad`` and moving averages, so it
+counts as a read only when the script calls it more often than after each of its recent steps, as after a ``break``.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import torch
 
-from hpcps.ddp.micro.collectives import call_site
 from hpcps.ddp.notices import Notices
 from hpcps.protocol.batch_messages import Pause, PauseEnd
+from hpcps.torch.intercept.patches import watch_exhaustion
 from hpcps.torch.intercept.read_patches import watch_reads
+from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.intercept.wait_patches import watch_collectives
 from hpcps.worker.context import WorkerContext
 
@@ -29,8 +30,10 @@ __all__ = ["Pauses"]
 
 _LAST = 1 << 40
 """Behind all counts of calls."""
-_NUM_FRAMES = 24
-"""Number of stack frames that identify a call."""
+_RECENT_STEPS = 16
+"""A call of ``parameters()`` that is rarer than this is a read. Moving averages often have a period of 10."""
+_MERGING_STEPS = 4
+"""Consecutive steps with a merge, after which the user is told."""
 _MERGE_WAIT_S = 60.0
 _MERGE_WAIT_PERIODS = 2
 """A reader waits for the other workers this long, and so many periods in addition: a slower group may be that far
@@ -48,25 +51,27 @@ class Pauses:
     Args:
         worker: this worker.
         notices: what the user is told.
+        trained: the modules that hold trained parameters, directly or in their children.
         merge: merges the groups, or returns False; collective over the workers.
         end_pushes: lets the other groups train on without this one.
         on_collective: gets the arguments of each of the script's collectives between two steps.
 
     Attributes:
-        is_split: there are several groups. Until then the calls are only recorded.
-        routine_collective: where the script last called a routine collective of all workers; empty for hpcps's own.
+        is_split: there are several groups.
+        collective_site: where the script last called a collective of all workers; empty for one of hpcps.
     """
 
     worker: WorkerContext
     notices: Notices
     _: KW_ONLY
+    trained: set[torch.nn.Module]
     merge: Callable[[], bool]
     end_pushes: Callable[[], None]
     on_collective: Callable[[object], None]
 
     def __post_init__(self) -> None:
         self.is_split = False
-        self.routine_collective: str | None = None
+        self.collective_site: str | None = None
         self._is_paused = False
         self._num_calls = 0
         self._owner = os.getpid(), threading.get_ident()
@@ -81,13 +86,17 @@ class Pauses:
         """Collectives of some workers since the last one of all."""
         self._ended_s = time.monotonic()
         self._step_s = 0.0
-        self._calls: set[int] = set()
-        self._routine: set[int] = set()
-        self._listings: set[int] = set()
+        self._merged_steps: deque[int] = deque(maxlen=_MERGING_STEPS)
+        self._timed_out_step: int | None = None
+        self._num_listings = 0
+        """Calls of ``parameters()`` since the last backward pass."""
+        self._recent_listings = deque([0], maxlen=_RECENT_STEPS)
+        self._has_stepped = False
         self._responses: list[PauseEnd] = []
         self.worker.client.control.register(PauseEnd, self._responses.append)
         self.worker.client.before_collective = self._on_own_collective
-        watch_reads(self.on_read)
+        watch_reads(self._on_method)
+        watch_exhaustion(self.on_read)
         watch_collectives(self._on_collective)
 
     def end_step(self) -> None:
@@ -100,13 +109,15 @@ class Pauses:
         self._num_collectives = 0
         self._num_partial = 0
         self._has_unmerged_read = False
-        self._routine = self._calls
-        self._calls = set()
         self._is_merged = False
         self._is_between_steps = True
 
     def begin_pass(self, *, may_be_last: bool) -> None:
         """Run before a training forward pass. No merge may come between it and its backward pass."""
+        if self._num_listings or self._has_stepped:
+            self._recent_listings.append(self._num_listings)
+        self._num_listings = 0
+        self._has_stepped = False
         if self._is_between_steps or (may_be_last and self._num_passes < _LAST):
             self._is_between_steps = False
             self._num_passes = _LAST if may_be_last else self._num_passes
@@ -124,16 +135,11 @@ class Pauses:
     def note_change(self) -> None:
         """Run when the script's optimizer has stepped."""
         self._is_merged = False
+        self._has_stepped = True
 
-    def on_read(self, method: str) -> None:
-        """Run before the script reads the model through a method."""
-        if not self._is_watching:
-            self._has_unmerged_read |= method == "state_dict" and self.is_split and not self._is_merged
-            return
-        is_routine = self._is_routine(self._listings if method == "named_parameters" else None)
-        if is_routine or self._is_merged or not self.is_split:
-            return
-        if not self._pause(wants_merge=True):
+    def on_read(self) -> None:
+        """Run before the script uses the trained model."""
+        if self._is_watching and self._may_merge and not self._pause(wants_merge=True):
             self.notices.say(
                 "the script reads its model while other workers train, as for a periodic checkpoint of the first rank,"
                 " or after it has replaced the weights on some ranks:"
@@ -143,7 +149,7 @@ class Pauses:
 
     def close(self) -> None:
         """Let the other workers merge if they read the model after this one has ended, and stop watching."""
-        if self._is_watching and self.is_split and not self._is_merged:
+        if self._is_watching and self._may_merge:
             self._pause(wants_merge=False, call=_END, site="its exit")
         elif self._has_unmerged_read:
             self.notices.warn(
@@ -155,11 +161,30 @@ class Pauses:
         self.begin_pass(may_be_last=True)
         self.worker.client.before_collective = None
         watch_reads(None)
+        watch_exhaustion(None)
         watch_collectives(None)
 
     @property
     def _is_watching(self) -> bool:
         return self._is_between_steps and self._owner == (os.getpid(), threading.get_ident())
+
+    @property
+    def _may_merge(self) -> bool:
+        return self.is_split and not self._is_merged
+
+    def _on_method(self, module: torch.nn.Module, method: str) -> None:
+        # The forward pass of a wrapper calls that of the model.
+        parts = [module] if method == "forward" else module.modules()
+        if self._is_merged or self.trained.isdisjoint(parts):
+            return
+        if not self._is_watching:
+            self._has_unmerged_read |= method == "state_dict" and self.is_split
+        elif method == "named_parameters":
+            self._num_listings += 1
+            if self._num_listings > max(self._recent_listings):
+                self.on_read()
+        else:
+            self.on_read()
 
     def _on_collective(self, name: str, group: Any, arguments: object) -> None:
         if group.size() < self.worker.num_workers or name.startswith(_POINT_TO_POINT):
@@ -167,8 +192,8 @@ class Pauses:
                 self._send()
                 self._num_partial += 1
         elif self._is_watching:
-            if self._meet(_END if name == "shutdown" else name):
-                self.routine_collective = call_site()
+            self.collective_site = script_site() or "an unknown line"
+            self._meet(_END if name == "shutdown" else name, self.collective_site)
         elif not _is_in_backward():  # on a GPU, backward runs on a thread that is not watched
             self._enter(_END if name == "shutdown" else name)
         if self._is_watching and group.size() > 1:
@@ -176,8 +201,8 @@ class Pauses:
 
     def _on_own_collective(self) -> None:
         if self._is_watching:
-            if self._meet(_OWN):
-                self.routine_collective = self.routine_collective or ""
+            self.collective_site = self.collective_site or ""
+            self._meet(_OWN)
         elif _is_in_backward() or self._owner == (os.getpid(), threading.get_ident()):
             self._enter(_OWN)
 
@@ -187,41 +212,30 @@ class Pauses:
             self._send(call=call, site=site)
             self._num_calls += 1
 
-    def _meet(self, call: str) -> bool:
-        """Run before a collective of all workers between two steps, and return whether it is routine."""
-        is_routine = self._is_routine()
-        site = "" if is_routine or call == _OWN else call_site()
-        if self.is_split and not (is_routine or self._is_merged):
+    def _meet(self, call: str, site: str = "") -> None:
+        """Run before a collective of all workers between two steps. Another worker may be waiting to read the model."""
+        if self._may_merge:
             self._pause(wants_merge=call == _END, call=call, site=site)
         self._num_partial = _LAST
         self._enter(call, site)
         self._num_collectives += 1
         self._num_partial = 0
-        return is_routine
-
-    def _is_routine(self, earlier: set[int] | None = None) -> bool:
-        """Record the current call; ``earlier`` has the calls of all steps, if not only the previous step counts."""
-        frame: Any = sys._getframe(1)
-        stack: list[tuple[int, int]] = []
-        while frame is not None and len(stack) < _NUM_FRAMES:
-            stack.append((id(frame.f_code), frame.f_lineno))
-            frame = frame.f_back
-        call = hash(tuple(stack))
-        is_routine = call in (self._routine if earlier is None else earlier)
-        (self._calls if earlier is None else earlier).add(call)
-        return is_routine
 
     def _pause(self, *, wants_merge: bool, call: str = "", site: str = "") -> bool:
         """Wait for the coordinator's decision, and return whether the groups have merged."""
         control = self.worker.client.control
         limit_s = _MERGE_WAIT_S + _MERGE_WAIT_PERIODS * self.worker.client.grouping.period * self._step_s
+        if self._timed_out_step == self._num_steps - 1:  # the others may wait for this reader in every step
+            limit_s = self._step_s
         self._send(waits=True, wants_merge=wants_merge, call=call, site=site)
         with self.worker.metrics.waiting(), self._unwatched():
             if wants_merge and not control.wait_at_most(limit_s, lambda: bool(self._responses)):
+                self._timed_out_step = self._num_steps
                 self.notices.warn(
-                    f"the script reads its model at {call_site()}, but for {limit_s:.0f} s the other workers have"
+                    f"the script reads its model at {script_site()}, but for {limit_s:.0f} s the other workers have"
                     " neither trained nor ended, so it gets the parameters of its own group; call"
                     " torch.distributed.barrier() on all ranks after it",
+                    key=f"unmerged read at {script_site()}",
                     is_local=True,
                 )
                 self._send(call=call)
@@ -237,7 +251,19 @@ class Pauses:
                     key="steps",
                 )
             self._is_merged = response.merges and self.merge()
+        if self._is_merged:
+            self._note_merge()
         return self._is_merged
+
+    def _note_merge(self) -> None:
+        self._merged_steps.append(self._num_steps)
+        if len(self._merged_steps) == _MERGING_STEPS > self._num_steps - self._merged_steps[0]:
+            self.notices.warn(
+                "the groups merge in every step, so local steps save nothing, because the script saves, copies or"
+                f" evaluates its model in every step (at {script_site()}); do that less often, update a moving average"
+                " from parameters(), or pass --sync-mode sync",
+                key="merges",
+            )
 
     def _next_response(self) -> PauseEnd:
         control = self.worker.client.control
@@ -248,9 +274,11 @@ class Pauses:
     def _unwatched(self) -> Iterator[None]:
         self._is_between_steps = False
         self._is_paused = True
+        began_s = time.monotonic()
         try:
             yield
         finally:
+            self._ended_s += time.monotonic() - began_s  # a pause is no part of a step's duration
             self._is_paused = False
             self._is_between_steps = True
 

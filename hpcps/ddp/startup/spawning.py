@@ -27,12 +27,12 @@ import torch.distributed.launcher.api as elastic
 import torch.multiprocessing
 
 from hpcps.core.patching import patch
-from hpcps.ddp.micro.collectives import num_collectives
 from hpcps.ddp.startup.takeover import Takeover, Task, call_with_rank, run_program
 from hpcps.errors import LaunchError
 from hpcps.launch.programs import LauncherCall, is_subcommand, launcher_call, python_program
 from hpcps.runtime.failures import end_job
 from hpcps.runtime.process import PROCESS
+from hpcps.torch.intercept.wait_patches import num_collectives
 
 __all__ = ["watch_spawning"]
 

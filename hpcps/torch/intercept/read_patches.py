@@ -1,36 +1,50 @@
-"""Patches the calls with which a script turns from training a model to using it. They change no argument or result."""
+"""Patches the calls with which a script turns from training a model to using it. They change no argument or result.
+
+Hooks on the model itself would go into its pickles and copies, and ``torch.jit.script`` would try to compile them.
+"""
 
 from __future__ import annotations
 
 import functools
 import threading
+import warnings
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.patches import watch_exhaustion
 
 __all__ = ["watch_reads"]
+
+ReadWatcher: TypeAlias = Callable[[torch.nn.Module, str], None]
 
 _METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__")
 """Methods of a module. ``parameters``, ``eval``, ``to``, pickling and ``deepcopy`` call one of them."""
 
 
 class _Watchers(threading.local):
-    current: Callable[[str], None] | None = None
+    current: ReadWatcher | None = None
+    hook: RemovableHandle | None = None
 
 
 _watchers = _Watchers()
 
 
-def watch_reads(watcher: Callable[[str], None] | None) -> None:
-    """Call ``watcher(method)`` before this thread reads a module, and when it exhausts a loader; None ends that."""
-    _watchers.current = None if watcher is None else uncompiled(watcher)
-    watch_exhaustion(None if watcher is None else _on_exhausted)
+def watch_reads(watcher: ReadWatcher | None) -> None:
+    """Call ``watcher(module, method)`` before this thread reads a module; None ends that.
+
+    ``train`` counts only with ``mode=False``, and ``forward`` only without gradients.
+    """
+    if _watchers.hook is not None:
+        _watchers.hook.remove()
+    _watchers.current = None
     if watcher is not None:
+        _watchers.current = uncompiled(watcher)
+        _watchers.hook = register_module_forward_pre_hook(_before_forward)
         _install()
 
 
@@ -38,23 +52,25 @@ def watch_reads(watcher: Callable[[str], None] | None) -> None:
 def _install() -> None:
     for name in _METHODS:
         patch(torch.nn.Module, name, functools.partial(_watched, name=name))
+    # torch warns that a global hook also runs for the wrapper that torch.compile returns, which is harmless here.
+    warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
 
 
-def _on_exhausted() -> None:
-    if _watchers.current is not None:
-        _watchers.current("__next__")
+def _before_forward(module: torch.nn.Module, _: object) -> None:
+    if not (torch.compiler.is_compiling() or torch.is_grad_enabled() or _watchers.current is None):
+        _watchers.current(module, "forward")
 
 
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     @functools.wraps(original)
-    def method(*args: Any, **kwargs: Any) -> Any:
+    def method(module: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         watcher = None if torch.compiler.is_compiling() else _watchers.current
-        if watcher is None:
-            return original(*args, **kwargs)
-        watcher(name)
+        if watcher is None or (name == "train" and (args[0] if args else kwargs.get("mode", True))):
+            return original(module, *args, **kwargs)
+        watcher(module, name)
         _watchers.current = None  # the method calls itself for each submodule
         try:
-            return original(*args, **kwargs)
+            return original(module, *args, **kwargs)
         finally:
             _watchers.current = watcher
 

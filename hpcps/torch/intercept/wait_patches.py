@@ -18,7 +18,15 @@ from hpcps.core.patch_table import COLLECTIVES
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["WaitWatcher", "as_wait", "route_collectives", "unwatch_waits", "watch_collectives", "watch_waits"]
+__all__ = [
+    "WaitWatcher",
+    "as_wait",
+    "num_collectives",
+    "route_collectives",
+    "unwatch_waits",
+    "watch_collectives",
+    "watch_waits",
+]
 
 Router: TypeAlias = Callable[[str, Callable[..., Any], Any, tuple[Any, ...], dict[str, Any]], Any]
 
@@ -71,6 +79,14 @@ def route_collectives(router: Router) -> None:
     """Let ``router(name, method, group, args, kwargs)`` make each call of a process group's collectives."""
     _Watchers.router = staticmethod(router)
     _install()
+
+
+def num_collectives(group: Any) -> int:
+    """Return the number of a process group's collectives so far, also from C++; 0 if its backend does not count."""
+    try:
+        return int(group._get_sequence_number_for_group())
+    except (AttributeError, RuntimeError):
+        return 0
 
 
 @functools.cache

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import copy
+import pickle
 import threading
 from functools import partial
 
@@ -118,6 +120,61 @@ def test_the_model_that_only_the_first_rank_reads_after_its_loop_is_the_merged_o
     mean = 0.75 * before[0] + 0.25 * before[2]
     assert (after[0] - mean).norm() < 0.5 * (before[2] - mean).norm()
     assert "the groups wait for each other in every step, because the script calls a collective at" in found.notes
+
+
+READS = {
+    "state_dict": lambda model: model.state_dict(),
+    "state_dict of a part": lambda model: model.module[0].state_dict(),
+    "state_dict of a wrapper": lambda model: nn.ModuleList([model]).state_dict(),
+    "pickle": lambda model: pickle.dumps(model.module),
+    "deepcopy": lambda model: copy.deepcopy(model.module),
+    "eval": lambda model: model.eval().train(),
+    "train(mode=False)": lambda model: model.train(mode=False).train(),
+    "to": lambda model: model.to("cpu"),
+    "forward": torch.no_grad()(lambda model: model(torch.zeros_like(model.module[0].weight))),
+    "forward of the module": torch.no_grad()(lambda model: model.module(torch.zeros_like(model.module[0].weight))),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("read", "num_readers"), [*((read, 4) for read in READS), ("state_dict", 1), ("eval", 1)])
+def test_a_read_from_the_same_line_after_consecutive_steps_gets_the_merged_model(read, num_readers):
+    def script(rank):
+        seen = []
+
+        def after_step(rank, model, number):
+            if number >= 18:
+                if rank.index < num_readers:
+                    READS[read](model)
+                if num_readers == 1:
+                    rank.total(torch.ones(1))
+            seen.append(unwatched(model))
+
+        train(rank, after_step=after_step)
+        return torch.stack(seen)
+
+    found = run(script)
+    assert not torch.equal(found.results[0][17], found.results[3][17])
+    assert all(torch.equal(each[18:], found.results[0][18:]) for each in found.results)
+    assert found.warnings.count("the groups merge in every step") == 1
+
+
+@pytest.mark.slow
+def test_parameters_merges_after_a_break_but_not_for_a_moving_average():
+    def script(rank):
+        seen = []
+
+        def after_step(rank, model, number):
+            for _ in range(2 if number == 5 else 1):  # once more for a log
+                list(model.parameters())
+            seen.append(unwatched(model))
+
+        return seen, flat(train(rank, num_steps=30, after_step=after_step))
+
+    found = run(script)
+    (first, merged), *_, (last, _) = found.results
+    assert not any(map(torch.equal, first[17:], last[17:]))
+    assert all(torch.equal(each, merged) for _, each in found.results)
 
 
 @pytest.mark.slow
@@ -256,11 +313,16 @@ def test_an_optimizer_that_steps_copies_of_the_parameters_keeps_one_group():
 
 
 @pytest.mark.slow
-def test_groups_do_not_wait_for_each_other_and_routine_reads_do_not_merge():
+def test_groups_do_not_wait_for_each_other_and_clipping_or_a_teacher_does_not_merge():
+    teacher = make_model()
     is_ahead = threading.Event()
 
     def after_step(rank, model, number):
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        model.train()
+        with torch.no_grad():
+            teacher.eval()(make_dataset(8).tensors[0])
+            copy.deepcopy(teacher).state_dict()
         if number == 28 and rank.index == 0:
             is_ahead.set()
         if number == 25 and rank.index == 3:
@@ -295,14 +357,19 @@ def test_a_reader_does_not_wait_forever_for_ranks_that_wait_for_it(monkeypatch):
 
 
 @pytest.mark.slow
-def test_weights_that_need_all_workers_warn_that_they_couple_the_groups():
-    def tokens(outputs, targets):
-        return functional.cross_entropy(outputs, targets.where(targets > 0, -100))
+def test_a_reader_for_which_the_others_wait_in_every_step_waits_long_only_once(monkeypatch):
+    monkeypatch.setattr(pauses, "_MERGE_WAIT_S", 0.1)
+    saved = threading.Barrier(4, timeout=25)
 
-    found = run(lambda rank: flat(train(rank, loss=tokens)), **AT_ONCE)
-    assert "because the weights of its loss depend on all workers' batches" in found.notes
-    expected = with_hpcps(lambda rank: flat(train(rank, loss=tokens)), 4, capacity=CAPACITY).results[0]
-    torch.testing.assert_close(found.results[0], expected, rtol=0, atol=1e-7)
+    def after_step(rank, model, number):
+        if number >= 18:
+            if rank.index == 0:
+                model.state_dict()
+                monkeypatch.setattr(pauses, "_MERGE_WAIT_S", 60.0)
+            saved.wait()
+
+    found = run(lambda rank: train(rank, after_step=after_step))
+    assert found.warnings.count("the other workers have neither trained nor ended") == 1
 
 
 @pytest.mark.slow
