@@ -18,7 +18,7 @@ import hpcps.integrations
 import hpcps.torch
 from hpcps.cli.help import HELP_FLAGS
 from hpcps.cli.main import COMMANDS
-from hpcps.core.patch_table import PATCHES, Use
+from hpcps.core.patch_table import PATCHES, Patch, Use
 from hpcps.core.settings import DERIVED_DEFAULTS, SETTINGS, toml_literal
 from hpcps.integrations import ddp as adapter
 from hpcps.runtime.job import Job
@@ -121,24 +121,26 @@ def _patches() -> Iterator[str]:
         Use.NATIVE: ("native", "a script that uses `hpcps.torch`"),
     }
     yield markdown_table(("Needed by", "Installed for"), list(uses.values()))
-    rows: list[tuple[str, ...]] = [
-        (
-            f"`{row.owner.replace(':', '.')}`",
-            ", ".join(f"`{name}{'*' if row.is_family else ''}`" for name in row.names),
-            ", ".join(label for use, (label, _) in uses.items() if use in row.use),
-            row.why,
-        )
-        for row in PATCHES
-    ]
-    yield markdown_table(("Module or class", "Attributes", "Needed by", "Purpose"), rows)
+    rows: list[tuple[str, ...]] = []
+    for why in dict.fromkeys(each.why for each in PATCHES):
+        patches = [each for each in PATCHES if each.why == why]
+        labels = (label for use, (label, _) in uses.items() if any(use in each.use for each in patches))
+        rows.append((why, ", ".join(labels), "; ".join(map(_attributes, patches))))
+    yield markdown_table(("Purpose", "Needed by", "Attributes"), rows)
     yield (
         "An [adapter](../how-to/ddp.md) without `--ddp` installs the same patches for DDP models, losses, collectives"
         " and hybrid mode,\nand for the loop of its `Trainer` or Lightning. It leaves out those for launchers, sharded"
         " models, samplers, iterable datasets\nand accelerate's loaders, so it balances only the loaders that pass"
-        " through it.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks. In a native script, it"
+        " through it.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks, and in hybrid mode a"
+        " global forward hook. In a native script, it"
         " may add a kernel to the operator\nbehind `x.data = y`, to notice when `y` is a parameter or gradient that it"
         " has yet to fill."
     )
+
+
+def _attributes(patch: Patch) -> str:
+    names = ", ".join(f"`{name}{'*' if patch.is_family else ''}`" for name in patch.names)
+    return f"`{patch.owner.replace(':', '.')}`: {names}"
 
 
 # --- API -----------------------------------------------------------------------------------------------

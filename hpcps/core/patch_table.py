@@ -39,7 +39,7 @@ class Patch:
         owner: ``module`` or ``module:Class``.
         names: the attributes.
         use: what needs them.
-        why: the purpose, for the manual.
+        why: the purpose. The manual lists the patches of one purpose in one row.
         optional: those of the names that some supported versions lack.
         is_family: the names are prefixes, after leading underscores, of however many methods this version has.
         since: the first version of the package that has the module.
@@ -72,17 +72,21 @@ _WAITS = "Excludes waits for other ranks from a worker's measured speed"
 _SHARD_WAITS = "Excludes the transfer of shards from the measured speed and from the initial check of the loss"
 _LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
 _NEW_GROUP = ("rendezvous", "_new_process_group_helper")
-_RANKS = "Runs the ranks that the script starts on hpcps's workers"
+_RANKS = "Runs the ranks that the script starts on hpcps's workers, unless it has become a rank itself"
+_PROCESSES = "Refuses a loop that starts one process per rank, which every worker would run"
+_MODELS = "Finds the model and times its steps; for DDP, also takes over the reduction of its gradients"
+_MERGES = "Merges the groups before the script saves or evaluates its model, or ends its process group"
+_UNEQUAL_HOSTS = "Lets Lightning run on hosts with unequal numbers of workers; only on such hosts"
 
 # fmt: off
 PATCHES = (
     Patch("os", ("_exit",), Use.DDP, "Lets the other workers finish before a script's immediate exit ends the job"),
     Patch("os", ("system", "execv", "execve"), Use.DDP, _LAUNCHERS),
     Patch("subprocess:Popen", ("__init__",), Use.DDP, _LAUNCHERS),
-    Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP,
-          "Refuses a loop that starts one process per rank, which every worker would run"),
-    Patch("torch.distributed.distributed_c10d", _NEW_GROUP, Use.DDP,
-          "Only in such a child process: ends the job if it makes a process group", optional=_NEW_GROUP),
+    Patch("subprocess", ("run", "call"), Use.DDP, _LAUNCHERS),
+    Patch("accelerate.commands.launch", ("simple_launcher",), Use.DDP, _LAUNCHERS),
+    Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP, _PROCESSES),
+    Patch("torch.distributed.distributed_c10d", _NEW_GROUP, Use.DDP, _PROCESSES, optional=_NEW_GROUP),
     Patch("mpi4py.MPI", ("COMM_WORLD",), Use.DDP | Use.NATIVE,
           "Has only the workers, so that no collective of the script waits for a server", is_importable=False),
     Patch("mpi4py.MPI", ("Init", "Init_thread", "Finalize", "Is_finalized"), Use.DDP | Use.NATIVE,
@@ -92,10 +96,8 @@ PATCHES = (
     Patch("torch.distributed.launcher.api", ("launch_agent",), Use.DDP, _RANKS),
     Patch("torch.distributed.rendezvous", ("_create_c10d_store",), Use.DDP,
           "Makes the store of a job on one host listen on loopback only"),
-    Patch("torch.distributed.distributed_c10d", ("_update_default_pg",), Use.DDP,
-          "Notices that the script has become a rank, whose child processes are left alone"),
-    Patch("torch.nn.parallel.distributed:DistributedDataParallel", ("__init__", "forward"), Use.DDP,
-          "Finds the model, times its steps and takes over the reduction of its gradients"),
+    Patch("torch.distributed.distributed_c10d", ("_update_default_pg",), Use.DDP, _RANKS),
+    Patch("torch.nn.parallel.distributed:DistributedDataParallel", ("__init__", "forward"), Use.DDP, _MODELS),
     Patch("torch.autograd", ("backward",), Use.DDP | Use.NATIVE,
           "Weights the loss by the local batch size, and notices a loss scale"),
     Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING | Use.NATIVE,
@@ -113,8 +115,7 @@ PATCHES = (
           "Gathers tensors whose lengths follow the local batch size", optional=("all_gather_single",)),
     Patch("torch.distributed:ProcessGroup", COLLECTIVES, _TIMING,
           f"{_WAITS}, and handles collectives between micro-batches", is_family=True),
-    Patch("torch.distributed:ProcessGroup", ("shutdown",), Use.HYBRID,
-          "Merges the groups before the process group ends", optional=("shutdown",)),
+    Patch("torch.distributed:ProcessGroup", ("shutdown",), Use.HYBRID, _MERGES, optional=("shutdown",)),
     Patch("torch.distributed:Work", ("wait", "synchronize", "block_current_stream"), _TIMING, _WAITS,
           optional=("block_current_stream",)),
     Patch("torch.distributed:Reducer", ("_rebuild_buckets", "_delay_all_reduce"), _TIMING, _WAITS),
@@ -126,14 +127,14 @@ PATCHES = (
           "Reduces a gradient from `no_sync` first, so that all workers find the same overflow"),
     Patch("torch.amp:GradScaler", ("step",), Use.HYBRID, "Finds the loss scale, which the members of a group share"),
     Patch("torch.nn:Module", ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__"),
-          Use.HYBRID, "Merges the groups before the script saves or evaluates its model"),
+          Use.HYBRID, _MERGES),
     Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_pre_forward", "_post_forward", "_pre_backward"), Use.DDP,
-          "Finds a sharded model and times its steps", since=(2, 6)),
+          _MODELS, since=(2, 6)),
     Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_root_post_backward_final_callback",), Use.BALANCING, _SHARD_WAITS,
           since=(2, 6)),
     Patch(f"{_FSDP}._fsdp_param_group:FSDPParamGroup", ("unshard", "wait_for_unshard", "post_backward", "reshard"),
           Use.BALANCING, _SHARD_WAITS, since=(2, 6)),
-    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("forward",), Use.DDP, "Finds the engine and times its steps"),
+    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("forward",), Use.DDP, _MODELS),
     Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("allreduce_gradients", "step"), Use.BALANCING, _SHARD_WAITS),
     Patch("deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer", ("average_tensor",), Use.BALANCING,
           _SHARD_WAITS),
@@ -146,10 +147,9 @@ PATCHES = (
             "Assigns micro-batches to other workers")
       for package in _LIGHTNINGS),
     *(Patch(f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment", ("validate_settings",), Use.DDP,
-            "Accepts hosts with unequal numbers of workers; only on such hosts")
+            _UNEQUAL_HOSTS)
       for package in _FABRICS),
-    *(Patch(f"{package}.strategies.{strategy}", ("distributed_sampler_kwargs",), Use.DDP,
-            "Divides a dataset by the real world size; only on hosts with unequal numbers of workers")
+    *(Patch(f"{package}.strategies.{strategy}", ("distributed_sampler_kwargs",), Use.DDP, _UNEQUAL_HOSTS)
       for package in (*_FABRICS, *_LIGHTNINGS) for strategy in ("ddp:DDPStrategy", "fsdp:FSDPStrategy")),
 )
 # fmt: on

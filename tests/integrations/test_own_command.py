@@ -134,6 +134,7 @@ def test_a_failed_job_restarts_as_under_torchrun(run_mpi):
     [
         "mp.spawn(train, args=(word,), nprocs=2)",
         pytest.param("subprocess.run(torchrun, check=True)", marks=pytest.mark.slow),
+        pytest.param("subprocess.check_call(torchrun)", marks=pytest.mark.slow),
         pytest.param("assert os.system(' '.join(torchrun)) == 0", marks=pytest.mark.slow),
     ],
 )
@@ -181,6 +182,7 @@ def test_accelerate_launch_trains_on_the_workers(run_mpi, flags):
         ("p = multiprocessing.Process(target=train, args=(0, word)); p.start(); p.join()", "spawn in place of the"),
         ("p = multiprocessing.Process(target=Trainer().run); p.start(); p.join()", "spawn in place of the loop"),
         ("p = Rank(); p.start(); p.join()", "use torch.multiprocessing.spawn in place"),
+        ("subprocess.run('true'); subprocess.Popen(torchrun)", "Popen would run it in the background"),
         ("torchrun[3] = '--nproc_per_node=3'; subprocess.run(torchrun)", "write hpcps launch --ddp --worker-num 3"),
     ],
 )

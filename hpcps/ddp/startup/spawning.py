@@ -17,8 +17,8 @@ import shlex
 import subprocess
 import sys
 import threading
-import types
 from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from multiprocessing.connection import Connection
 from typing import Any, cast
 
@@ -32,6 +32,7 @@ from hpcps.errors import LaunchError
 from hpcps.launch.programs import LauncherCall, is_subcommand, launcher_call, python_program
 from hpcps.runtime.failures import end_job
 from hpcps.runtime.process import PROCESS
+from hpcps.torch.intercept.imports import when_imported
 from hpcps.torch.intercept.wait_patches import num_collectives
 
 __all__ = ["watch_spawning"]
@@ -41,6 +42,9 @@ logger = logging.getLogger(__name__)
 _ACCELERATE = "accelerate.commands.launch"
 """With at most one GPU it starts the script as a plain child process, and waits for it."""
 _SPAWN = "torch.multiprocessing.spawn"
+
+_waiter = ContextVar("waiter", default="")
+"""The module whose function is about to call ``Popen``, and will wait for the child."""
 
 
 def watch_spawning(takeover: Takeover) -> None:
@@ -53,6 +57,10 @@ def watch_spawning(takeover: Takeover) -> None:
     patch(torch.multiprocessing, "start_processes", lambda _: spawn.start_processes)
     _patch(multiprocessing.process.BaseProcess, "start", watcher.start_process)
     _patch(subprocess.Popen, "__init__", watcher.popen)
+    for name in ("run", "call"):  # the other functions that wait for a child call these
+        _patch(subprocess, name, functools.partial(_call_as_waiter, "subprocess"))
+    as_accelerate = functools.partial(_call_as_waiter, _ACCELERATE)
+    when_imported(_ACCELERATE, lambda module: _patch(module, "simple_launcher", as_accelerate))
     _patch(os, "system", watcher.system)
     for name in ("execv", "execve"):  # the other exec functions call these
         _patch(os, name, watcher.execute)
@@ -66,6 +74,14 @@ def _patch(owner: object, name: str, replacement: Callable[..., Any]) -> None:
         return replacement(original, *args, **kwargs)
 
     patch(owner, name, lambda _: patched)
+
+
+def _call_as_waiter(name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    token = _waiter.set(name)
+    try:
+        return original(*args, **kwargs)
+    finally:
+        _waiter.reset(token)
 
 
 class _Watcher:
@@ -134,7 +150,8 @@ class _Watcher:
         return sender
 
     def popen(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        callers = _callers()
+        waiter = _waiter.get()
+        _waiter.set("")  # a launcher's script runs inside this call
         call = inspect.signature(original).bind(*args, **kwargs)
         given = call.arguments
         words = _words(given["args"])
@@ -144,9 +161,9 @@ class _Watcher:
         obstacle = ""
         if given.get("stdout") not in (None, sys.stdout) or given.get("stdin") is not None:
             obstacle = "its input or output is redirected"
-        elif "subprocess" not in callers and callers[-1] != _ACCELERATE:
+        elif not waiter:
             obstacle = "Popen would run it in the background"
-        if callers[-1] == _ACCELERATE or (not obstacle and is_subcommand(words, of=sys.argv)):
+        if waiter == _ACCELERATE or (not obstacle and is_subcommand(words, of=sys.argv)):
             launcher = LauncherCall(before="", rest=shlex.join(words), words=tuple(words))
         if launcher is not None and self._takes_over(launcher.rest):
             self._run_command(launcher, given.get("env"), directory=given.get("cwd"), obstacle=obstacle)
@@ -253,16 +270,6 @@ def _program(words: Sequence[str]) -> tuple[str, ...]:
 def _words(command: Any) -> list[str]:
     is_one = isinstance(command, str | bytes | os.PathLike)
     return [os.fsdecode(word) for word in ([command] if is_one else command)]
-
-
-def _callers() -> list[str]:
-    """The modules on the stack, up to the first that does not merely wrap ``Popen``."""
-    names: list[str] = []
-    frame: types.FrameType | None = sys._getframe()
-    while frame is not None and (not names or names[-1] in (__name__, "subprocess", "psutil")):
-        names.append(frame.f_globals.get("__name__", ""))
-        frame = frame.f_back
-    return names
 
 
 def _run_child(process: Any, alarm: Connection) -> None:
