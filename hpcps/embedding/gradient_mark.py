@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_map_only
 
 from hpcps.errors import ConfigError
 from hpcps.torch.gradient.zeroing import is_in_place, operation_name, yields_zeros
-from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.nested import tensors_in
 
 __all__ = ["GradientMark", "check_not_scaled", "is_zero", "mark_like"]
 

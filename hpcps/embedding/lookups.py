@@ -24,7 +24,7 @@ from hpcps.embedding.client import Ids, RowClient
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.torch.gradient.hooks import LoaderBatch
-from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.nested import tensors_in
 from hpcps.worker.client import Array
 from hpcps.worker.step_metrics import StepMetrics
 

@@ -28,7 +28,7 @@ from torch.utils.hooks import unserializable_hook
 from hpcps.embedding.gradient_mark import GradientMark, check_not_scaled, is_zero, mark_like
 from hpcps.errors import ConfigError
 from hpcps.torch.gradient.zeroing import is_in_place
-from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.nested import tensors_in
 from hpcps.worker.client import Array
 
 __all__ = [

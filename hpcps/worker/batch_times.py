@@ -1,7 +1,7 @@
 """Turns the measured spans of batches into the times from which the coordinator learns a worker's speed.
 
-The coordinator fits time to work, so whatever else changes a batch's time is removed here. The time that hpcps itself
-spent is deducted, a padded batch is scaled to the usual width, and the script's work after the gradients enters as a
+The coordinator fits time to work, so whatever else changes a batch's time is removed here. A padded
+batch is scaled to the usual width, and the script's work after the gradients enters as a
 median of recent steps. A batch that cannot be corrected, as after a compilation, is reported with zero work, and fits
 skip it. Spans are read late, once the device has finished them.
 """
@@ -20,11 +20,6 @@ __all__ = ["BatchTimes", "ShapeCost", "TimedBatch"]
 _OVERHEAD_STEPS = 15
 """Steps over which the median of the script's overhead is taken, so that an evaluation does not show in it."""
 
-_MAX_DISCOUNT_FRAC = 0.25
-"""If hpcps itself took more of a batch's time, the rest is too uncertain to show the speed."""
-
-_MAX_DEVICE_DISCOUNT_FRAC = 0.1
-"""The same on a device, whose kernels may have hidden that host time."""
 MIN_COST_S = 0.1
 """A smaller extra time is not told apart from preemption by the OS. A compilation counts as at least this long."""
 
@@ -47,12 +42,9 @@ class TimedBatch:
         features: the features from which costs are learned, if any.
         size: the size that determines its shapes, or 0.
         num_elems: elements of its inputs, padding included; 0: unknown.
-        is_sorted: it is split by length, so its elements are its work, and its samples say little.
-        discount_s: host time that hpcps itself spent in it.
         begins_step: it is the first of a step.
         is_repeat: it continues the previous batch, for another optimizer.
         has_compiled: the compiler made a graph during it.
-        is_distorted: ``discount_s`` was too large to be deducted.
         compute_s: the sum of ``compute``, once that has been read.
         overhead_s: the usual work after the gradients of such a batch.
     """
@@ -64,12 +56,9 @@ class TimedBatch:
     features: tuple[float, ...] = ()
     size: int = 0
     num_elems: int = 0
-    is_sorted: bool = False
-    discount_s: float = 0.0
     begins_step: bool = False
     is_repeat: bool = False
     has_compiled: bool = False
-    is_distorted: bool = False
     compute_s: float = 0.0
     overhead_s: float = 0.0
 
@@ -98,15 +87,11 @@ class BatchTimes:
         """Add a batch that the device may still be computing."""
         self._unread.append(batch)
 
-    def read(self, *, on_device: bool) -> float:
+    def read(self) -> float:
         """Read the spans of the added batches, which the device must have finished, and return their total time."""
-        max_discount_frac = _MAX_DEVICE_DISCOUNT_FRAC if on_device else _MAX_DISCOUNT_FRAC
         total_s = 0.0
         for batch in self._unread:
             batch.compute_s = sum(span.seconds() for span in batch.compute)
-            batch.is_distorted = batch.discount_s > max_discount_frac * batch.compute_s
-            if not batch.is_distorted:
-                batch.compute_s -= batch.discount_s
             if not batch.is_repeat:
                 batch.overhead_s = self._usual_overhead_s(batch)
             if batch.count:
@@ -123,15 +108,10 @@ class BatchTimes:
         timed: list[float] = []
         features: list[float] = []
         for batch in self._unreported:
-            if batch.is_sorted and (work := self.padded.work(batch.num_elems)):
-                batch.cost = work
-                batch.size = 0
-            elif batch.num_elems and not (batch.is_distorted or batch.has_compiled):
+            if batch.num_elems and not batch.has_compiled:
                 width = batch.num_elems / batch.count
                 batch.compute_s = self.padded.usual_s(batch.count, width, seconds=batch.compute_s)
-            size = 0 if batch.is_distorted and not batch.has_compiled else batch.size
-            is_normal = self.shape_cost.record(size, batch.compute_s, has_compiled=batch.has_compiled)
-            shows_speed = is_normal and not batch.is_distorted
+            shows_speed = self.shape_cost.record(batch.size, batch.compute_s, has_compiled=batch.has_compiled)
             timed += [batch.cost if shows_speed else 0.0, batch.compute_s + batch.overhead_s]
             has_features = shows_speed and len(batch.features) == self.num_features
             features += batch.features if has_features else [0.0] * self.num_features
@@ -145,7 +125,6 @@ class BatchTimes:
             first = self._unreported[-1]
             first.compute_s += batch.compute_s
             first.has_compiled |= batch.has_compiled
-            first.is_distorted |= batch.is_distorted
 
     def _usual_overhead_s(self, batch: TimedBatch) -> float:
         if batch.before is not None:

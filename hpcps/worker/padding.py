@@ -92,10 +92,6 @@ class PaddedTime:
         self._common_width = sum(num_elems) / max(1.0, sum(sizes))
         self._varies |= len(set(sizes)) == 1 and len(set(num_elems)) > 1
 
-    def work(self, num_elems: int) -> float:
-        """Return the samples of the common width that have so many elements; 0 before `begin`."""
-        return num_elems / self._common_width if self._common_width else 0.0
-
     def usual_s(self, num_samples: int, width: float, *, seconds: float) -> float:
         """Record a batch, and return its time at the usual width of its size."""
         if self._recent and self._recent[-1][0] == num_samples:

@@ -34,7 +34,7 @@ class StepMetrics:
 
     Attributes:
         micro_batch: size of the micro-batches into which this worker splits its local batch; 0: it does not split it.
-        cuts_by_length: the current batch is a run of samples that are sorted by length.
+        last_compute_s: this worker's own time in the last step.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class StepMetrics:
         self.num_steps = 0
         self.num_samples = 0
         self.micro_batch = 0
-        self.cuts_by_length = False
+        self.last_compute_s = 0.0
         self.device = device or REAL_DEVICE
         self.emulates = self.device is not REAL_DEVICE
         workers = client.roles.workers
@@ -207,11 +207,6 @@ class StepMetrics:
             self._waits.append(self._busy.take_waits())
         return sum(span.seconds() for span in self._waits)
 
-    def discount(self, seconds: float) -> None:
-        """Record that hpcps itself spent this much host time in the current batch."""
-        self._timed.discount_s += seconds
-        self._batch_began_s += seconds  # or an emulated device would hide the time that is deducted
-
     def end_micro_batch(self, done_samples: int) -> Span:
         """Record that the gradients of so many samples of the batch are computed; return the work since the last."""
         self._pace(done_samples)
@@ -293,6 +288,7 @@ class StepMetrics:
         self._batches_per_step = max(self._batches_per_step, self._step_batches)
         self._step_samples = 0
         self._step_batches = 0
+        self.last_compute_s = self._step_compute_s
         self._step_compute_s = 0.0
         self._group_work = self._group_samples = 0.0
         if len(self._stepped) == num_optimizers:
@@ -332,7 +328,6 @@ class StepMetrics:
         timed.cost = self._batch.cost
         timed.features = work.features if work is not None else ()
         timed.size = assignment.count if work is None and not self.micro_batch else 0
-        timed.is_sorted = self.cuts_by_length
         timed.begins_step = not self._step_batches
         timed.is_repeat = assignment is self._recorded
         self._recorded = assignment
@@ -388,7 +383,7 @@ class StepMetrics:
 
     def _read_times(self) -> None:
         if not self._busy.is_behind:
-            self._step_compute_s += self._times.read(on_device=self._busy.clock is not None)
+            self._step_compute_s += self._times.read()
 
     def _has_new_graphs(self) -> bool:
         before = self._num_graphs

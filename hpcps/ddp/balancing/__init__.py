@@ -1,1 +1,1 @@
-"""Times the steps, and lets the workers agree on their local batch sizes."""
+"""Times the steps, and lets the workers agree on how many samples each computes."""

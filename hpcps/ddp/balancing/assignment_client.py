@@ -1,7 +1,7 @@
 """The coordinator's view of a DDP script: one batch assignment per trained batch, in exchange for measurements.
 
-An assignment only proposes this worker's next local batch size. The script's own sampler chooses the samples. So DDP
-scripts and native scripts use the same estimate of speeds.
+An assignment only proposes how many samples this worker should compute, so DDP scripts and native scripts use the same
+estimate of speeds.
 """
 
 from __future__ import annotations
@@ -35,6 +35,11 @@ class AssignmentClient:
         self._size = 0
         self._num_batches = 0
         self._loop = loop
+        self._first_step: tuple[int, int, int] | None = None
+        """Of the first step that `count_step` has seen: all workers' samples, the batches of one, and the loader's."""
+        self._num_due = 0
+        """Batches of the current step that `count_batch` may count."""
+        self._num_counted = 0
         self._loaders: dict[LoaderSize, int] = {}
         self._epochs: dict[LoaderSize, WorkerEpoch] = {}
 
@@ -52,6 +57,25 @@ class AssignmentClient:
             return self._size
         upcoming = self._loop.preview_assignment(epoch)
         return self._size if upcoming.end else upcoming.count
+
+    def count_batch(self) -> None:
+        """Count a batch that does not end its step. Workers may differ in their number."""
+        if self.shape is not None and self._num_counted + 1 < self._num_due:
+            self._num_counted += 1
+            self.advance(self.shape)
+
+    def count_step(self, sizes: list[int], *, loader_length: int, is_balanced: bool) -> None:
+        """Count a step with batches of these sizes. All steps count as the first one. Collective over the workers."""
+        if self._first_step is None:
+            row = [max(1, sum(sizes)), max(1, len(sizes)), loader_length]
+            samples, counts, lengths = self._loop.client.gather(row, "the other workers' batch sizes").T
+            self._first_step = int(samples.sum()), int(counts.min()), int(lengths.min())
+        num_samples, num_batches, length = self._first_step
+        self._num_due = num_batches if is_balanced else 1
+        per_epoch = length if is_balanced else -(-length // num_batches)
+        for _ in range(max(1, self._num_due - self._num_counted)):
+            self.advance(LoaderSize(num_samples // self._num_due, per_epoch, is_balanced))
+        self._num_counted = 0
 
     def advance(self, shape: LoaderSize) -> None:
         """Count a batch, report the measurements, and take the next proposal."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
 
 from hpcps.ddp.notices import Notices
@@ -23,31 +21,27 @@ class BalancingSwitch:
     Args:
         worker: this worker.
         notices: what the user is told.
-        is_uneven: returns whether uneven batches have been scheduled.
 
     Attributes:
         is_on: batches may be balanced.
         has_model: the script has made a data-parallel model.
     """
 
-    def __init__(self, worker: WorkerContext, notices: Notices, *, is_uneven: Callable[[], bool]) -> None:
+    def __init__(self, worker: WorkerContext, notices: Notices) -> None:
         self.is_on = worker.config.heterogeneous and worker.num_workers > 1
         self.has_model = False
         self._worker = worker
         self._notices = notices
-        self._is_uneven = is_uneven
         self._num_unwrapped = 0
 
     def stop(self, reason: str, *, remedy: str) -> None:
         """Switch balancing off.
 
         Raises:
-            DataError: batches are uneven already, or the job only measures the script.
+            DataError: the job only measures the script.
         """
         if self._worker.config.capacity.purpose.stops_script:  # it would not be stopped
             raise DataError(f"cannot measure the script: {reason}; need a plain DDP training loop")
-        if self.is_on and self._is_uneven():
-            raise DataError(f"cannot balance the batches any longer: {reason}; pass --heterogeneous off")
         if self.is_on:
             self.is_on = False
             self._notices.warn_unbalanced(f"hpcps does not speed this up: {reason} (at {script_site()}); {remedy}")

@@ -10,25 +10,31 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from hpcps.ddp.data.loaders import Match
 from hpcps.ddp.gradients.models import Model
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.device.devices import DeviceClock, memory_meter, oom_counter
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.wait_patches import unwatch_waits, watch_waits
-from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Timing"]
+__all__ = ["StepTime", "Timing"]
 
 _NESTING_STEPS = 3
 """Steps after which a model without nested backward passes is spared the hooks that look for them."""
+
+
+class StepTime(NamedTuple):
+    """The sizes of the batches that a worker has drawn for a step, and its time for each sample that it has computed."""
+
+    sizes: list[int]
+    sample_s: float
 
 
 class Timing:
@@ -46,8 +52,13 @@ class Timing:
         self._num_elems = 0
         # A probe needs absolute times, and training needs their ratios.
         self._pools_width = worker.num_workers > 1 and not worker.config.capacity.purpose.needs_exact_times
-        self._equal_size = 0
-        self._last_equal_size = 0
+        self._sizes: list[int] = []
+        self._passes = [0, 0]
+        """The samples and input elements of all forward passes on the current batch."""
+        self._last_size = 0
+        self._batch_elems = 0
+        self._timed_elems = 0
+        self._unrounded = 0.0
         self._computed_s = 0.0
         self._clock: DeviceClock | None = None
         self._stream: object = None
@@ -69,33 +80,53 @@ class Timing:
         self._nesting_hooks += [param.register_post_accumulate_grad_hook(self._on_gradient) for param in trained]
         self._nesting_until = self._metrics.num_steps + _NESTING_STEPS
 
-    def begin_batch(self, batch: Match, inputs: object, *, micro_batch: int = 0) -> None:
-        """Run before the first forward pass on a batch, and before the first one after each backward pass.
+    def begin_batch(self, size: int, inputs: object, *, size_ratio: float) -> None:
+        """Run before the first forward pass on a batch, of which this worker expects to compute ``size_ratio``."""
+        self._passes = [0, 0]
+        self._batch_elems = _num_elems(inputs)
+        count = max(1, round(size * size_ratio))
+        self._timed_elems = self._batch_elems * count // size
+        even_size = max(size, self._last_size)  # the last batch of an epoch may be short
+        self._last_size = size
+        self._sizes.append(size)
+        self._begin(count, self._timed_elems, micro_batch=0, even_size=even_size)
 
-        Args:
-            batch: the batch or, for a step of whole micro-batches, the step, whose first one is taken to have the mean
-                size.
-            inputs: the inputs of the model.
-            micro_batch: the size of those micro-batches; 0 for an ordinary batch.
-        """
-        size = batch.size
-        is_new = batch.is_new
-        num_elems = sum(tensor.numel() for tensor in tensors_in(inputs)) if is_new or micro_batch else 0
+    def add_pass(self, size: int, inputs: object) -> None:
+        """Run before each forward pass on that batch."""
+        self._passes[0] += size
+        self._passes[1] += _num_elems(inputs)
+
+    def end_batch(self, gained_samples: float, gained_elems: float) -> float:
+        """Count what has moved in those passes, and return the samples that it has computed over those drawn."""
+        size = self._sizes[-1]
+        self._unrounded += size * (1 + gained_samples / self._passes[0])
+        count = max(1, round(self._unrounded))
+        self._unrounded -= count
+        num_elems = round(self._batch_elems * (1 + gained_elems / max(1, self._passes[1])))
+        self._metrics.add_inputs(num_elems - self._timed_elems)
+        self._worker.batch.set(_assignment(self.num_batches, count, self._worker.num_workers), None, nested=False)
+        self._step_samples += count
         self._num_elems += num_elems
-        if not is_new:
+        return count / size
+
+    def begin_micro_batch(self, step_samples: int, size: int, inputs: object, *, is_first: bool) -> None:
+        """Run before the first forward pass on a whole micro-batch. Those of a step are timed as one batch."""
+        num_elems = _num_elems(inputs)
+        self._num_elems += num_elems
+        if is_first:
+            self._sizes.append(step_samples)
+            self._step_samples += step_samples
+            self._begin(step_samples, num_elems, micro_batch=size, even_size=0)
+        else:
             self._metrics.add_inputs(num_elems)
             self._metrics.resume()
-            return
+
+    def _begin(self, count: int, num_elems: int, *, micro_batch: int, even_size: int) -> None:
         self.num_batches += 1
-        self._step_samples += size
-        equal_size = (self._equal_size or size) if micro_batch else round(size / batch.size_ratio)
-        self._equal_size = max(equal_size, self._last_equal_size)  # the last batch of an epoch may be short
-        self._last_equal_size = equal_size
         self._metrics.micro_batch = micro_batch
         self._metrics.record_batch()
-        self._metrics.cuts_by_length = batch.source is not None and batch.source.loader.by_length is not None
-        self._worker.batch.set(_assignment(self.num_batches, size, self._worker.num_workers), None, nested=False)
-        self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=self._equal_size)
+        self._worker.batch.set(_assignment(self.num_batches, count, self._worker.num_workers), None, nested=False)
+        self._metrics.begin_batch(fetch_s=0.0, num_elems=num_elems, even_size=even_size)
 
     def begin_forward(self, *, uses_join: bool) -> None:
         """Run last before a training forward pass."""
@@ -125,8 +156,8 @@ class Timing:
         client = self._worker.client
         self._metrics.device.after_all_reduce(lambda: client.wait_for_workers("the other workers' gradients"))
 
-    def end_step(self) -> int:
-        """Run after DDP's own end of backward, and return the step's local samples. The first call is collective."""
+    def end_step(self) -> StepTime:
+        """Run after DDP's own end of backward. The first call is collective."""
         metrics = self._metrics
         exchange_s = max(0.0, time.monotonic() - self._computed_s - metrics.sync_device())
         metrics.end_step(
@@ -137,9 +168,10 @@ class Timing:
             metrics.agree_on_width(self._step_samples, self._num_elems)
         while self._nesting_hooks and metrics.num_steps >= self._nesting_until:
             self._nesting_hooks.pop().remove()
-        num_samples = self._step_samples
+        step = StepTime(self._sizes, metrics.last_compute_s / max(1, self._step_samples))
+        self._sizes = []
         self._step_samples = 0
-        return num_samples
+        return step
 
     def close(self) -> None:
         """Stop timing."""
@@ -163,6 +195,10 @@ class Timing:
             self._nesting_hooks.clear()  # they stay registered
             if self.begin_wait():
                 _after_queued_callbacks(self.end_wait)
+
+
+def _num_elems(inputs: object) -> int:
+    return sum(tensor.numel() for tensor in tensors_in(inputs))
 
 
 def _after_queued_callbacks(callback: Callable[[], None]) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Sequence
 from typing import TypeAlias
 
 import torch
@@ -13,17 +12,17 @@ from torch.nn.parallel import DistributedDataParallel
 from hpcps.core.events import PathEvent
 from hpcps.ddp.gradients.reduction import Reduction, choose_reduction
 from hpcps.ddp.notices import Notices
-from hpcps.torch.intercept.autograd import graph_nodes
+from hpcps.ddp.rows.offload import ModelRows
+from hpcps.ddp.rows.served import Candidate
 from hpcps.torch.sharded.model import ShardedModel
-from hpcps.torch.trace.nested import tensors_in
 from hpcps.worker.context import WorkerContext
 
-__all__ = ["Model", "ModelState", "Models", "mark_sharded_outputs", "objection"]
+__all__ = ["Model", "ModelState", "Models", "objection"]
 
 Model: TypeAlias = DistributedDataParallel | ShardedModel
 
-_SHARDED_OUTPUT = "hpcps.sharded_output"
-"""A key in the metadata of an autograd node."""
+_SUMMING_HOOKS = ("default_hooks", "powerSGD_hook")
+"""Modules of torch whose communication hooks average the gradients."""
 
 
 def objection(model: Model, num_workers: int) -> str:
@@ -34,19 +33,13 @@ def objection(model: Model, num_workers: int) -> str:
     return "" if has_all else "the process group of a DDP model does not have all workers"
 
 
-def mark_sharded_outputs(outputs: object) -> None:
-    """Let `Models.awaiting` recognize a loss that is computed from these outputs of a sharded model."""
-    for tensor in tensors_in(outputs):
-        if tensor.grad_fn is not None:
-            tensor.grad_fn.metadata[_SHARDED_OUTPUT] = True  # type: ignore[index]
-
-
 class ModelState:
     """The state of one model.
 
     Attributes:
         params: the parameters that are reduced, by name.
         reduction: None while the library's own is used.
+        rows: its modules, once it has had a training forward pass.
         is_started: it has had a training forward pass.
         is_running: one is running now.
         awaits_backward: one has run since its last gradients.
@@ -61,12 +54,28 @@ class ModelState:
         for name in getattr(model, "parameters_to_ignore", ()):
             self.params.pop(name, None)
         self.reduction: Reduction | None = None
+        self.rows: ModelRows | None = None
         self.is_started = False
         self.is_running = False
         self.awaits_backward = False
         self.syncs = False
         self.is_exchanged = False
         self.bypasses = False
+        self._versions: list[int] | None = None
+
+    def note_gradient(self, *, is_partial: bool) -> None:
+        """Run after a backward pass, whose gradient ``is_partial`` if it is to be reduced in a later one."""
+        self._versions = self._gradient_versions() if is_partial else None
+
+    def take_gradient_change(self) -> bool:
+        """Return whether the script has changed or cleared the gradient since then."""
+        if self._versions is None or self._versions == self._gradient_versions():
+            return False
+        self._versions = None
+        return True
+
+    def _gradient_versions(self) -> list[int]:
+        return [-1 if each.grad is None else each.grad._version for each in self.params.values()]
 
 
 class Models:
@@ -81,6 +90,7 @@ class Models:
         self._worker = worker
         self._notices = notices
         self._exchanged: ModelState | None = None
+        self._num_started = 0
 
     @property
     def exchange(self) -> Reduction | None:
@@ -92,26 +102,42 @@ class Models:
         """Whether a model runs collectives in every pass, so that all workers need the same number of batches."""
         return any(isinstance(model, ShardedModel) for model in self.states)
 
-    def awaiting(self, losses: Sequence[torch.Tensor]) -> list[ModelState]:
-        """Return the models that may get gradients to reduce from a backward pass that begins now.
+    def add(self, model: Model) -> ModelState:
+        """Begin to watch a model."""
+        return self.states.setdefault(model, ModelState(model))
 
-        DDP reduces once after a forward pass. A sharded model reduces in every backward pass that reaches it.
-        """
-        sharded = []
+    def rows(self) -> list[ModelRows]:
+        """Return the modules of the models that train."""
+        return [state.rows for state in self.states.values() if state.rows is not None]
+
+    def awaiting(self) -> list[ModelState]:
+        """Return the models that may get gradients to reduce from a backward pass that begins now."""
         for model, state in self.states.items():
-            if isinstance(model, ShardedModel) and state.is_started:
+            if isinstance(model, ShardedModel) and state.awaits_backward:
                 state.syncs = model.syncs  # the script may choose that after the forward pass
-                sharded.append(state)
-        found = [state for state in self.states.values() if state.awaits_backward or state.is_running]
-        return sharded if sharded and not found and _reaches_sharded(losses) else found
+        return [state for state in self.states.values() if state.awaits_backward or state.is_running]
 
-    def choose_reduction(self, model: Model, *, needs_torch: str) -> None:
-        """Choose how a model's gradients are reduced. Collective over the workers.
+    def start(self, model: Model, *, needs_torch: str) -> str:
+        """Run at a model's first training forward pass. Collective over the workers.
 
         Args:
-            model: the model, at its first training forward pass.
+            model: the model.
             needs_torch: why it must keep its own reduction, or "".
+
+        Returns: the name of its communication hook, unless that is known to average.
         """
+        state = self.states[model]
+        shards_params = isinstance(model, ShardedModel) and model.shards_params
+        reduced = None if shards_params else frozenset(map(id, state.params.values()))
+        group = getattr(model, "process_group", torch.distributed.group.WORLD)
+        root = Candidate(self._num_started, "", model.module, model.device, group, reduced)
+        state.rows = ModelRows(root, is_lasting=shards_params)
+        self._num_started += 1
+        self._choose_reduction(model, needs_torch)
+        hooks = [getattr(hook, "func", hook) for hook, _ in getattr(model, "_comm_hooks", ())]
+        return next((repr(getattr(each, "__name__", each)) for each in hooks if not each.__module__.endswith(_SUMMING_HOOKS)), "")
+
+    def _choose_reduction(self, model: Model, needs_torch: str) -> None:
         state = self.states[model]
         worker = self._worker
         reason = needs_torch
@@ -142,7 +168,3 @@ class Models:
             return False
         self.close()
         return True
-
-
-def _reaches_sharded(losses: Sequence[torch.Tensor]) -> bool:
-    return any(_SHARDED_OUTPUT in node.metadata for node in graph_nodes(loss.grad_fn for loss in losses))

@@ -29,12 +29,19 @@ from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.path_trials import Staging, choose_exchange
 from hpcps.worker.step_state import GroupSum
 
-__all__ = ["Reduction", "choose_reduction", "describe_params", "make_reduction", "needs_torch"]
+__all__ = ["Reduction", "choose_reduction", "describe_params", "is_scaled", "make_reduction", "needs_torch"]
 
+_MIN_LOSS_SCALE = 128.0
 _HEADROOM = 5
 """Free device memory that the exchange needs before the first step, in gradient buffers: its own, the gradients, two
 moments of the optimizer, and activations.
 """
+
+
+def is_scaled(losses: Sequence[torch.Tensor]) -> bool:
+    """Whether a loss ends with a product by a large number, as after ``GradScaler.scale``."""
+    scales = [getattr(loss.grad_fn, "_saved_other", None) for loss in losses if "Mul" in type(loss.grad_fn).__name__]
+    return any(torch.is_tensor(each) and each.numel() == 1 and float(each) >= _MIN_LOSS_SCALE for each in scales)
 
 
 def needs_torch(model: DistributedDataParallel, *, is_first: bool) -> str:

@@ -14,7 +14,7 @@ import torch
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.intercept.wait_patches import num_collectives
 from hpcps.torch.model.write_watch import WriteWatch
-from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.nested import tensors_in
 
 __all__ = ["DividedUpdates"]
 

@@ -39,7 +39,6 @@ _PACKAGES = (*_FABRICS, "lightning.pytorch", "pytorch_lightning")
 def join(process: ProcessState) -> Session:
     """Return this worker's session. The first call starts the job and sets torchrun's variables; servers exit in it."""
     if process.ddp_session is None:
-        from hpcps.ddp.checks.tensor_slots import process_objects
         from hpcps.ddp.session import Session
         from hpcps.torch.device.devices import gpu_identities
 
@@ -70,9 +69,7 @@ def join(process: ProcessState) -> Session:
         if len(set(Counter(hosts).values())) > 1:
             os.environ.pop("SLURM_NTASKS_PER_NODE", None)  # no number times the nodes gives the world size
             _allow_unequal_hosts(hosts.count(hosts[index]))
-        session = Session(job)
-        session.checks.compare_state(process_objects)
-        process.ddp_session = session
+        process.ddp_session = Session(job)
         unbuffer_output()
         if process.channel is not None:
             process.script_connections = ScriptConnections(store_port=port)

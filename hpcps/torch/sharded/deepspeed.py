@@ -46,9 +46,6 @@ class _Engine(ShardedModel):
     def is_trained(self) -> bool:
         return self._engine.basic_optimizer is not None
 
-    def is_updated_by(self, optimizer: torch.optim.Optimizer) -> bool:
-        return optimizer is self._engine.basic_optimizer
-
 
 def watch_deepspeed(watcher: ShardedWatcher) -> None:
     """Report the engines that are made from now on. Call it once."""
@@ -60,7 +57,6 @@ def _patch(watcher: ShardedWatcher, module: Any) -> None:
     # With overlap_comm, these wait for the stream of the reduction.
     for each, name in ((owner, "allreduce_gradients"), (module.DeepSpeedZeroOptimizer, "average_tensor")):
         hide_methods(each, [name], as_waits=True)
-    hide_methods(owner, ["step"])
     original = owner.forward
 
     @uncompiled

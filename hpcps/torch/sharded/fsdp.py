@@ -26,6 +26,8 @@ _PASSES = ("_lazy_init", "_pre_forward", "_post_forward", "_pre_backward")
 class _FsdpModel(ShardedModel):
     """An outermost ``fully_shard`` module, with those inside it."""
 
+    shards_params = True
+
     def __init__(self, states: list[Any]) -> None:
         super().__init__(states[0]._modules[0], states[0]._device)
         self._groups = [group for state in states for group in _groups_of(state)]
@@ -51,14 +53,6 @@ class _FsdpModel(ShardedModel):
             if param.requires_grad and id(param) not in reduced:
                 return f"fully_shard ignores the parameter {name}, whose gradient therefore depends on the local batch"
         return ""
-
-    def is_updated_by(self, optimizer: torch.optim.Optimizer) -> bool:
-        own = {id(each.sharded_param) for each in self._params}
-        return any(id(param) in own for group in optimizer.param_groups for param in group["params"])
-
-    def gradient_shards(self) -> list[torch.Tensor]:
-        gradients = [each.sharded_param.grad for each in self._params if each.sharded_param.grad is not None]
-        return [each._local_tensor for each in (*gradients[:1], *gradients[-1:])]
 
 
 def watch_fsdp(watcher: ShardedWatcher) -> None:

@@ -6,22 +6,22 @@ import abc
 import functools
 import threading
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext
 from typing import Any, Protocol
 
 import torch
-from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.wait_patches import as_wait
-from hpcps.torch.trace.op_trace import OpTrace, untraced
 
 __all__ = ["ShardedModel", "ShardedWatcher", "hide_methods", "is_hidden"]
 
 
 class ShardedModel(abc.ABC):
     """A sharded model. The library's own object holds it, so both are freed together."""
+
+    shards_params = False
+    """Whether each call of a layer fetches its parameters from all workers."""
 
     def __init__(self, module: torch.nn.Module, device: torch.device) -> None:
         self.module = module
@@ -40,14 +40,6 @@ class ShardedModel(abc.ABC):
     @abc.abstractmethod
     def objection(self, num_workers: int) -> str:
         """Return why the model needs equal batches, or ""."""
-
-    @abc.abstractmethod
-    def is_updated_by(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether an optimizer holds shards of the model."""
-
-    def gradient_shards(self) -> list[torch.Tensor]:
-        """Return this worker's part of at most two reduced gradients, if the script can change them."""
-        return []
 
 
 class ShardedWatcher(Protocol):
@@ -76,7 +68,7 @@ def is_hidden() -> bool:
 
 
 def hide_methods(owner: type, names: Iterable[str], *, as_waits: bool = False) -> None:
-    """Keep methods that move shards out of the trace of the loss. Their gathers have nothing to do with the batch.
+    """Keep methods that move shards out of the test of a module. Their writes have nothing to do with the batch.
 
     With ``as_waits``, each call also counts as one wait. Names that this version of their library lacks are skipped.
     """
@@ -95,9 +87,7 @@ def _hidden(original: Callable[..., Any]) -> Callable[..., Any]:
         outer = _thread.is_hidden
         _thread.is_hidden = True
         try:
-            is_traced = any(isinstance(mode, OpTrace) for mode in _get_current_dispatch_mode_stack())
-            with untraced() if is_traced else nullcontext():  # which suspends the script's own modes too
-                return original(*args, **kwargs)
+            return original(*args, **kwargs)
         finally:
             _thread.is_hidden = outer
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 
 import torch
 
-__all__ = ["tensors_in"]
+__all__ = ["leading_length", "tensors_in"]
 
 
 def tensors_in(value: object) -> Iterator[torch.Tensor]:
@@ -22,3 +22,8 @@ def tensors_in(value: object) -> Iterator[torch.Tensor]:
             yield from tensors_in(getattr(value, field.name, None))
     elif hasattr(type(value), "node_stores"):
         yield from tensors_in(getattr(value, "stores", None))
+
+
+def leading_length(inputs: object) -> int | None:
+    """Return the length of the first tensor among a model's inputs that has one."""
+    return next((tensor.size(0) for tensor in tensors_in(inputs) if tensor.dim()), None)

@@ -1,1 +1,0 @@
-"""Checks throughout training that balancing has not changed what the script computes."""

@@ -1,0 +1,12 @@
+"""Balancing behind ``forward``: a slower worker sends input rows to a faster one, and gets their output rows back.
+
+The loader, the loss and the metrics see torchrun's batch, so no gradient needs a weight.
+
+    offload.py     start here: stands in for the modules' methods during a forward pass
+    served.py      finds the modules whose rows may move
+    calls.py       takes a call's arguments and results apart into rows
+    admission.py   the test that admits a module
+    rehearsal.py   calls a module for that test without leaving a trace
+    trips.py       the rows' way to the other worker and back, in forward and in backward
+    mail.py        the messages between two workers
+"""

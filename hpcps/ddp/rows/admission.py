@@ -1,0 +1,280 @@
+"""The test that admits a module: a batch gives the outputs and gradients of its parts, and leaves nothing behind.
+
+    the whole batch, without gradients    every output must have its rows
+    on a GPU, its rows in another order   so must the outputs; an index into the rows would fault once they are split
+    a few of its rows, and their halves   the same outputs as in the whole batch, and the same gradients as each other
+
+The gradients are taken for a few rows only, because a test of all would cost two steps. BatchNorm uses its running
+statistics here; its rows are never split below `MIN_NORMALIZED_ROWS`. Whatever the test cannot decide is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from hpcps.ddp.rows.calls import Call, Leaves, Refusal, has_rows, leaves_of, rows_of, with_leaves
+from hpcps.ddp.rows.rehearsal import Rehearsal
+from hpcps.torch.intercept.autograd import graph_nodes
+from hpcps.torch.intercept.wait_patches import num_collectives
+
+__all__ = ["MIN_NORMALIZED_ROWS", "Admission", "admit", "are_close"]
+
+MIN_NORMALIZED_ROWS = 16
+"""With fewer rows in a call, BatchNorm's statistics are noisy enough to give a worse model."""
+
+_BatchNorm = torch.nn.modules.batchnorm._BatchNorm
+_PROBE_ROWS = 4
+_SAMPLED_ELEMS = 4096
+"""Of each gradient, which is freed as soon as they are taken."""
+_TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-4, torch.float16: 1e-2, torch.bfloat16: 4e-2}
+"""Of the relative error of the outputs. Kernels differ with the number of rows, and so does their rounding."""
+_GRADIENT_FACTOR = 4
+"""Gradients have passed the layers twice, and a rounded value may switch a ReLU."""
+_MIXES = "combines the rows of a batch"
+
+
+@dataclass(slots=True, kw_only=True)
+class Admission:
+    """What the test has found out about one kind of call of a module.
+
+    Attributes:
+        least: the fewest rows of a call.
+        must_join: a worker may call it only once, so it can only take rows that join its own.
+        in_bytes: the size of the inputs over that of their rows' elements, and likewise ``out_bytes`` of the outputs.
+        tolerance: the relative error that rounding explains.
+        probe: a few of the rows.
+        replay: returns the outputs for such rows.
+        seconds: the time of the script's calls in the examined step, and ``num_calls`` their number.
+    """
+
+    least: int
+    must_join: bool
+    in_bytes: float
+    out_bytes: float
+    tolerance: float
+    probe: Leaves
+    replay: Callable[[Leaves], Leaves]
+    seconds: float = 0.0
+    num_calls: int = 0
+
+
+def admit(
+    module: torch.nn.Module,
+    forward: Callable[..., Any],
+    call: Call,
+    *,
+    group: Any,
+    agree: Callable[[bool], bool] | None = None,
+) -> Admission:
+    """Test a call.
+
+    Args:
+        module: the module.
+        forward: its method.
+        call: the script's call.
+        group: the process group of the workers.
+        agree: for a model whose layers fetch their parameters from all workers. It returns whether something holds on
+            all of them, which keeps their calls in step. The gradients of such a model are not compared.
+
+    Raises:
+        Refusal: the module is not admitted.
+    """
+    test = _Test(module, forward, call, agree)
+    num_before = num_collectives(group)
+    reason = ""
+    admission = None
+    try:
+        admission = test.run()
+    except Refusal as refusal:
+        reason = str(refusal)
+    except Exception as error:  # the code is the script's
+        reason = f"fails for a part of its batch ({type(error).__name__}: {str(error).partition(chr(10))[0]})"
+    if test.rehearsal.take_leftovers():
+        reason = reason or "leaves values of its batch behind, as a hook that keeps features does"
+    if agree is None and num_collectives(group) != num_before:
+        reason = "runs a collective"
+    test.require(not reason, reason)
+    assert admission is not None
+    return admission
+
+
+def are_close(ours: Leaves, theirs: Leaves, tolerance: float) -> bool:
+    """Return whether two results are equal up to a relative error. Infinite values, as of a mask, must be the same."""
+    for one, other in zip(ours, theirs, strict=True):
+        if not torch.is_tensor(one):
+            is_close = one == other
+        elif one.shape != other.shape:
+            is_close = False
+        elif one.is_floating_point() or one.is_complex():
+            wide = torch.promote_types(one.dtype, torch.float32)
+            is_masked = one.isinf() & (one == other)
+            one, other = (each.detach().to(wide).masked_fill(is_masked, 0) for each in (one, other))
+            is_close = bool((one - other).norm() <= tolerance * one.norm() < torch.inf)
+        else:
+            is_close = torch.equal(one, other)
+        if not is_close:
+            return False
+    return True
+
+
+class _Test:
+    def __init__(
+        self, module: torch.nn.Module, forward: Callable[..., Any], call: Call, agree: Callable[[bool], bool] | None
+    ) -> None:
+        self.rehearsal = Rehearsal(module, forward)
+        self._module = module
+        self._forward = forward
+        self._call = call
+        self._agree = agree
+        self._norms = [each for each in module.modules() if isinstance(each, _BatchNorm) and each.training]
+        self._device = next((each.device for each in module.parameters()), torch.device("cpu"))
+        self._has_hidden_graph = False
+        self._num_elems = max(1, call.num_elems)
+
+    def require(self, holds: bool, reason: str) -> None:
+        if not (holds if self._agree is None else self._agree(holds)):
+            raise Refusal(reason if not holds else "is refused on another worker")
+
+    def run(self) -> Admission:
+        call = self._call
+        least = 2 if call.num_rows >= _PROBE_ROWS else 1  # `squeeze()` drops the dimension of a single row
+        if any(not isinstance(each, torch.nn.SyncBatchNorm) for each in self._norms):
+            least = MIN_NORMALIZED_ROWS
+            self.require(call.num_rows > least, f"has BatchNorm, and at most {least} rows")
+        self.require(call.num_rows > 1, "gets only one row")
+        with self.rehearsal.staged(has_aliases=self._agree is None):
+            for layer in self._norms:
+                layer.training = False
+            out_bytes, tolerance = self._compare()
+        in_bytes = sum(each.nbytes for each in call.leaves if torch.is_tensor(each))
+        self.rehearsal.aliases.clear()
+        with torch.no_grad():
+            probe = [each.detach().clone() if torch.is_tensor(each) else each for each in self._probe(call.leaves)]
+        return Admission(
+            least=least,
+            must_join=bool(self._norms) or self._has_hidden_graph or self._agree is not None,
+            in_bytes=in_bytes / self._num_elems,
+            out_bytes=out_bytes / self._num_elems,
+            tolerance=tolerance,
+            probe=probe,
+            replay=self._replayer(probe),
+        )
+
+    def _compare(self) -> tuple[int, float]:
+        """Return the bytes of the batch's outputs, and the tolerance."""
+        call = self._call
+        with torch.no_grad():
+            whole = self._outputs(self._given(call.leaves), call.num_rows)
+            state = self.rehearsal.state()
+            tolerance = self._tolerance()
+            if self._device.type != "cpu":
+                rolled = call.join([call.part(call.leaves, 1, call.num_rows - 1), call.part(call.leaves, 0, 1)])
+                found = self._outputs(self._given(rolled), call.num_rows)
+                unrolled = [each.roll(1, 0) if torch.is_tensor(each) else each for each in found]
+                self.require(are_close(whole, unrolled, tolerance), _MIXES)
+            expected = _joined([rows_of(whole, *each) for each in self._halves])
+            probe = self._probe(call.leaves)
+        (_, num_first), (_, num_second) = self._halves
+        parts, gradient = self._differentiate(probe, [(0, num_first), (num_first, num_second)])
+        self.require(self.rehearsal.has_state(state), "keeps a count or values of its batch in its attributes")
+        self.require(are_close(expected, parts, tolerance), _MIXES)
+        if self._agree is None:
+            _, whole_gradient = self._differentiate(probe, [(0, num_first + num_second)])
+            is_close = are_close(whole_gradient, gradient, _GRADIENT_FACTOR * tolerance)
+            self.require(is_close, f"{_MIXES} in its gradient")
+        return sum(each.nbytes for each in whole if torch.is_tensor(each)), tolerance
+
+    @property
+    def _halves(self) -> list[tuple[int, int]]:
+        """The start and count of the first rows and of the last, which differ most in a sorted batch."""
+        num_rows = self._call.num_rows
+        count = min(num_rows, _PROBE_ROWS)
+        num_last = count - count // 2
+        return [(0, count // 2), (num_rows - num_last, num_last)]
+
+    def _probe(self, leaves: Leaves) -> Leaves:
+        return self._call.join([self._call.part(leaves, *each) for each in self._halves])
+
+    def _given(self, leaves: Leaves) -> Leaves:
+        pairs = zip(leaves, self._call.leaves, strict=True)
+        copy = self.rehearsal.copy
+        return [copy(each).requires_grad_(own.requires_grad) if torch.is_tensor(each) else each for each, own in pairs]
+
+    def _outputs(self, leaves: Leaves, num_rows: int) -> Leaves:
+        arguments = self._call.arguments(leaves)
+        result = self.rehearsal.call(arguments)
+        after = leaves_of(arguments)
+        is_unchanged = len(after) == len(leaves) and all(one is other for one, other in zip(after, leaves, strict=True))
+        self.require(is_unchanged, "changes its arguments")
+        outputs = leaves_of(result)
+        self.require(has_rows(outputs, num_rows), "returns a tensor without one row per sample, such as a loss")
+        return outputs
+
+    def _differentiate(self, probe: Leaves, parts: Sequence[tuple[int, int]]) -> tuple[Leaves, Leaves]:
+        """Return the outputs of some parts of the probe, and samples of the summed gradients."""
+        given = self._given(probe)
+        inputs = [each for each in given if torch.is_tensor(each) and each.requires_grad]
+        params = list(self.rehearsal.aliases.values())
+        sums: dict[int, torch.Tensor] = {}
+
+        def take(leaf: torch.Tensor) -> None:
+            assert leaf.grad is not None
+            flat = leaf.grad.to_dense().reshape(-1)
+            sample = flat[:: len(flat) // _SAMPLED_ELEMS | 1]
+            sums[id(leaf)] = sums.get(id(leaf), 0) + sample.to(torch.promote_types(sample.dtype, torch.float32))
+            leaf.grad = None
+
+        hooks = [each.register_post_accumulate_grad_hook(take) for each in (*params, *inputs)]
+        with torch.set_grad_enabled(self._agree is None):
+            results = [self._outputs(self._call.part(given, start, count), count) for start, count in parts]
+            outputs = _joined(results)
+        roots = [each for each in outputs if torch.is_tensor(each) and each.requires_grad]
+        nodes = graph_nodes(torch.autograd.graph.get_gradient_edge(each).node for each in roots)
+        reached = {id(node.variable) for node in nodes if hasattr(node, "variable")}
+        if not reached <= set(map(id, (*params, *inputs))):
+            raise Refusal("computes with a trained tensor that is neither its parameter nor its argument")
+        if roots:
+            torch.autograd.backward(roots, [self._cotangent(each) for each in roots])
+        for hook in hooks:
+            hook.remove()
+        # Reentrant checkpointing accumulates once per call, and DDP takes a second time for an error.
+        self._has_hidden_graph |= not sums.keys() <= reached
+        zero = torch.zeros(1)
+        by_kind = [[zero, *(sums[id(each)].cpu() for each in kind if id(each) in sums)] for kind in (params, inputs)]
+        return outputs, [torch.cat(each) for each in by_kind]
+
+    def _cotangent(self, output: torch.Tensor) -> torch.Tensor:
+        """Return an arbitrary gradient as small as that of a mean, beside which an injected term still shows."""
+        scale = 1.0 if torch.float16 in self.rehearsal.dtypes else 1 / max(1, output.numel())
+        pattern = torch.arange(output.numel(), device=output.device) % 1009
+        return (pattern.square().float().sin() * scale).to(output.dtype).view(output.shape)
+
+    def _tolerance(self) -> float:
+        dtypes = set(self.rehearsal.dtypes)
+        if self._device.type == "cuda" and torch.float32 in dtypes:  # cuDNN computes with TF32 by default
+            dtypes.add(torch.float16)
+        return max((_TOLERANCES.get(each, 0.0) for each in dtypes), default=0.0)
+
+    def _replayer(self, probe: Leaves) -> Callable[[Leaves], Leaves]:
+        module, forward = self._module, self._forward
+        template = self._call.arguments(probe)  # the call itself would keep the script's graph alive
+        device = self._device.type
+        is_cast = torch.is_autocast_enabled(device)
+        dtype = torch.get_autocast_dtype(device)
+
+        def replay(leaves: Leaves) -> Leaves:
+            """BatchNorm keeps training here: the workers have the same rows, but other running statistics."""
+            rehearsal = Rehearsal(module, forward)
+            with torch.no_grad(), torch.autocast(device, dtype, is_cast), rehearsal.staged():
+                rehearsal.allow_writes()
+                return leaves_of(rehearsal.call(with_leaves(template, leaves)))
+
+        return replay
+
+
+def _joined(results: Sequence[Leaves]) -> Leaves:
+    return [torch.cat(column) if torch.is_tensor(column[0]) else column[0] for column in zip(*results, strict=True)]

@@ -1,0 +1,237 @@
+"""Calls a script's module so that the calls can be compared, and so that the script cannot tell that they were made.
+
+The module gets aliases of its parameters and copies of its buffers. Its attributes, the generators and any tensor that
+it writes to are restored afterwards. Random draws are replaced by constants, because dropout would differ between a
+batch and its parts, while evaluation mode would hide what a module does only in training.
+"""
+
+from __future__ import annotations
+
+import copy
+import gc
+import random
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any
+
+import numpy as np
+import torch
+from torch.multiprocessing.reductions import StorageWeakRef
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from hpcps.ddp.rows.calls import Arguments, Refusal
+from hpcps.torch.device.rng import read_random, write_random
+from hpcps.torch.intercept.compiler import count_graphs
+from hpcps.torch.nested import tensors_in
+from hpcps.torch.sharded.model import is_hidden
+
+__all__ = ["Rehearsal", "eagerly"]
+
+_DRAWS = {"bernoulli": 1, "exponential": 1, "rand": 0.5, "randn": 0.5, "normal": 0.5, "uniform": 0.5}
+_RATES = ("dropout", "dropout_p")
+"""The arguments by which fused attention and recurrent kernels drop values."""
+_OF_TORCH = vars(torch.nn.Module()).keys() - {"_buffers"}
+_SCALARS = (int, float, str, type(None))
+
+
+def eagerly() -> AbstractContextManager[Any]:
+    """Return a context in which compiled modules run their Python code. It may begin when it is made."""
+    return nullcontext() if count_graphs() is None else torch.compiler.set_stance("force_eager")
+
+
+class Rehearsal:
+    """Some calls of one module, inside `staged`.
+
+    Args:
+        module: the module.
+        forward: its method.
+
+    Attributes:
+        aliases: stand in for its trained parameters, and receive their gradients.
+    """
+
+    def __init__(self, module: torch.nn.Module, forward: Callable[..., Any]) -> None:
+        self.aliases: dict[int, torch.nn.Parameter] = {}
+        self._layers = list(module.modules())
+        self._forward = forward
+        self._operators = _Operators()
+        self._random = read_random()
+        self._containers = [each for layer in self._layers for each in _containers(layer)]
+
+    @contextmanager
+    def staged(self, *, has_aliases: bool = False) -> Iterator[None]:
+        """Undo all effects of the calls in this context."""
+        with ExitStack() as stack:
+            stack.callback(write_random, self._random)
+            stack.callback(self._restore, self.state())
+            stack.callback(self._operators.undo_writes)
+            # A cast that is cached without a gradient would cut the parameter off from the script's own graph.
+            stack.callback(torch.set_autocast_cache_enabled, torch.is_autocast_cache_enabled())
+            torch.set_autocast_cache_enabled(False)
+            stack.enter_context(eagerly())
+            for layer in self._layers:
+                for name, buffer in layer._buffers.items():
+                    layer._buffers[name] = None if buffer is None else buffer.detach().clone()
+                    stack.callback(layer._buffers.__setitem__, name, buffer)
+                for name, param in layer._parameters.items():
+                    if has_aliases and param is not None and param.requires_grad:
+                        layer._parameters[name] = self.aliases.setdefault(id(param), torch.nn.Parameter(param.data))
+                        stack.callback(layer._parameters.__setitem__, name, param)
+            with self._operators:
+                yield
+
+    @property
+    def dtypes(self) -> set[torch.dtype]:
+        """The types in which values of the rows have been computed."""
+        return self._operators.dtypes
+
+    def copy(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a copy of an input. Whatever is computed from it must not outlive the calls."""
+        given = tensor.detach().clone()
+        self._operators.give(given)
+        return given
+
+    def call(self, arguments: Arguments) -> Any:
+        """Call the module, always with the same states of the generators.
+
+        Raises:
+            Refusal: it has written to a tensor that it has not made.
+        """
+        write_random(self._random)
+        random.seed(0)
+        np.random.seed(0)
+        result = self._forward(*arguments[0], **arguments[1])
+        if self._operators.has_written:
+            raise Refusal("writes to its input or to a tensor that outlives the call")
+        return result
+
+    def allow_writes(self) -> None:
+        """Let the calls write to the module's buffers, which are copies."""
+        for layer in self._layers:
+            self._operators.own(list(layer._buffers.values()))
+
+    def state(self) -> list[Any]:
+        """Return a shallow copy of the attributes of the module and its parts."""
+        return [copy.copy(each) for each in self._containers]
+
+    def has_state(self, state: list[Any]) -> bool:
+        """Return whether the attributes have the values that `state` has returned."""
+        return all(map(_is_equal, self._containers, state))
+
+    def take_leftovers(self) -> bool:
+        """After `staged`, return whether the script still holds values of the rows, and take them out of its lists."""
+        derived = self._operators.derived
+        if all(each.expired() for each in derived):
+            return False
+        gc.collect()
+        left = {each for each in derived if not each.expired()}
+        for each in gc.get_objects() if left else ():
+            while type(each) is list and each and left & _storages(_members(each[-1])):
+                each.pop()
+        return bool(left)
+
+    def _restore(self, state: list[Any]) -> None:
+        for container, saved in zip(self._containers, state, strict=True):
+            if isinstance(container, dict):
+                for name in container.keys() - saved.keys():
+                    del container[name]
+                container.update(saved)
+            else:
+                container.clear()
+                container += saved
+
+
+class _Operators(TorchDispatchMode):
+    """Makes random draws constant, and follows the memory that the operators read and write.
+
+    Attributes:
+        derived: the storages that depend on the rows, and ``dtypes`` their types.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.derived: set[StorageWeakRef] = set()
+        self.dtypes: set[torch.dtype] = set()
+        self._made: set[StorageWeakRef] = set()
+        self._overwritten: list[tuple[torch.Tensor, torch.Tensor]] = []
+
+    @property
+    def has_written(self) -> bool:
+        return bool(self._overwritten)
+
+    def give(self, tensor: torch.Tensor) -> None:
+        self.derived |= _storages(tensor)
+        self._made -= _storages(tensor)
+
+    def own(self, tensors: object) -> None:
+        self._made |= _storages(tensors)
+
+    def undo_writes(self) -> None:
+        while self._overwritten:
+            tensor, before = self._overwritten.pop()
+            tensor.data.copy_(before)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = dict(kwargs or {})
+        if is_hidden():  # a sharded model is fetching its parameters
+            return func(*args, **kwargs)
+        args = list(args)
+        for place, argument in enumerate(func._schema.arguments):
+            is_positional = place < len(args)
+            value = args[place] if is_positional else kwargs.get(argument.name)
+            if argument.name in (*_RATES, "generator") and value is not None:
+                given: Any = args if is_positional else kwargs
+                given[place if is_positional else argument.name] = None if argument.name == "generator" else 0.0
+            elif argument.alias_info is not None and argument.alias_info.is_write:
+                foreign = (each for each in tensors_in(value) if not _storages(each) <= self._made)
+                self._overwritten += [(each, each.clone()) for each in foreign]
+        name = func.overloadpacket.__name__
+        result = func(*args, **kwargs)
+        if name == "native_dropout":
+            result = args[0].clone(), result[1].fill_(True)
+        elif (constant := _DRAWS.get(name.removesuffix("_like").rstrip("_"))) is not None:
+            result.fill_(constant)
+        read = _storages((args, kwargs))
+        made = _storages(result)
+        self._made |= made if name == "lift_fresh" else made - read
+        if read & self.derived:
+            self.derived |= made & self._made
+            self.dtypes |= {each.dtype for each in tensors_in(result)}
+        return result
+
+
+def _storages(value: object) -> set[StorageWeakRef]:
+    dense = (each for each in tensors_in(value) if torch._C._has_storage(each))
+    return {StorageWeakRef(each.untyped_storage()) for each in dense}
+
+
+def _members(item: Any) -> list[torch.Tensor]:
+    """Return the tensors that a list's item is or directly holds. Any object of the process may be passed."""
+    members = item.values() if type(item) is dict else item if type(item) in (list, tuple) else [item]
+    return [each for each in members if type(each) is torch.Tensor]
+
+
+def _containers(layer: torch.nn.Module) -> Iterator[Any]:
+    """Yield a module's dict of attributes, and the lists, dicts and plain objects among them."""
+    yield vars(layer)
+    for name, value in vars(layer).items():
+        if name in _OF_TORCH or isinstance(value, torch.Tensor) or callable(value):
+            continue
+        if isinstance(value, list | deque | dict):
+            yield value
+        elif isinstance(getattr(value, "__dict__", None), dict):
+            yield vars(value)
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    """Compare by value. Objects of other classes, such as handles that each call makes anew, count as equal."""
+    if one is other:
+        return True
+    if isinstance(one, dict) and isinstance(other, dict):
+        return one.keys() == other.keys() and all(_is_equal(one[name], other[name]) for name in one)
+    if isinstance(one, list | tuple | deque) and type(one) is type(other):
+        return len(one) == len(other) and all(map(_is_equal, one, other))
+    if torch.is_tensor(one) and torch.is_tensor(other):
+        return one.shape == other.shape and torch.equal(one, other)
+    return type(one) is type(other) and (not isinstance(one, _SCALARS) or one == other)

@@ -1,1 +1,0 @@
-"""Traces the operators of a batch, and follows its samples through them."""
