@@ -140,11 +140,6 @@ PATCHES = (
     Patch("torchmetrics.metric:Metric", ("__setattr__", "sync"), Use.NATIVE,
           "Combines the workers' states of a metric that was updated in a loop over a `DistributedLoader`"),
     Patch("transformers.trainer:Trainer", ("train",), Use.BALANCING, "Assigns micro-batches to other workers"),
-    *(Patch(f"accelerate.data_loader:{kind}", ("__iter__",), Use.BALANCING, "Assigns micro-batches to other workers")
-      for kind in ("DataLoaderShard", "DataLoaderDispatcher")),
-    *(Patch(f"{package}.loops.optimization.automatic:_AutomaticOptimization", ("__init__",), Use.BALANCING,
-            "Assigns micro-batches to other workers")
-      for package in _LIGHTNINGS),
     *(Patch(f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment", ("validate_settings",), Use.DDP,
             "Accepts hosts with unequal numbers of workers; only on such hosts")
       for package in _FABRICS),

@@ -37,7 +37,6 @@ from hpcps.ddp.hybrid.local_steps import LocalSteps
 from hpcps.ddp.loss.gathers import gather_parts, uneven_lengths
 from hpcps.ddp.loss.inspection import BatchNorm, first_tensor, is_scaled, leading_length
 from hpcps.ddp.loss.weighting import LossWeighting
-from hpcps.ddp.micro.collectives import unintercepted
 from hpcps.ddp.micro.running import MicroBatch
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.phases import Event, Phase
@@ -156,6 +155,8 @@ class Session(LoopHooks):
     def set_place(self, place: MicroBatch | None) -> None:
         """Announce the whole micro-batch that the script gets next; None when it is done with it."""
         self._place = place
+        if place is not None and place.shape is not None:
+            self.loaders.forget_passes()
 
     def begin_forward(self, model: Model, inputs: object) -> None:
         """Run before a model's forward pass. The first one in training is collective over the workers."""
@@ -186,12 +187,10 @@ class Session(LoopHooks):
             self._switch.stop(reason, remedy="give all ranks the same number of batches, and leave Join out")
             self._local.stop(reason)
         if not state.is_started:
-            with unintercepted(), untraced():
+            with untraced():
                 self._start(model, state, reason)
         self._local.begin_forward(model, state)
         self.checks.begin_forward(state)
-        if self._place is not None:
-            self._place.begin_forward(inputs, syncs=syncs)
         continues = self._phase.has_open_batch and self._is_same_batch()
         if not continues:
             self._begin_batch(inputs)
@@ -218,8 +217,6 @@ class Session(LoopHooks):
             state.is_running = state.bypasses = False
             self.checks.end_forward()
             self._weighting.end_forward(outputs)
-            if self._place is not None:
-                self._place.end_forward(outputs)
 
     def weigh(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
         """Run before a backward pass from these losses. Collective over the workers if it follows a forward pass."""
@@ -239,8 +236,8 @@ class Session(LoopHooks):
                     self._models.exchange.note_scaled()
         self.checks.begin_backward(self._batch, syncs=any(state.syncs for state in waiting))
         if self._place is not None:
-            self._worker.metrics.discount(self._place.begin_backward(losses))
-        elif self._switch.is_on and self._is_quiet:
+            return
+        if self._switch.is_on and self._is_quiet:
             self._balancer.pass_quietly(self._batch)
         elif self._switch.is_on and self._balancer.wants(self._batch):
             loss = self._weighting.read(losses, gradients, self._batch)
@@ -251,8 +248,6 @@ class Session(LoopHooks):
 
     def after_backward(self) -> None:
         """Run when a backward pass has returned to the script."""
-        if self._place is not None:
-            self._place.after_backward()
         self._weighting.late.after_backward()
 
     def on_backward(self, model: ShardedModel) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from hpcps.ddp.micro.accelerate_loop import assigned_batches, needs_equal_counts, new_steps
+from hpcps.ddp.micro.accelerate_loop import assigned_batches, needs_equal_counts
 from hpcps.ddp.micro.steps import WholeSteps
 from hpcps.errors import ConfigError, NotBuiltError
 from hpcps.integrations import ddp
@@ -57,16 +57,15 @@ class _MicroBatchLoader:
         return len(self.loader)
 
     def __iter__(self) -> Iterator[Any]:
-        return assigned_batches(iter(self.loader), self.loader, self._accelerator, steps=self.steps)
+        return assigned_batches(self.loader, self._accelerator, steps=self.steps)
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
-    """An ``Accelerator`` whose training batches follow the workers' throughput. It takes the same arguments.
+    """An ``Accelerator`` whose work follows the workers' throughput. It takes the same arguments.
 
     Args:
-        micro_batches: with ``gradient_accumulation_steps``, a faster worker runs more batches per step in place of
-            larger ones, so it needs no more memory. The loop must use ``accumulate``, and count steps by
-            ``sync_gradients``, not by the number of the batch.
+        micro_batches: with ``gradient_accumulation_steps``, a faster worker runs more batches per step. It declares
+            that the loop uses ``accumulate``, counts steps by ``sync_gradients``, and does other work once per step.
 
     Example:
         accelerator = Accelerator()
@@ -85,11 +84,15 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(data_loader, _MicroBatchLoader):
             return data_loader
-        loader = ddp.balance_loader(super().prepare_data_loader(data_loader, *args, **kwargs))
+        loader = super().prepare_data_loader(data_loader, *args, **kwargs)
         session = ddp.any_session()
         if session is None or not self._micro_batches:
             return loader
-        return _MicroBatchLoader(loader, new_steps(session, loader, self, may_split=False), self)
+        try:
+            num_steps = -(-len(loader) // self.gradient_accumulation_steps)
+        except TypeError:  # a stream
+            num_steps = 0
+        return _MicroBatchLoader(loader, WholeSteps(session, num_steps=num_steps), self)
 
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if not isinstance(dataloader, _MicroBatchLoader):

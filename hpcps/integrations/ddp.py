@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import sys
 import warnings
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar, cast
@@ -85,8 +84,7 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
     found = ddp_of(model)
     if found is None:
         return iter(batches)
-    caller = sys._getframe(1)
-    return run_step(batches, found, session=any_session(), site=f"{caller.f_code.co_filename}:{caller.f_lineno}")
+    return run_step(batches, found, session=any_session())
 
 
 def weighted(loss: torch.Tensor) -> torch.Tensor:

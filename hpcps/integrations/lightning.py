@@ -4,20 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcps.ddp.micro import lightning_loop
 from hpcps.errors import NotBuiltError
 from hpcps.integrations import ddp
 
 try:
     from lightning.pytorch import strategies
-    from lightning.pytorch.loops.optimization import automatic
 except ImportError as error:
     raise NotBuiltError(f"cannot use Lightning: {error}; pip install 'hpcps[lightning]'") from error
 
 __all__ = ["DDPStrategy"]
-
-if ddp.SESSION is not None:
-    lightning_loop.patch(automatic, session=ddp.SESSION)
 
 
 class DDPStrategy(strategies.DDPStrategy):  # type: ignore[misc]

@@ -22,14 +22,14 @@ if ddp.SESSION is not None:
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
-    """A ``Trainer`` whose training batches follow the workers' throughput. It takes the same arguments.
+    """A ``Trainer`` whose work follows the workers' throughput. It takes the same arguments.
 
     For another trainer class, derive from both: ``class Balanced(Trainer, Seq2SeqTrainer): ...``.
 
     Args:
-        micro_batches: with ``gradient_accumulation_steps``, a faster worker runs more batches per step in place of
-            larger ones, so it needs no more memory. That is the default from 4 accumulation steps on, or from as many
-            as a batch has samples.
+        micro_batches: with ``gradient_accumulation_steps``, a faster worker runs more batches per step. True declares
+            that it does not matter which worker runs a batch. By default, batches are reassigned only for the trainers
+            that hpcps knows.
 
     Example:
         Trainer(model=model, args=TrainingArguments("out"), train_dataset=dataset).train()
@@ -41,6 +41,3 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if micro_batches and (reason := needs_equal_counts(self.accelerator, self.args.gradient_accumulation_steps)):
             raise ConfigError(f"cannot use micro_batches=True: {reason}")
         self._micro_batches = micro_batches
-
-    def get_train_dataloader(self) -> Any:
-        return ddp.balance_loader(super().get_train_dataloader())

@@ -85,7 +85,7 @@ def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun
         "--set=capacity.warmup_steps=1000",
     ]  # a busy host must not decide the counts
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / "train_accumulate.py"), "adapter")
-    assert "more micro-batches per step" in job.output and "runs a collective between" in job.output
+    assert "more micro-batches per step" in job.output and "calls a collective" in job.output
     found = results(run_mpi.folder, num_workers)
     assert {size for each in found for size in each.pop("sizes")} == {2}
     whole, resumed, gathers = zip(*(each.pop("counts") for each in found), strict=True)
@@ -96,20 +96,24 @@ def test_accelerate_with_more_micro_batches_on_the_faster_worker_equals_torchrun
 
 @pytest.mark.slow
 @pytest.mark.timeout(2 * LIMIT_S)
-def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, torchrun):
+def test_known_trainers_and_opt_ins_reassign_micro_batches_and_equal_torchrun(run_mpi, torchrun):
     flags = ["--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.warmup_steps=1000"]
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / "train_whole.py"))
-    for text in (
-        "completed locally",
-        "feeds the gradient",
-        r"train_whole.py:\d+ may depend on the number of iterations",
+    for reason in (
+        r"Logging has its own compute_loss; .*micro_batches=True",
+        "Trainer has its own training_step",
+        "the trainer has a compute_loss_func",
+        r"GradientNorms\.on_substep_end runs between them",
+        *(f"a micro-batch changes the model's {name};" for name in ("buffer", "attribute", "parameter")),
+        r"a micro-batch calls a collective \(\w+ at \S+/train_whole.py:\d+\)",
+        "the optimizer trains a parameter outside the model",
     ):
-        assert re.search(text, job.output)
+        assert re.search(f"not reassigned to faster workers: {reason}", job.output), job.output
     found = results(run_mpi.folder, 2)
     fast, slow = (each.pop("counts") for each in found)
-    even = {"whitening", "counting", "stashing", "spikes"}
-    assert {name for name in fast if fast[name] == slow[name]} == even
-    assert all(fast[name] > 1.8 * slow[name] for name in fast.keys() - even)
+    reassigned = {"trainer", "resumed", "declared", "not_finite", "by_hand"}
+    assert {name for name in fast if fast[name] != slow[name]} == reassigned
+    assert all(fast[name] > 1.8 * slow[name] for name in reassigned)
     for ours, theirs in zip(found, torchrun("whole", 2), strict=True):
         torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
 
@@ -119,15 +123,9 @@ def test_unchanged_loops_move_whole_micro_batches_and_equal_torchrun(run_mpi, to
 def test_side_effects_between_micro_batches_are_torchruns(run_mpi, torchrun):
     flags = ["--ddp", "--worker-num=2", "--capacity-prior=3:1", "--set=capacity.warmup_steps=1000"]
     job = run(run_mpi, "hpcps", "launch", *flags, str(SCRIPTS / "train_side_effects.py"))
-    for reason in ("updates a tensor that outlives it", "GradientNorms.on_substep_end", "keeps a result"):
-        assert re.search(rf"{reason} \(\S+/train_side_effects.py:\d+\)", job.output), job.output
-    found = results(run_mpi.folder, 2)
-    fast, slow = (each.pop("counts") for each in found)
-    coupled = {"coupled_trainer", "coupled_accelerate", "coupled_lightning"}  # they move, because they cannot be cut
-    assert {name for name in fast if fast[name] != slow[name]} == {"average_per_step", "logging", "schedule", *coupled}
-    assert all(fast[name] > 1.3 * slow[name] for name in fast if fast[name] != slow[name])
-    for ours, theirs in zip(found, torchrun("side_effects", 2), strict=True):
-        torch.testing.assert_close(ours, {key: theirs[key] for key in ours}, atol=1e-5, rtol=0)
+    assert "GradientNorms.on_substep_end" in job.output, job.output
+    for ours, theirs in zip(results(run_mpi.folder, 2), torchrun("side_effects", 2), strict=True):
+        torch.testing.assert_close(ours, theirs, atol=1e-5, rtol=0)
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ def training(loss_of=plain, *, source=stream, after=None, before_step=None, midd
             drawn = list(itertools.islice(batches, NUM_ACCUMULATED))
             if before_step is not None:
                 before_step(rank, drawn, state)
-            for batch in run_step(drawn, model, session=rank.session, site=""):
+            for batch in run_step(drawn, model, session=rank.session):
                 loss = loss_of(rank, model, batch, state)
                 rank.backward(loss)
                 state["count"] += 1

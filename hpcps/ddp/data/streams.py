@@ -25,9 +25,8 @@ import torch
 
 from hpcps.ddp.balancing.reasons import Obstacle
 from hpcps.ddp.data.loaders import LoaderPass, Loaders, Match, Part, Schedule, ScriptLoader, Status, local_slice
-from hpcps.ddp.data.packing import Packer, Unsendable, assemble, contents
-from hpcps.ddp.data.transfer import transfer
 from hpcps.ddp.loss.inspection import first_tensor, leading_length
+from hpcps.ddp.micro.packing import Packer, Unsendable, assemble, contents, transfer
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.trace.nested import tensors_in
 from hpcps.torch.trace.op_trace import untraced

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.layout import TensorSpec
+from hpcps.ddp.micro.running import on_collectives
 from hpcps.errors import DataError
 from hpcps.torch.device.devices import accelerator, available_memory
 from hpcps.torch.device.stage import copy_trial
@@ -95,7 +96,8 @@ def _staging(device: torch.device, params: Iterable[torch.Tensor], model_bytes: 
 
 
 def _all_reduce(tensor: torch.Tensor, model: DistributedDataParallel) -> None:
-    dist.all_reduce(tensor, group=model.process_group)
+    with on_collectives(None):
+        dist.all_reduce(tensor, group=model.process_group)
     if tensor.device.type != "cpu":
         accelerator(tensor.device).synchronize()
 

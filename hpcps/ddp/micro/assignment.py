@@ -11,6 +11,7 @@ A worker's last batch is never reassigned, and runs last: the script's variables
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -20,9 +21,8 @@ import numpy as np
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.data.packing import Packed, Packer, Unsendable
-from hpcps.ddp.data.transfer import transfer
 from hpcps.ddp.loss.inspection import leading_length
+from hpcps.ddp.micro.packing import Packed, Packer, Unsendable, transfer
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
 from hpcps.torch.device.devices import accelerator, activation_headroom
 from hpcps.torch.trace.nested import tensors_in
@@ -31,8 +31,8 @@ from hpcps.worker.context import WorkerContext
 
 __all__ = ["Assigner", "Assignment", "Offers", "features_of"]
 
-_HEAD = RowFormat("count", "classes", "s_per_byte", coefficients=NUM_FEATURES, limits=NUM_FEATURES)
-"""The start of a worker's row. The caller's numbers follow, and then a `_BATCH` for each batch."""
+_HEAD = RowFormat("count", "classes", "s_per_byte", "num_steps", coefficients=NUM_FEATURES, limits=NUM_FEATURES)
+"""The start of a worker's row. A `_BATCH` follows for each batch."""
 _BATCH = RowFormat("bytes", "samples", features=NUM_FEATURES)
 _UNLIMITED = 1e30
 _TIMED_BYTES = 1 << 18
@@ -55,7 +55,6 @@ class Offers:
         own: this worker's batches.
         packed: the packed form of each of them, or None if it cannot be sent.
         heads: each worker's columns.
-        extras: each worker's numbers for the caller.
         table: the numbers of all batches, by worker.
         owners: the worker of each row of the table.
     """
@@ -63,7 +62,6 @@ class Offers:
     own: Sequence[Any]
     packed: list[Packed | None]
     heads: Rows
-    extras: Floats
     table: Rows
     owners: Ints
 
@@ -94,7 +92,7 @@ class Assigner:
     """One worker's part of the agreement.
 
     Attributes:
-        unsendable: what has kept the latest such batch from being sent.
+        unsendable: what keeps a batch of the latest offer from being sent, or "".
     """
 
     def __init__(self, worker: WorkerContext) -> None:
@@ -117,16 +115,20 @@ class Assigner:
         if capacity.rebalance or self._num_steps <= capacity.settle_steps:
             self._fit.add_step(features[seconds > 0], seconds[seconds > 0])
         largest = features.max(axis=0)
+        headroom = activation_headroom(device)
         # The peak of the first step lacks the optimizer's state, and a script may allocate more at any time.
         if self._num_steps > 1:
             self._largest = np.maximum(self._largest, largest)
-        self._limits = np.minimum(np.maximum(self._largest, largest * activation_headroom(device)), _UNLIMITED)
+        elif math.isfinite(headroom):
+            headroom = 1.0
+        self._limits = np.maximum(self._largest, largest * min(headroom, _UNLIMITED))
 
-    def offer(self, batches: Sequence[Any], extras: Sequence[float], *, device: torch.device) -> Offers:
-        """Tell the others about this worker's batches, and some further numbers. Collective over the workers."""
+    def offer(self, batches: Sequence[Any], *, num_steps: int, device: torch.device) -> Offers:
+        """Tell the others about this worker's batches and steps per epoch. Collective over the workers."""
         if device.type != "cpu":  # or a transfer would wait for the slowest optimizer step, and be timed with it
             with self._worker.metrics.waiting():
                 accelerator(device).current_stream(device).synchronize()
+        self.unsendable = ""
         packed = [self._pack(batch) for batch in batches]
         entries: list[float] = []
         for batch, each in zip(batches, packed, strict=True):
@@ -136,10 +138,10 @@ class Assigner:
             count=len(batches),
             classes=self._packer.digest,
             s_per_byte=self._s_per_byte,
+            num_steps=num_steps,
             coefficients=self._fit.coefficients,
             limits=self._limits,
         )
-        head += extras
         rows = self._gather(head, entries)
         heads = _HEAD.unpack(rows[:, : _HEAD.width])
         counts = heads["count"].astype(np.int64)
@@ -149,7 +151,7 @@ class Assigner:
         slots = rows[:, len(head) :].reshape(len(rows), self._num_slots, _BATCH.width)
         table = _BATCH.unpack(slots[np.arange(self._num_slots) < counts[:, None]])
         owners = np.repeat(np.arange(len(rows)), counts)
-        return Offers(batches, packed, heads, rows[:, _HEAD.width : len(head)], table, owners)
+        return Offers(batches, packed, heads, table, owners)
 
     def assign(self, offers: Offers, model: DistributedDataParallel, *, speeds: Sequence[float] = ()) -> Assignment:
         """Assign the batches, and send reassigned ones. Collective over the workers.
@@ -178,37 +180,6 @@ class Assigner:
         places = rows - np.searchsorted(offers.owners, offers.owners[rows])
         origins = list(zip(offers.owners[rows].tolist(), places.tolist(), strict=True))
         return Assignment(batches(), offers.table["samples"][rows].astype(int).tolist(), has_reassigned, origins)
-
-    def send_back(
-        self, assignment: Assignment, results: Sequence[list[Any]], model: DistributedDataParallel
-    ) -> dict[int, Any]:
-        """Return the results of the batches that this worker has drawn, by their place. Collective over the workers.
-
-        Args:
-            assignment: the batches that it has run.
-            results: for each of them a list of tensors, numbers, text and lists; an empty one is left out.
-            model: its process group carries them.
-        """
-        index = self._worker.worker_index
-        by_owner: list[list[Any]] = [[] for _ in range(self._worker.num_workers)]
-        for (owner, place), result in zip(assignment.origins, results, strict=True):
-            if result:
-                by_owner[owner].append([place, result])
-        found = dict(by_owner[index])
-        if not assignment.has_reassigned:
-            return found
-        packer = Packer()
-        packer.pack([])  # it unpacks only the containers that it has packed
-        outgoing = [[packer.pack(each)] if each and owner != index else [] for owner, each in enumerate(by_owner)]
-        with self._worker.metrics.waiting():
-            row = [sum(packed.num_bytes for packed in each) for each in outgoing]
-            sizes = self._worker.client.gather(row, "the results of the other workers' micro-batches").astype(np.int64)
-            if sizes.any():
-                for part in transfer(
-                    outgoing, sizes[:, index].tolist(), group=model.process_group, device=model.device
-                ):
-                    found |= dict(packer.unpack(part, model.device))
-        return found
 
     def _pack(self, batch: object) -> Packed | None:
         try:
@@ -264,6 +235,4 @@ class Assigner:
         if sum(in_bytes) >= _TIMED_BYTES and self._is_connected:
             self._s_per_byte = (time.monotonic() - began_s) / sum(in_bytes)
         self._is_connected = True  # NCCL opens its connections in the first all-to-all
-        senders = (each for each in workers if in_bytes[each])
-        sizes = (num_bytes[(offers.owners == each) & (runners == index)].tolist() for each in senders)
-        return [part for data, own in zip(received, sizes, strict=True) for part in torch.split(data, own)]
+        return torch.split(received, num_bytes[(runners == index) & ~is_own].tolist())

@@ -1,138 +1,186 @@
-"""Whole micro-batches for the ``Trainer`` of transformers and all its subclasses.
+"""Whole micro-batches for the ``Trainer`` of transformers and its subclasses.
 
 Its loop stays as it is, so its loader, counters and checkpoints are torchrun's. Only the calls of ``training_step`` are
-deferred: the last one of a step runs the calls assigned to this worker.
+deferred: the last one of a step runs the calls assigned to this worker. What a micro-batch logs then returns to the
+worker that has drawn it.
 """
 
 from __future__ import annotations
 
 import functools
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+import math
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core import patching
+from hpcps.ddp.micro import known
 from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
-from hpcps.ddp.micro.steps import WholeSteps, accumulates_enough, ddp_of, with_last
+from hpcps.ddp.micro.steps import WholeSteps, ddp_of, with_last
+from hpcps.ddp.micro.trl_metrics import GatheredMetrics, replaced
 from hpcps.ddp.session import Session
-from hpcps.torch.intercept.sites import definition_site
-from hpcps.torch.trace.op_trace import untraced
 
-__all__ = ["deferred_steps", "patch"]
+__all__ = ["patch"]
+
+_FINE_STEPS = 4
+"""Accumulation steps from which whole batches balance about as well as rows do."""
+_OPT_IN = "if it does not matter which worker runs a micro-batch, use hpcps's Trainer(micro_batches=True)"
 
 
 def patch(module: Any, *, session: Session) -> None:
-    """Run every ``Trainer.train`` with `deferred_steps`."""
+    """Defer the micro-batches of every ``Trainer.train`` that accumulates, unless ``micro_batches=False``."""
     original = module.Trainer.train
 
     @functools.wraps(original)
     def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        with deferred_steps(trainer, session):
+        is_refused = getattr(trainer, "_micro_batches", None) is False
+        if is_refused or needs_equal_counts(trainer.accelerator, trainer.args.gradient_accumulation_steps):
+            return original(trainer, *args, **kwargs)
+        with replaced(trainer, training_step=_DeferredStep(trainer, session)):  # on the instance: before any subclass
             return original(trainer, *args, **kwargs)
 
     patching.patch(module.Trainer, "train", lambda _: train)
 
 
-@contextmanager
-def deferred_steps(trainer: Any, session: Session, *, attach: Callable[[Any], None] | None = None) -> Iterator[None]:
-    """Reassign a trainer's micro-batches, if it accumulates and the adapter's ``micro_batches`` does not forbid it.
+@dataclass(slots=True)
+class _Logged:
+    """What a micro-batch contributes to the log: its loss, Sentence Transformers' parts of it, and TRL's tensors."""
 
-    ``attach`` reports its model to the session, unless the patches do.
-    """
-    num_accumulated = trainer.args.gradient_accumulation_steps
-    is_wanted = getattr(trainer, "_micro_batches", None)
-    if not (is_wanted or is_wanted is None) or needs_equal_counts(trainer.accelerator, num_accumulated):
-        yield
-        return
-    own = vars(trainer).get("training_step")
-    trainer.training_step = _DeferredStep(trainer, session, attach)  # on the instance, so before every subclass
-    try:
-        yield
-    finally:
-        del trainer.training_step
-        if own is not None:
-            trainer.training_step = own
+    loss: Any = None
+    components: dict[str, torch.Tensor] = field(default_factory=dict)
+    gathered: list[torch.Tensor] = field(default_factory=list)
+
+    def track(self, components: dict[str, torch.Tensor]) -> None:
+        self.components = {name: value.detach() for name, value in components.items()}
+
+    def as_numbers(self) -> list[Any]:
+        rows = [each.tolist() if each.dim() else [each.item()] for each in self.gathered]
+        return [self.loss.item(), {name: value.item() for name, value in self.components.items()}, rows]
 
 
 class _DeferredStep:
     """Stands in for ``training_step``."""
 
-    def __init__(self, trainer: Any, session: Session, attach: Callable[[Any], None] | None) -> None:
+    def __init__(self, trainer: Any, session: Session) -> None:
         self.__wrapped__ = trainer.training_step
         self._trainer = trainer
         self._session = session
-        self._attach = attach
+        self._is_declared = bool(getattr(trainer, "_micro_batches", None))
         self._model: Any = None
-        self._steps = WholeSteps(session)
-        self._is_asked = bool(getattr(trainer, "_micro_batches", None))
-        self._is_inside_step = False
-        """A step has begun whose micro-batches run at once."""
-        self._calls: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
 
     def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
-        trainer = self._trainer
         if model is not self._model:  # auto_find_batch_size starts again with another
-            if self._attach is not None:
-                self._attach(model)
             self._begin(model)
-        if self._ddp is None or not (self._steps.is_active and self._session.may_reassign(self._ddp)):
+        ddp = self._ddp
+        if ddp is None:
             return self.__wrapped__(model, *args, **kwargs)
-        if not self._calls and (self._is_inside_step or self._steps.waits):
-            self._is_inside_step = not self._ddp.require_backward_grad_sync
-            return self.__wrapped__(model, *args, **kwargs)
-        if not (self._calls or self._is_asked) and (hook := _substep_hook(trainer)):
-            self._steps.is_active = False
-            self._session.notices.say_not_reassigned(
-                f"{hook} expects each micro-batch to run at once; use on_step_end, or the adapter's"
-                " Trainer(micro_batches=True) if it does not"
-            )
+        if self._is_between_steps:
+            self._defers = self._may_defer(ddp)
+        self._is_between_steps = ddp.require_backward_grad_sync
+        if not self._defers:
             return self.__wrapped__(model, *args, **kwargs)
         self._calls.append((args, kwargs))  # num_items_in_batch may differ between workers, and moves with the batch
-        loss = torch.zeros((), device=trainer.args.device)
-        if not self._ddp.require_backward_grad_sync:
-            return loss
-        calls = self._calls
-        self._calls = []
-        ends = trainer.state.global_step + 1 == trainer.state.max_steps
-        with self._steps.running(with_last(calls, len(calls)), self._ddp, count=len(calls), ends=ends) as assigned:
-            for (own_args, own_kwargs), is_last in assigned:
-                trainer.accelerator.gradient_state._set_sync_gradients(is_last)
-                with nullcontext() if is_last else self._ddp.no_sync():
-                    own_loss = self.__wrapped__(model, *own_args, **own_kwargs)
-                with untraced():  # this total is not the script's
-                    loss = loss + own_loss
-        # A worker's own sum grows with its number of micro-batches, and the Trainer reports it as the loss.
-        return trainer.accelerator.reduce(loss, "mean") if self._steps.has_reassigned else loss
+        loss = self._log(self._run(ddp)) if self._is_between_steps else 0.0
+        return torch.full((), loss, device=self._trainer.args.device)
 
     def _begin(self, model: Any) -> None:
-        state = self._trainer.state
-        has_epochs = 0 < state.num_train_epochs <= state.max_steps and self._trainer.args.max_steps <= 0
+        trainer = self._trainer
+        state = trainer.state
+        has_epochs = 0 < state.num_train_epochs <= state.max_steps and trainer.args.max_steps <= 0
+        num_steps = state.max_steps // state.num_train_epochs if has_epochs else 0
         self._model = model
         self._ddp = ddp_of(model)
-        num_steps = state.max_steps // state.num_train_epochs if has_epochs else 0
-        is_asked = self._is_asked
-        args = self._trainer.args
-        is_fine = is_asked or accumulates_enough(args.gradient_accumulation_steps, args.per_device_train_batch_size)
-        self._steps = WholeSteps(
-            self._session,
-            num_steps=num_steps,
-            may_split=not is_asked,
-            allows_totals=is_asked,
-            prefers_splitting=not is_fine,
-            owners=[self._trainer],
-        )
-        self._is_inside_step = False
-        self._calls = []
+        self._steps = WholeSteps(self._session, num_steps=num_steps, is_declared=self._is_declared)
+        self._metrics = GatheredMetrics(trainer) if known.has_known_metrics(trainer) else None
+        self._calls: list[tuple[tuple[Any, ...], dict[str, Any]]] = []
+        self._is_between_steps = self._is_first_step = True
 
+    def _may_defer(self, ddp: DistributedDataParallel) -> bool:
+        """Decide for the step that begins. Collective over the workers."""
+        trainer = self._trainer
+        if not (self._steps.is_active and self._session.may_reassign(ddp)):
+            return False
+        if self._is_declared:
+            return self._steps.agree()
+        is_coarse = trainer.args.gradient_accumulation_steps < min(_FINE_STEPS, trainer.args.train_batch_size)
+        if is_coarse and self._is_first_step and not self._session.has_refused_to_split:
+            return False
+        reason = known.unknown_part(trainer, self.__wrapped__)
+        may_gather = self._metrics is None and hasattr(trainer, "_metrics")  # which an opt-in does not allow either
+        return self._steps.agree(f"{reason}; {_OPT_IN}" if reason and not may_gather else reason)
 
-def _substep_hook(trainer: Any) -> str:
-    """Name a callback that runs between the micro-batches of a step; "" if there is none."""
-    default = sys.modules["transformers.trainer_callback"].TrainerCallback.on_substep_end
-    for callback in trainer.callback_handler.callbacks:
-        hook = getattr(callback, "on_substep_end", default)
-        if getattr(hook, "__func__", hook) is not default:
-            return f"{type(callback).__name__}.on_substep_end ({definition_site(hook)})"
-    return ""
+    def _run(self, ddp: DistributedDataParallel) -> list[_Logged]:
+        trainer = self._trainer
+        calls, self._calls = self._calls, []
+        compute_loss = trainer.compute_loss
+        results: list[_Logged] = []
+        before: dict[str, object] = {}
+        with self._steps.run(with_last(calls, len(calls)), ddp, count=len(calls)) as assigned:
+            for (args, kwargs), is_last in assigned:
+                logged = _Logged()
+                stand_ins: dict[str, Any] = {"track_loss_components": logged.track}
+                if self._metrics is not None:
+                    may_fail = self._is_first_step and not results
+                    stand_ins["compute_loss"] = functools.partial(self._record, compute_loss, logged, may_fail)
+                trainer.accelerator.gradient_state._set_sync_gradients(is_last)
+                with nullcontext() if is_last else ddp.no_sync(), replaced(trainer, **stand_ins):
+                    logged.loss = self.__wrapped__(self._model, *args, **kwargs)
+                results.append(logged)
+                # Not before the first one, whose forward pass brings DDP's buffers and hybrid mode's merges.
+                if len(results) == 1 and not is_last:
+                    before = self._tensor_states(ddp)
+        self._check(ddp, before)
+        self._is_first_step = False
+        return results
+
+    def _record(self, compute_loss: Callable[..., Any], logged: _Logged, may_fail: bool, *args: Any, **kw: Any) -> Any:
+        assert self._metrics is not None
+        try:
+            loss, logged.gathered = self._metrics.record(lambda: compute_loss(*args, **kw))
+            return loss
+        except (TypeError, AttributeError) as error:
+            if not may_fail:
+                raise
+            self._steps.add_objection(f"this version of TRL computes its metrics in an unknown way ({error})")
+            self._metrics = None
+        return compute_loss(*args, **kw)
+
+    def _tensor_states(self, ddp: DistributedDataParallel) -> dict[str, object]:
+        if self._is_declared:
+            return {}
+        with self._session.job.loop.worker.metrics.waiting():  # it is no part of a micro-batch's time
+            return known.tensor_states(ddp.module, reads_parameters=self._is_first_step)
+
+    def _check(self, ddp: DistributedDataParallel, before: dict[str, object]) -> None:
+        """Object to a step that has done more than add to the reduced gradient."""
+        after = self._tensor_states(ddp) if before else {}
+        if changed := [name for name in after if after[name] != before.get(name)]:
+            self._steps.add_objection(f"a micro-batch changes the model's {changed[0]}; {_OPT_IN}")
+        if known.unreduced_parameter(self._trainer.optimizer, ddp):
+            self._steps.add_objection("the optimizer trains a parameter outside the model; move it into the model")
+
+    def _log(self, results: list[_Logged]) -> float:
+        """Log the batches that this worker has drawn, and return what their losses add to the Trainer's total."""
+        trainer = self._trainer
+        own = [each.as_numbers() for each in results]
+        if self._steps.is_uneven or self._metrics is not None:
+            by_owner = self._steps.share(own)
+            own = by_owner[self._session.job.worker_index]
+        if self._metrics is not None:
+            for by_rank in zip(*by_owner, strict=True):
+                self._metrics.add([rows for *_, rows in by_rank])
+        added = 0.0
+        for loss, components, _ in own:
+            if components:
+                device = trainer.args.device
+                trainer.track_loss_components({key: torch.tensor(x, device=device) for key, x in components.items()})
+            if trainer.args.logging_nan_inf_filter and not math.isfinite(loss):  # as the Trainer's loop does
+                total = float(getattr(trainer, "_tr_loss", 0.0)) + added
+                added += total / (1 + trainer.state.global_step - trainer._globalstep_last_logged)
+            else:
+                added += loss
+        return added

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from hpcps.ddp.data.shadows import Shadows
 from hpcps.ddp.gradients.models import mark_sharded_outputs
 from hpcps.ddp.loss.gathers import equal_parts, fill_output
-from hpcps.ddp.micro import accelerate_loop, lightning_loop, trainer_loop
+from hpcps.ddp.micro import trainer_loop
 from hpcps.ddp.session import Session
 from hpcps.torch.intercept import patches
 from hpcps.torch.intercept.imports import when_imported
@@ -23,12 +23,7 @@ from hpcps.torch.sharded.model import ShardedModel, is_hidden
 
 __all__ = ["ShardedModels", "install", "watch_frameworks", "watch_sharded", "watch_training"]
 
-_PATCHES = {
-    "transformers.trainer": trainer_loop.patch,
-    "accelerate.data_loader": accelerate_loop.patch,
-    "lightning.pytorch.loops.optimization.automatic": lightning_loop.patch,
-    "pytorch_lightning.loops.optimization.automatic": lightning_loop.patch,
-}
+_PATCHES = {"transformers.trainer": trainer_loop.patch}
 
 
 def install(session: Session) -> None:

@@ -15,15 +15,7 @@ NUM_ACCUMULATED = 4
 DATA = Subset(common.make_dataset(), range(80))
 LARGE = common.make_dataset()
 results = {}
-counts = {}
 QUIET_TRAINER = {"use_cpu": True, "ddp_backend": "gloo", "save_strategy": "no", "disable_tqdm": True, "report_to": []}
-
-
-def counted(name):
-    model = common.make_model()
-    counts[name] = 0
-    model.register_forward_pre_hook(lambda *_: counts.update({name: counts[name] + 1}))
-    return model
 
 
 def in_batch_negatives(outputs):
@@ -32,7 +24,7 @@ def in_batch_negatives(outputs):
 
 def coupled_with_accelerate(name):
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3)
-    model = counted(name)
+    model = common.make_model()
     model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), DataLoader(LARGE, 4))
     for x, _ in loader:
         with accelerator.accumulate(model):
@@ -44,7 +36,7 @@ def coupled_with_accelerate(name):
 
 def averaging(name, *, in_each_iteration):
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=NUM_ACCUMULATED)
-    model = counted(name)
+    model = common.make_model()
     average = common.flat(model)
     model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), DataLoader(DATA))
     for x, y in loader:
@@ -60,9 +52,9 @@ def averaging(name, *, in_each_iteration):
 
 
 class Classifier(torch.nn.Module):
-    def __init__(self, name):
+    def __init__(self):
         super().__init__()
-        self.layers = counted(name)
+        self.layers = common.make_model()
 
     def forward(self, x, labels):
         return {"loss": cross_entropy(self.layers(x), labels)}
@@ -86,22 +78,22 @@ def with_substep_callback(name):
     arguments = transformers.TrainingArguments(name, **options, **QUIET_TRAINER)
     callback = GradientNorms()
     rows = [{"x": x, "labels": y} for x, y in DATA]
-    transformers.Trainer(Classifier(name), arguments, train_dataset=rows, callbacks=[callback]).train()
+    transformers.Trainer(Classifier(), arguments, train_dataset=rows, callbacks=[callback]).train()
     results[name] = torch.tensor(callback.norms)
 
 
 def coupled_with_trainer(name):
     options = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 3, "max_steps": 12, "optim": "sgd"}
-    model = Encoder(name)
+    model = Encoder()
     arguments = transformers.TrainingArguments(name, learning_rate=0.1, **options, **QUIET_TRAINER)
     transformers.Trainer(model, arguments, train_dataset=[{"x": x, "labels": y} for x, y in LARGE]).train()
     results[name] = common.flat(model)
 
 
 class Module(lightning.LightningModule):
-    def __init__(self, name):
+    def __init__(self):
         super().__init__()
-        self.layers = counted(name)
+        self.layers = common.make_model()
         self.kept = []
         self.seen = []
 
@@ -150,7 +142,7 @@ class KeepingNumbers(Keeping):
 
 
 def with_lightning(name, kind, *, batch_size=1, **options):
-    module = kind(name)
+    module = kind()
     quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     options = options or {"accumulate_grad_batches": NUM_ACCUMULATED, "max_epochs": 2}
     devices = int(os.environ["WORLD_SIZE"])
@@ -171,4 +163,4 @@ with_lightning("keeping", Keeping)
 with_lightning("keeping_cut", Keeping, batch_size=4)
 with_lightning("keeping_numbers", KeepingNumbers)
 with_lightning("schedule", Module, callbacks=[GradientAccumulationScheduler({0: 1, 1: NUM_ACCUMULATED})], max_epochs=3)
-common.save(**results, counts=counts)
+common.save(**results)

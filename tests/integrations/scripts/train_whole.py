@@ -1,26 +1,25 @@
-"""Unchanged loops that accumulate single samples, and a hand-written one with `micro_batches`."""
+"""Trainers that accumulate single samples, known and unknown, and a hand-written loop with `micro_batches`."""
 
 import os
 
 import common
-import lightning
 import torch
 import transformers
-from accelerate import Accelerator
-from torch.utils.data import DataLoader, IterableDataset, Subset
+from torch.utils.data import IterableDataset
 
 from hpcps.integrations.ddp import micro_batches
+from hpcps.integrations.transformers import Trainer
 
 NUM_ACCUMULATED = 4
 RANK = int(os.environ["RANK"])
-DATA = Subset(common.make_dataset(), range(74))  # the last step of an epoch is short
 results = {}
 counts = {}
 
 
 def counted(name, model):
+    """Count the backward passes, which unlike forward passes are only those of training."""
     counts[name] = 0
-    model.register_forward_pre_hook(lambda *_: counts.update({name: counts[name] + 1}))
+    next(model.parameters()).register_post_accumulate_grad_hook(lambda _: counts.update({name: counts[name] + 1}))
     return model
 
 
@@ -32,21 +31,79 @@ class Texts(IterableDataset):
             yield {"input_ids": tokens, "labels": tokens.masked_fill(tokens > tokens[0] + 15, -100)}
 
 
-class Logging(transformers.Trainer):
+class Logging(Trainer):
     def compute_loss(self, model, inputs, *args, **kwargs):
         loss = super().compute_loss(model, inputs, *args, **kwargs)
         self.tokens = self.accelerator.gather_for_metrics(inputs["labels"].ge(0).sum()).sum().item()
         return loss
 
 
-class Whitening(transformers.Trainer):
+class Whitening(Trainer):
     def compute_loss(self, model, inputs, *args, **kwargs):
         reward = inputs["input_ids"].float().mean()
         advantage = reward - self.accelerator.gather(reward).mean()
         return 0.1 * advantage * super().compute_loss(model, inputs, *args, **kwargs)
 
 
-def with_trainer(name, kind, resume=None, **options):
+class Halving(Trainer):
+    def compute_loss(self, *args, **kwargs):
+        return super().compute_loss(*args, **kwargs) / 2
+
+
+class GradientNorms(transformers.TrainerCallback):
+    def on_substep_end(self, args, state, control, model, **kwargs):
+        results["norm"] = model.lm_head.weight.grad.isfinite().all()
+
+
+def after_forward(trainer, change):
+    def hook(model, _, outputs):
+        change(model, outputs)
+
+    trainer.model.register_forward_hook(hook)
+
+
+def with_buffer(trainer):
+    trainer.model.register_buffer("buffer", torch.zeros(()))
+    after_forward(trainer, lambda model, _: model.buffer.data.add_(1))
+
+
+def with_attribute(trainer):
+    after_forward(trainer, lambda model, outputs: setattr(model, "attribute", outputs.logits.detach()))
+
+
+def with_parameter(trainer):
+    trainer.model.parameter = torch.nn.Parameter(torch.zeros(()), requires_grad=False)
+    after_forward(trainer, lambda model, _: model.parameter.data.add_(1))
+
+
+def with_outer_parameter(trainer):
+    scale = torch.ones((), requires_grad=True)
+    trainer.optimizer.add_param_group({"params": [scale]})
+    after_forward(trainer, lambda _, outputs: setattr(outputs, "loss", outputs.loss * scale))
+
+
+def with_infinite_losses(trainer):
+    def add(_, args, kwargs, outputs):
+        outputs["loss"] = outputs.loss + (0 if kwargs["input_ids"][0, 0] % 5 else float("inf"))
+
+    trainer.model.register_forward_hook(add, with_kwargs=True)
+
+
+def with_patch(trainer):
+    original = trainer.training_step
+    trainer.training_step = lambda *args: original(*args)
+
+
+def with_callback_on_one_rank(trainer):
+    if RANK:
+        trainer.add_callback(GradientNorms())
+
+
+def squares(outputs, labels, num_items_in_batch):
+    return outputs.logits.square().mean()
+
+
+def with_trainer(name, kind=Trainer, *, resume=None, change=lambda _: None, **options):
     torch.manual_seed(0)
     shape = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     model = counted(name, transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=30, **shape)))
@@ -56,73 +113,19 @@ def with_trainer(name, kind, resume=None, **options):
         ddp_backend="gloo",
         per_device_train_batch_size=1,
         gradient_accumulation_steps=NUM_ACCUMULATED,
+        average_tokens_across_devices=False,
         max_steps=10,
         save_steps=3,
+        logging_steps=3,  # the loss after the last log is local to a rank
         disable_tqdm=True,
         report_to=[],
-        **options,
     )
-    trainer = kind(model, arguments, train_dataset=Texts(), optimizers=(common.make_optimizer(model), None))
+    optimizers = common.make_optimizer(model), None
+    trainer = kind(model, arguments, train_dataset=Texts(), optimizers=optimizers, **options)
+    change(trainer)
     trainer.train(resume)
-    results[name] = common.flat(model)
-
-
-def with_accelerate(name, *, counts_batches):
-    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=NUM_ACCUMULATED)
-    model = counted(name, common.make_model())
-    model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), DataLoader(DATA))
-    for _ in range(common.EPOCHS):
-        if counts_batches:
-            for index, (x, y) in enumerate(loader):
-                with accelerator.accumulate(model):
-                    accelerator.backward(torch.nn.functional.cross_entropy(model(x), y) * (index > 20))
-                    optimizer.step()
-                    optimizer.zero_grad()
-            continue
-        for x, y in loader:
-            with accelerator.accumulate(model):
-                accelerator.backward(torch.nn.functional.cross_entropy(model(x), y))
-                optimizer.step()
-                optimizer.zero_grad()
-    results[name] = common.flat(model)
-
-
-class Module(lightning.LightningModule):
-    def __init__(self, name):
-        super().__init__()
-        self.layers = counted(name, common.make_model())
-
-    def training_step(self, batch, batch_idx):
-        loss = torch.nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
-        self.log("loss", loss, on_epoch=True)
-        return loss
-
-    def configure_optimizers(self):
-        return common.make_optimizer(self)
-
-
-class Stashing(Module):
-    def on_after_batch_transfer(self, batch, dataloader_idx):
-        self.target = batch[1]
-        return batch
-
-    def training_step(self, batch, batch_idx):
-        return super().training_step((batch[0], self.target), batch_idx)
-
-
-def in_one_buffer():
-    x, y = torch.empty(1, 10), torch.empty(1, dtype=torch.long)
-    return lambda samples: (x.copy_(samples[0][0]), y.fill_(samples[0][1]))
-
-
-def with_lightning(name, kind=Module, *, collate=None, **more):
-    module = kind(name)
-    quiet = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
-    devices = int(os.environ["WORLD_SIZE"])
-    options = {"max_epochs": common.EPOCHS, "accumulate_grad_batches": NUM_ACCUMULATED, **quiet}
-    trainer = lightning.Trainer(accelerator="cpu", devices=devices, strategy="ddp", **options, **more)
-    trainer.fit(module, DataLoader(DATA, collate_fn=collate))
-    results[name] = common.flat(module)
+    losses = [entry.get("loss", entry.get("train_loss")) for entry in trainer.state.log_history]
+    results[name] = torch.cat([common.flat(model), torch.tensor(losses)])
 
 
 def by_hand():
@@ -137,14 +140,15 @@ def by_hand():
     results["by_hand"] = common.flat(model)
 
 
-with_trainer("trainer", Logging, average_tokens_across_devices=False)
-with_trainer("resumed", Logging, "trainer/checkpoint-3", average_tokens_across_devices=False)
-with_trainer("whitening", Whitening)
-with_accelerate("accelerate", counts_batches=False)
-with_accelerate("counting", counts_batches=True)
+with_trainer("trainer", transformers.Trainer)
+with_trainer("resumed", resume="trainer/checkpoint-3")
+with_trainer("not_finite", change=with_infinite_losses)
+with_trainer("declared", Halving, micro_batches=True)
+with_trainer("refused", micro_batches=False)
+with_trainer("logging", Logging)
+with_trainer("whitening", Whitening, micro_batches=True)
+with_trainer("loss_function", compute_loss_func=squares)
+for each in (with_buffer, with_attribute, with_parameter, with_outer_parameter, with_patch, with_callback_on_one_rank):
+    with_trainer(each.__name__, change=each)
 by_hand()
-with_lightning("lightning")
-with_lightning("one_buffer", collate=in_one_buffer())
-with_lightning("stashing", Stashing)
-with_lightning("spikes", callbacks=[lightning.pytorch.callbacks.SpikeDetection(warmup=1000)])
 common.save(**results, counts=counts)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from hpcps.ddp.data.packing import Packer, Unsendable, snapshot
+from hpcps.ddp.micro.packing import Packer, Unsendable, snapshot
 
 Pair = collections.namedtuple("Pair", ["x", "y"])
 

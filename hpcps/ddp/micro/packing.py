@@ -10,14 +10,14 @@ import copy
 import dataclasses
 import math
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 import numpy as np
 import torch
 
-__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents", "numbers_in", "snapshot"]
+__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents", "snapshot", "transfer"]
 
 _Batch = TypeVar("_Batch")
 _ALIGN_BYTES = 16
@@ -125,6 +125,30 @@ class Packer:
         return assemble(self._classes[name], form, [self._build(each, reader, device) for each in rest])
 
 
+def transfer(
+    outgoing: Sequence[Sequence[Packed]], in_bytes: Sequence[int], *, group: Any, device: torch.device
+) -> torch.Tensor:
+    """Return the bytes that the workers send to this one, on the host. Collective: one all-to-all.
+
+    Args:
+        outgoing: the batches for each worker.
+        in_bytes: what each worker sends to this one.
+        group: the process group of all workers.
+        device: holds the buffers if the group cannot send host memory.
+    """
+    if torch.device("cpu") in group._device_types:
+        device = torch.device("cpu")
+    out_bytes = [sum(each.num_bytes for each in batches) for batches in outgoing]
+    sent = torch.zeros(sum(out_bytes), dtype=torch.uint8, device=device)
+    start = 0
+    for packed in (each for batches in outgoing for each in batches):
+        packed.write(sent[start : start + packed.num_bytes])
+        start += packed.num_bytes
+    received = torch.empty(sum(in_bytes), dtype=torch.uint8, device=device)
+    group.alltoall_base(received, sent, list(in_bytes), out_bytes).wait()
+    return received.cpu()
+
+
 def _aligned(num_bytes: int) -> int:
     return -(-num_bytes // _ALIGN_BYTES) * _ALIGN_BYTES
 
@@ -156,16 +180,6 @@ def contents(value: Any) -> tuple[str, list[Any]]:
         names = getattr(value, "__dict__", None) or [field.name for field in dataclasses.fields(value)]
         return "fields", [each for name in names for each in (name, getattr(value, name))]
     raise Unsendable(f"a {type(value).__name__}")
-
-
-def numbers_in(batch: object, *, depth: int = 0) -> Iterator[float]:
-    """Yield the Python and numpy numbers that a batch holds beside its tensors."""
-    if isinstance(batch, int | float | np.integer | np.floating):
-        yield float(batch)
-    elif depth <= _MAX_DEPTH:
-        with contextlib.suppress(Unsendable):
-            for each in contents(batch)[1]:
-                yield from numbers_in(each, depth=depth + 1)
 
 
 def _pairs(items: list[Any]) -> Iterator[tuple[Any, Any]]:
