@@ -204,6 +204,7 @@ def _patch_torch(program: Sequence[str]) -> None:
         atexit.register(gc.freeze)
         raise
     unchanged.install(session)
+    gc.freeze()  # the script has not begun, and its collections can skip the objects of torch's import
     watch_spawning(Takeover(PROCESS, session.job, program))
 
 

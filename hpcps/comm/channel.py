@@ -239,11 +239,10 @@ class Channel(Inbox):
         return handle
 
     def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
-        """Send a bulk message of any size, from a server to any rank or from a worker to a server.
+        """Send a bulk message of any size to another rank.
 
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
-        self._check_receiver(rank, "bulk")
         done = None if then is None else lambda _: then()
         self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
 

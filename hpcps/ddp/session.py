@@ -253,7 +253,9 @@ class Session(LoopHooks):
             self._worker.client.report(event)
             self._start_comparison()
         if hook := self._models.start(model, needs_torch=reason):
-            self._balancer.stop(f"the communication hook {hook} may not treat the ranks' gradients as a sum; use torch's")
+            self._balancer.stop(
+                f"the communication hook {hook} may not treat the ranks' gradients as a sum; use torch's"
+            )
 
     def _start_comparison(self) -> None:
         """Record the gradients under ``hpcps compare``."""
@@ -294,7 +296,9 @@ class Session(LoopHooks):
         if place is None:
             self._timing.begin_batch(size, inputs, size_ratio=self._balancer.size_ratio)
         else:  # the step is timed as one batch
-            self._timing.begin_micro_batch(place.step_samples, place.size, inputs, is_first=self._step is not place.step)
+            self._timing.begin_micro_batch(
+                place.step_samples, place.size, inputs, is_first=self._step is not place.step
+            )
             self._step = place.step
 
     @uncompiled

@@ -2,32 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from hpcps.ddp.micro import lightning_loop
 from hpcps.errors import NotBuiltError
-from hpcps.integrations import ddp
+from hpcps.integrations import ddp  # noqa: F401  # importing it joins the job
 
 try:
     from lightning.pytorch import strategies
-    from lightning.pytorch.loops.optimization import automatic
 except ImportError as error:
     raise NotBuiltError(f"cannot use Lightning: {error}; pip install 'hpcps[lightning]'") from error
 
 __all__ = ["DDPStrategy"]
 
-if ddp.SESSION is not None:
-    lightning_loop.patch(automatic, session=ddp.SESSION)
-
 
 class DDPStrategy(strategies.DDPStrategy):  # type: ignore[misc]
-    """A ``DDPStrategy`` whose training batches follow the workers' throughput. It takes the same arguments.
+    """A ``DDPStrategy`` whose work follows the workers' throughput. It takes the same arguments.
 
     As under torchrun, ``devices`` times ``num_nodes`` must be the number of workers.
 
     Example:
         lightning.Trainer(strategy=DDPStrategy(), devices=2).fit(module, loader)
     """
-
-    def process_dataloader(self, dataloader: Any) -> Any:
-        return ddp.balance_loader(super().process_dataloader(dataloader))

@@ -5,24 +5,22 @@ from __future__ import annotations
 import datetime
 import functools
 import os
-import threading
-import types
+import weakref
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.thread import _threads_queues
 from dataclasses import dataclass, field
 from typing import Any
-from unittest import mock
 
 import torch
 import torch.distributed as dist
 from ranks import Outcome, run_ranks, seeded
 from torch import nn
+from torch._C import _len_torch_dispatch_stack
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.ddp.loss import gathers
 from hpcps.ddp.session import Session
 
 NUM_FEATURES, NUM_CLASSES, BATCH = 6, 4, 8
@@ -62,6 +60,20 @@ def flat(model: nn.Module) -> torch.Tensor:
     return torch.cat([param.detach().flatten() for param in model.parameters()])
 
 
+class _RowCount:
+    """A hook that is left out of a copy of its model, and does not count the calls that test a module."""
+
+    def __init__(self, sizes=None, model=None):
+        self.sizes, self.model = sizes, model and weakref.ref(model)
+
+    def __call__(self, layer, args):
+        if self.sizes and self.model().training and torch.is_grad_enabled() and not _len_torch_dispatch_stack():
+            self.sizes[-1] += len(args[0])
+
+    def __reduce__(self):
+        return _RowCount, ()
+
+
 @dataclass
 class Rank:
     """What the script of one rank uses in place of the patches of ``--ddp``, which are for the whole process."""
@@ -71,11 +83,13 @@ class Rank:
     group: Any
     session: Session | None = None
     sizes: list[int] = field(default_factory=list)
-    """The first dimension of each training input."""
+    """For each training pass, the rows that this rank has computed in the model's first layer."""
 
     def wrap(self, module: nn.Module, **options: Any) -> nn.parallel.DistributedDataParallel:
         model, session = nn.parallel.DistributedDataParallel(module, process_group=self.group, **options), self.session
-        model.register_forward_pre_hook(lambda _, args: self.sizes.append(len(args[0])) if model.training else None)
+        model.register_forward_pre_hook(lambda *_: self.sizes.append(0) if model.training else None)
+        first = next(each for each in module.modules() if next(each.parameters(recurse=False), None) is not None)
+        first.register_forward_pre_hook(_RowCount(self.sizes, model))
         if session is not None:
             session.add_model(model)
             model.register_forward_pre_hook(lambda each, *inputs: session.begin_forward(each, inputs), with_kwargs=True)
@@ -85,21 +99,16 @@ class Rank:
     def loader(self, dataset: Any = None, *, batch: int = BATCH, seed: int = 0, **options: Any) -> DataLoader:
         dataset = make_dataset() if dataset is None else dataset
         sampler = DistributedSampler(dataset, self.size, self.index, seed=seed)
-        loader = DataLoader(dataset, batch, sampler=sampler, **options)
-        return loader if self.session is None else self.session.balance(loader)
+        return DataLoader(dataset, batch, sampler=sampler, **options)
 
     def backward(self, loss: torch.Tensor, **options: Any) -> None:
-        if self.session is not None:
-            self.session.weigh([loss], [options.get("gradient")])
-        loss.backward(**options)
-        if self.session is not None:
-            self.session.after_backward()
+        further = [] if self.session is None else self.session.before_backward([loss])
+        gradients = [options.pop("gradient", None), *[None] * len(further)]
+        torch.autograd.backward([loss, *further], gradients, **options)
 
     def gather(self, tensor: torch.Tensor) -> torch.Tensor:
-        parts = None if self.session is None else self.session.gather(tensor, name="all_gather")
-        if parts is None:
-            parts = [torch.empty_like(tensor) for _ in range(self.size)]
-            self.all_gather(parts, tensor)
+        parts = [torch.empty_like(tensor) for _ in range(self.size)]
+        self.all_gather(parts, tensor)
         return torch.cat(parts)
 
     def all_gather(self, parts: list[torch.Tensor], tensor: torch.Tensor) -> None:
@@ -164,15 +173,11 @@ def with_hpcps(script: Callable[[Rank], Any], num_workers: int = 2, **settings: 
     defaults = {"ddp": True, "comm": {"reduce": "servers"}, "capacity": {} if "emulate" in settings else capacity}
     config = resolve([nested_layer("test", defaults | settings)]).config
 
-    local = threading.local()
-    default_group = types.SimpleNamespace(all_gather=lambda *args: local.rank.all_gather(*args))
 
     def worker(job):
         rank = ranks[job.worker_index] = _rank(store, job.worker_index, num_workers)
         rank.session = Session(job)
-        local.rank = rank
         return script(rank)
 
-    with mock.patch.object(gathers, "distributed_c10d", default_group):
-        outcome = run_ranks(worker, num_workers=num_workers, config=config)
+    outcome = run_ranks(worker, num_workers=num_workers, config=config)
     return Run(outcome.results, ranks, outcome)

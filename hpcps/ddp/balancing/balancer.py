@@ -205,7 +205,9 @@ class Balancer:
         names = ", ".join(titles[:3]) + (f" and {len(titles) - 3} more modules" if len(titles) > 3 else "")
         outer = next((f"; {each}" for each in modules.refused.values() if "such as a loss" not in each), "")
         if has_moved and titles and not self._notices.has_said("balancing behind forward"):
-            self._notices.say(f"balancing behind forward: faster workers compute rows of {names} for slower ones{outer}")
+            self._notices.say(
+                f"balancing behind forward: faster workers compute rows of {names} for slower ones{outer}"
+            )
         elif self._num_unmoved == _NUM_UNMOVED:
             self._refuse(
                 f"no rows can be sent in less time than that would save{outer}; use larger batches, or rows of one"

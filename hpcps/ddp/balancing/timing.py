@@ -31,7 +31,7 @@ _NESTING_STEPS = 3
 
 
 class StepTime(NamedTuple):
-    """The sizes of the batches that a worker has drawn for a step, and its time for each sample that it has computed."""
+    """The sizes of the batches that a worker has drawn for a step, and its time per computed sample."""
 
     sizes: list[int]
     sample_s: float

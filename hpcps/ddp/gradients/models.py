@@ -135,7 +135,10 @@ class Models:
         self._num_started += 1
         self._choose_reduction(model, needs_torch)
         hooks = [getattr(hook, "func", hook) for hook, _ in getattr(model, "_comm_hooks", ())]
-        return next((repr(getattr(each, "__name__", each)) for each in hooks if not each.__module__.endswith(_SUMMING_HOOKS)), "")
+        return next(
+            (repr(getattr(each, "__name__", each)) for each in hooks if not each.__module__.endswith(_SUMMING_HOOKS)),
+            "",
+        )
 
     def _choose_reduction(self, model: Model, needs_torch: str) -> None:
         state = self.states[model]

@@ -76,7 +76,9 @@ class ModelRows:
         if paths is None:
             # A model that returns its loss is not called again: it may be a whole training step, which logs.
             modules = root.module.named_modules()
-            paths = [path for path, each in modules if (path or self.returns_rows) and any(True for _ in each.parameters())]
+            paths = [
+                path for path, each in modules if (path or self.returns_rows) and any(True for _ in each.parameters())
+            ]
         for path in paths:
             module = root.module.get_submodule(path)
             if self._stand_ins.get(path, (None,))[0] is not module:

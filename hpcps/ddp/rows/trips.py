@@ -151,7 +151,9 @@ class Trips:
             if is_whole:
                 self._count(shares.values(), -1)
                 columns = zip(outputs, *parts, strict=True)
-                return with_leaves(result, [torch.cat(each) if torch.is_tensor(each[0]) else each[0] for each in columns])
+                return with_leaves(
+                    result, [torch.cat(each) if torch.is_tensor(each[0]) else each[0] for each in columns]
+                )
         return (yield call.arguments(call.leaves))
 
     def take(self, call: Call, model: object, senders: Sequence[int], offer: Offer) -> Calls:
@@ -378,7 +380,7 @@ def _nodes(tensors: Sequence[torch.Tensor]) -> list[Any]:
 def _interleave(outputs: Leaves, first: int, own_first: int) -> None:
     """Let the backward pass of a second call run layer by layer beside that of the first.
 
-    Autograd runs the newest node first. It would finish no gradient before one call is done, and so delay the reduction.
+    Autograd runs the newest node first. It would finish no gradient before one call is done, which delays the sums.
     """
     last = torch.autograd._get_sequence_nr()
     stack = [each.grad_fn for each in outputs if torch.is_tensor(each)]
