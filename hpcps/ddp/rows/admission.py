@@ -217,8 +217,8 @@ class _Test:
     def _differentiate(self, probe: Leaves, parts: Sequence[tuple[int, int]]) -> tuple[Leaves, Leaves]:
         """Return the outputs of some parts of the probe, and samples of the summed gradients."""
         given = self._given(probe)
-        inputs = [each for each in given if torch.is_tensor(each) and each.requires_grad]
-        params = list(self.rehearsal.aliases.values())
+        inputs: list[Any] = [each for each in given if torch.is_tensor(each) and each.requires_grad]
+        params: list[Any] = list(self.rehearsal.aliases.values())
         sums: dict[int, torch.Tensor] = {}
 
         def take(leaf: torch.Tensor) -> None:

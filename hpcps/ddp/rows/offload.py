@@ -279,7 +279,7 @@ class _StandIn:
                 _close(calls)
             return value
 
-        self._function = torch.compiler.disable(forward, recursive=False)
+        self._function = torch.compiler.disable(forward, recursive=False)  # type: ignore[no-untyped-call]
 
     def install(self, module: torch.nn.Module) -> None:
         self._own = vars(module).get("forward")

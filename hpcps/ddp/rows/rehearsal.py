@@ -121,7 +121,7 @@ class Rehearsal:
 
     def take_leftovers(self) -> bool:
         """After `staged`, return whether the script still holds values of the rows, and take them out of its lists."""
-        derived = self._operators.derived
+        derived: set[Any] = self._operators.derived
         if all(each.expired() for each in derived):
             return False
         gc.collect()
@@ -203,7 +203,7 @@ class _Operators(TorchDispatchMode):
 
 def _storages(value: object) -> set[StorageWeakRef]:
     dense = (each for each in tensors_in(value) if torch._C._has_storage(each))
-    return {StorageWeakRef(each.untyped_storage()) for each in dense}
+    return {StorageWeakRef(each.untyped_storage()) for each in dense}  # type: ignore[no-untyped-call]
 
 
 def _members(item: Any) -> list[torch.Tensor]:

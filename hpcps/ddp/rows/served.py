@@ -151,7 +151,7 @@ class ServedModules:
         fracs = [dict(admitted) for admitted, _ in notes]
         common = [name for name in fracs[0] if all(name in each for each in fracs)]
         matches = [self._matches_first(number, name) for number, name in enumerate(common)]
-        verdicts = client.gather([*matches, True], "the other workers' modules").all(axis=0)
+        verdicts = client.gather([*matches, True], "the other workers' modules").min(axis=0)
         before = dict(self.served)
         for name, (candidate, admission) in self._admitted.items():
             if name in common and verdicts[common.index(name)]:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
+from torch._C._autograd import _get_sequence_nr
 
 from hpcps.ddp.rows.calls import Arguments, Call, Leaves, has_rows, leaves_of, rows_of, with_leaves
 from hpcps.ddp.rows.mail import Key, Mail
@@ -189,7 +190,7 @@ class Trips:
         unreached = {*self._given, *self._taken}
         marks = set(syncing)
         for node in graph_nodes(_nodes(losses)):
-            unreached.discard(getattr(node, "route", None))  # type: ignore[arg-type]
+            unreached.discard(getattr(node, "route", None))
             if marks:
                 marks.difference_update(node.metadata)
             if not (unreached or marks):
@@ -227,7 +228,7 @@ class Trips:
             if share.is_joined or any(_requires_grad(each) for each in own):
                 own, arrived[route], _ = _receive(route.about("rows"), own, route.about("rows").receive(), places)
         joined = [route for route, share in shares.items() if share.is_joined]
-        began = torch.autograd._get_sequence_nr()
+        began = _get_sequence_nr()
         result = yield call.arguments(call.join([own, *(arrived[route] for route in joined)]))
         pooled = leaves_of(result)
         if not has_rows(pooled, call.num_rows + sum(shares[route].num_rows for route in joined)):
@@ -241,7 +242,7 @@ class Trips:
                 start += share.num_rows
             else:
                 rows = arrived.get(route) or _placed(route.about("rows").receive(), places)
-                first = torch.autograd._get_sequence_nr()
+                first = _get_sequence_nr()
                 theirs = leaves_of((yield call.arguments(rows)))
                 _interleave(theirs, first, began)
             unanswered.discard(route)
@@ -382,8 +383,8 @@ def _interleave(outputs: Leaves, first: int, own_first: int) -> None:
 
     Autograd runs the newest node first. It would finish no gradient before one call is done, which delays the sums.
     """
-    last = torch.autograd._get_sequence_nr()
-    stack = [each.grad_fn for each in outputs if torch.is_tensor(each)]
+    last = _get_sequence_nr()
+    stack: list[Any] = [each.grad_fn for each in outputs if torch.is_tensor(each)]
     while stack:
         node = stack.pop()
         if node is not None and first <= node._sequence_nr() < last:
