@@ -80,6 +80,9 @@ class Pauses:
         if not behind:
             response = PauseEnd(merges=any(each.wants_merge for each in waiting))
         elif all(each.call for each in behind):
+            for each in waiting:
+                if each.call and each.call != behind[0].call:
+                    _check_alike(behind[0], each)
             self._latest.clear()
             response = PauseEnd(merges=True, steps=sorted({each.step for each in waiting}))
         else:

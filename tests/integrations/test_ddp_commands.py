@@ -213,3 +213,4 @@ def test_the_first_rank_of_a_script_in_hybrid_mode_saves_the_merged_model(run_mp
     job = run_mpi.launch(3, *flags, run_mpi.script(HEAD + HYBRID), loop, timeout_s=200)
     assert job.rc == 0 and "8 local steps" in job.output, job.output
     assert job.output.count("is the saved model: True") == 2, job.output
+    assert "the groups merge in every step" not in job.output, job.output

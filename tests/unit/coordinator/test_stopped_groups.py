@@ -42,3 +42,11 @@ def test_workers_that_cannot_meet_end_with_the_cause(messages, order):
     pauses.on_pause(first)
     with pytest.raises(DataError, match="rank 1 has reached barrier at train.py:9 after step 5, but rank 2 trains on"):
         pauses.on_pause(second)
+
+
+def test_workers_that_wait_at_different_collectives_after_different_steps_end_before_they_enter_them():
+    pauses = Pauses(2)
+    pauses.on_pause(barrier(1, 5))
+    in_loop = Pause(rank=2, step=6, place=[0, 0, 0], waits=True, call="allreduce", site="train.py:7")
+    with pytest.raises(DataError, match="barrier at train.py:9 after step 5, but .* at train.py:7 after step 6"):
+        pauses.on_pause(in_loop)
