@@ -194,7 +194,7 @@ class Reduction:
                 torch._foreach_copy_([own for own, _ in same], [average for _, average in same])
         reducer.reset(discarded=False)
         self._readiness.reset(reducer.buckets)
-        self._taken.clear()  # `begin` is not called if a backward pass begins under no_sync, and reduces in a nested one
+        self._taken.clear()  # a backward pass that begins under no_sync may reduce in a nested one, without `begin`
         return rows
 
     def close(self) -> None:

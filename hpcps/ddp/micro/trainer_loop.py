@@ -71,6 +71,7 @@ class _DeferredStep:
         self._session = session
         self._is_declared = bool(getattr(trainer, "_micro_batches", None))
         self._model: Any = None
+        self._is_between_steps = True
 
     def __call__(self, model: Any, *args: Any, **kwargs: Any) -> Any:
         if model is not self._model:  # auto_find_batch_size starts again with another
