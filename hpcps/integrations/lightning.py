@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from hpcps.errors import NotBuiltError
-from hpcps.integrations import ddp
+from hpcps.integrations import ddp  # noqa: F401  # importing it joins the job
 
 try:
     from lightning.pytorch import strategies
@@ -16,13 +14,10 @@ __all__ = ["DDPStrategy"]
 
 
 class DDPStrategy(strategies.DDPStrategy):  # type: ignore[misc]
-    """A ``DDPStrategy`` whose training batches follow the workers' throughput. It takes the same arguments.
+    """A ``DDPStrategy`` whose work follows the workers' throughput. It takes the same arguments.
 
     As under torchrun, ``devices`` times ``num_nodes`` must be the number of workers.
 
     Example:
         lightning.Trainer(strategy=DDPStrategy(), devices=2).fit(module, loader)
     """
-
-    def process_dataloader(self, dataloader: Any) -> Any:
-        return ddp.balance_loader(super().process_dataloader(dataloader))

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpcps.ddp.micro import trainer_loop
 from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
 from hpcps.errors import ConfigError, NotBuiltError
-from hpcps.integrations import ddp
 from hpcps.integrations.accelerate import check_data_parallel
 
 try:
@@ -16,9 +14,6 @@ except ImportError as error:
     raise NotBuiltError(f"cannot use transformers: {error}; pip install 'hpcps[transformers]'") from error
 
 __all__ = ["Trainer"]
-
-if ddp.SESSION is not None:
-    trainer_loop.patch(transformers, session=ddp.SESSION)
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]

@@ -21,11 +21,10 @@ import numpy as np
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.loss.inspection import leading_length
 from hpcps.ddp.micro.packing import Packed, Packer, Unsendable, transfer
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
 from hpcps.torch.device.devices import accelerator, activation_headroom
-from hpcps.torch.trace.nested import tensors_in
+from hpcps.torch.nested import leading_length, tensors_in
 from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.context import WorkerContext
 

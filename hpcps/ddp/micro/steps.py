@@ -21,13 +21,13 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.ddp.balancing.assignment_client import LoaderSize
-from hpcps.ddp.loss.inspection import leading_length
 from hpcps.ddp.micro.assignment import Assigner, Assignment, features_of
 from hpcps.ddp.micro.running import MicroBatch, on_collectives
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.sites import script_site
+from hpcps.torch.nested import leading_length
 
 __all__ = ["WholeSteps", "ddp_of", "with_last"]
 

@@ -1,1 +1,0 @@
-"""Splits torchrun's global batches into local batches of the agreed sizes."""
