@@ -290,6 +290,7 @@ def test_a_loop_over_a_loader_counts_its_epochs():
     def script(rank):
         model = rank.wrap(make_model())
         loader = rank.loader(batch=5)
+        rank.session.note_loader(len(loader))  # as the patch of --ddp does
         for _ in range(3):
             batches = iter(loader)
             while drawn := list(itertools.islice(batches, 4)):
