@@ -134,7 +134,8 @@ class Balancer:
         sizes = self.fixed_partition or rows["proposal"].tolist()
         is_unequal = min(sizes) > 0 and max(sizes) > min(sizes)
         self._use(self._plan(sizes, rows) if is_unequal else Plan())
-        if is_unequal or rows["sample_s"].max() > (1 + _UNEQUAL_FRAC) * rows["sample_s"].min() > 0:
+        seems_unequal = rows["sample_s"].max() > (1 + _UNEQUAL_FRAC) * rows["sample_s"].min() > 0
+        if is_unequal or (seems_unequal and not self._worker.config.capacity.prior):
             self._examine_if_due(has_new_kind=bool(rows["has_new_kind"].any()))
         offload.trips.patience_s = _PATIENCE_S + _PATIENCE_STEPS * step_s
         self._next_step = self._num_steps + self._interval(step_s)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import gc
 import random
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -70,6 +71,7 @@ class Rehearsal:
             stack.callback(torch.set_autocast_cache_enabled, torch.is_autocast_cache_enabled())
             torch.set_autocast_cache_enabled(False)
             stack.enter_context(eagerly())
+            stack.enter_context(warnings.catch_warnings(action="ignore"))
             for layer in self._layers:
                 for name, buffer in layer._buffers.items():
                     layer._buffers[name] = None if buffer is None else buffer.detach().clone()
