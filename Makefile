@@ -184,8 +184,6 @@ test-package: build # the wheel and the sdist, installed outside the checkout, r
 test-programs: build $(call libraries,$(LISTS) torchrec) ## 21 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
 	@mkdir -p $(REPORTS)
 ifeq ($(ARGS),)
-	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(ONE_THREAD) $(PYTEST) \
-	    tests/unit/ddp/test_ddp_loader_kinds.py
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/torchrec/site-packages $(ONE_THREAD) $(PYTEST) \
 	    tests/unit/embedding/test_convert_torchrec.py tests/mpi_launch/test_converted_dlrm.py
 endif

@@ -1,8 +1,8 @@
 """A DDP script for two workers whose devices have speeds 3:1. Its arguments name habits that wait for the other worker.
 
 It runs on GPUs with NCCL (gloo if there is only one), or else on the mock device in simulated time, which no load on
-the host affects. It fails unless the sizes end within 2 of 48:16 and the parameters equal those of one process. With
-``micro_batches`` whole micro-batches travel through the process group, and must end at 6:2.
+the host affects. It fails unless the rows end within 2 of 48:16 and the parameters equal those of one process.
+With ``micro_batches`` whole micro-batches travel through the process group, and must end at 6:2.
 """
 
 from __future__ import annotations
@@ -69,6 +69,8 @@ def start_mock() -> tuple[torch.device, Callable[[float], None]]:
 
 
 DEVICE, keep_busy = start_gpu() if ON_GPU else start_mock()
+ROWS: list[int] = []
+"""Of each call of `Work` on the current batch."""
 
 
 class Work(nn.Module):
@@ -76,6 +78,8 @@ class Work(nn.Module):
 
     def forward(self, x):
         if x.device == DEVICE and x.requires_grad:
+            if not torch._C._len_torch_dispatch_stack():  # else hpcps is testing the model
+                ROWS.append(len(x))
             keep_busy(len(x) * SAMPLE_S / 4)
             x.register_hook(lambda gradient: keep_busy(len(gradient) * SAMPLE_S / 4))
         return x
@@ -100,7 +104,7 @@ def own_collectives(value: torch.Tensor) -> None:
 
 
 def train(net: nn.Module, data: TensorDataset) -> dict[str, list[int]]:
-    """Return the size of each batch and, on the mock device, how often the host has waited for it until then."""
+    """Return the rows computed for each batch and, on the mock device, how often the host has waited until then."""
     model = nn.parallel.DistributedDataParallel(net)
     loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, shuffle=False))
     loader = adapter.balance(loader, model) if "adapter" in HABITS else loader
@@ -120,7 +124,9 @@ def train(net: nn.Module, data: TensorDataset) -> dict[str, list[int]]:
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad()
-        seen["sizes"].append(len(x))
+        assert len(x) == BATCH
+        seen["sizes"].append(sum(ROWS) // 2)
+        ROWS.clear()
         seen["num_waits"].append(0 if ON_GPU else torch.ops.standin.num_waits())
     return seen
 

@@ -31,6 +31,8 @@ SAMPLE_BYTES = 24 * MiB if "memory" in sys.argv else MiB
 NUM_LAYERS = 3
 NUM_BATCHES = 32
 BATCH = 32
+ROWS: list[int] = []
+"""Of each call of a layer on the current batch."""
 
 
 class Layer(nn.Linear):
@@ -40,6 +42,8 @@ class Layer(nn.Linear):
         y = super().forward(x).tanh()
         if not y.is_cpu:
             self.work(y)
+        if not y.is_cpu and y.requires_grad:
+            ROWS.append(len(y))
             y.register_hook(self.work)
         return y
 
@@ -76,7 +80,8 @@ def train(net: nn.Module, batches, device: torch.device) -> list[int]:
         nn.functional.mse_loss(net(x), y).backward()
         optimizer.step()
         optimizer.zero_grad()
-        sizes.append(len(x))
+        sizes.append(sum(ROWS) // NUM_LAYERS)
+        ROWS.clear()
     return sizes
 
 

@@ -53,7 +53,7 @@ def ddp(rank: Rank) -> list[int]:
     memory, model = Memory(rank.session.job), rank.wrap(make_model())
     for x, y in rank.loader(make_dataset(BATCH * NUM_STEPS), batch=BATCH // rank.size):
         loss = cross_entropy(model(x), y)
-        memory.activations(len(x))
+        memory.activations(rank.sizes[-1])
         rank.backward(loss)
     return rank.sizes
 

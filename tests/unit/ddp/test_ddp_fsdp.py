@@ -1,4 +1,4 @@
-"""FSDP2 scripts on threads end with the parameters that they have without hpcps, although their batch sizes differ."""
+"""FSDP2 scripts on threads end with the parameters that they have without hpcps, although rows move."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
-from ddp_ranks import BATCH, NUM_CLASSES, NUM_FEATURES, make_dataset, make_model, with_hpcps, with_torch
+from ddp_ranks import BATCH, NUM_CLASSES, NUM_FEATURES, _RowCount, make_dataset, make_model, with_hpcps, with_torch
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.functional import cross_entropy
@@ -20,7 +20,6 @@ from torch.testing._internal.distributed import multi_threaded_pg
 from torch.utils.checkpoint import checkpoint
 
 from hpcps.ddp.startup.unchanged import ShardedModels
-from hpcps.errors import DataError
 from hpcps.torch.sharded.fsdp import watch_fsdp
 
 WIDTH = 10
@@ -102,9 +101,10 @@ def mean_loss(step):
 
 def train(rank, *, body=mean_loss, every=1, **options):
     model = shard(rank, **options)
+    model.first.register_forward_pre_hook(_RowCount(rank.sizes, model))
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     for number, (x, y) in enumerate(rank.loader(make_dataset(NUM_BATCHES * BATCH * rank.size - 3)), 1):
-        rank.sizes.append(len(x))
+        rank.sizes.append(0)
         is_last = not number % every
         body(SimpleNamespace(rank=rank, model=model, optimizer=optimizer, x=x, y=y, is_last=is_last))
         if is_last:
@@ -173,8 +173,27 @@ def probe_on_one_rank(step):
         step.rank.backward(torch.ones(3, requires_grad=True).square().sum())
 
 
+def rate_by_size(step):
+    mean_loss(step)
+    step.optimizer.param_groups[0]["lr"] = 0.01 * len(step.x)
+
+
+def gradients_by_size(step):
+    summed(step)
+    for param in step.model.parameters():
+        param.grad /= len(step.x)
+
+
+def coupled(step):
+    outputs = step.model(step.x)
+    step.rank.backward(cross_entropy(outputs - outputs.mean(0), step.y))
+
+
 CASES = {
     "mean": {},
+    "a loss that couples samples": {"body": coupled},
+    "a rate by the size": {"body": rate_by_size},
+    "gradients by the size": {"body": gradients_by_size},
     "sum": {"body": summed},
     "accumulation": {"every": 2},
     "accumulation without sync": {"body": without_sync, "every": 2},
@@ -193,7 +212,7 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_uneven_batches_give_the_parameters_of_torchrun(case):
+def test_moved_rows_give_the_parameters_of_torchrun(case):
     run = run_both(functools.partial(train, **CASES[case]))
     assert run.is_uneven and not run.warnings
     assert run.reductions == ["torch"]
@@ -201,7 +220,7 @@ def test_uneven_batches_give_the_parameters_of_torchrun(case):
 
 @pytest.mark.slow
 def test_a_gradient_of_the_inputs_is_no_training_step():
-    run = run_both(functools.partial(train, body=adversarial), loss="mean")
+    run = run_both(functools.partial(train, body=adversarial))
     assert run.is_uneven and not run.warnings
     assert len(run.outcome.of_event("step")) == 2 * NUM_BATCHES
 
@@ -250,7 +269,7 @@ def test_whole_micro_batches_do_not_move_beside_a_sharded_model():
 
 
 @pytest.mark.slow
-def test_a_mesh_with_another_dimension_stays_even():
+def test_a_mesh_with_another_dimension_keeps_its_rows():
     def script(rank):
         return train(rank, mesh=dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))["data"])
 
@@ -260,49 +279,9 @@ def test_a_mesh_with_another_dimension_stays_even():
 
 
 @pytest.mark.slow
-def test_a_parameter_that_is_not_reduced_keeps_the_batches_even():
+def test_a_parameter_that_is_not_reduced_keeps_the_rows_in_place():
     run = run_both(functools.partial(train, ignores_head=True))
     assert not run.is_uneven and "fully_shard ignores the parameter head.weight" in run.warnings
-
-
-@pytest.mark.slow
-def test_a_loss_that_couples_samples_stays_even():
-    def body(step):
-        outputs = step.model(step.x)
-        step.rank.backward(cross_entropy(outputs - outputs.mean(0), step.y))
-
-    run = run_both(functools.partial(train, body=body))
-    assert not run.is_uneven and "statistic of the local batch" in run.warnings
-
-
-def rate_by_size(step):
-    mean_loss(step)
-    step.optimizer.param_groups[0]["lr"] = 0.01 * len(step.x)
-
-
-def gradients_by_size(step):
-    summed(step)
-    for param in step.model.parameters():
-        param.grad /= len(step.x)
-
-
-def unweighted(step):
-    loss = cross_entropy(step.model(step.x), step.y)
-    step.rank.backward(loss) if len(step.x) == BATCH else loss.backward()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("body", "message"),
-    [
-        (rate_by_size, "learning rates differ"),
-        (gradients_by_size, "scales the reduced gradients by the local batch size"),
-        (unweighted, "the loss has no weight"),
-    ],
-)
-def test_an_update_that_would_be_wrong_ends_the_job(body, message):
-    with pytest.raises(DataError, match=message):
-        with_hpcps(on_threads(functools.partial(train, body=body)))
 
 
 @pytest.mark.slow

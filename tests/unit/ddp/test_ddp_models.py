@@ -1,15 +1,24 @@
-"""Common architectures pass the trial of their loss, whatever their masks, windows and routes."""
+"""Common architectures get torchrun's gradients. Rows move in those of their modules that keep them apart."""
+
+import copy
 
 import pytest
 import torch
+import torch.nn.functional as F
+from ddp_oracle import fit, like_torchrun
+from ddp_ranks import make_model
+from ranks import seeded
+from torch import nn
 
-from hpcps.ddp.data.loaders import Match
-from hpcps.torch.loss.graph import read_terms
-from hpcps.torch.loss.initial_check import LossCheck, Objection
-from hpcps.torch.trace.op_trace import untraced
+pytestmark = pytest.mark.slow
+
 
 TEXT = {"vocab_size": 50, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 4}
+
+
 EXPERTS = TEXT | {"num_key_value_heads": 2, "num_local_experts": 4}
+
+
 MODELS = {
     "llama": ("LlamaForCausalLM", TEXT),
     "bert": ("BertForMaskedLM", TEXT),
@@ -18,41 +27,143 @@ MODELS = {
     "mixtral": ("MixtralForCausalLM", EXPERTS),
     "mixtral with its auxiliary loss": ("MixtralForCausalLM", EXPERTS | {"output_router_logits": True}),
     "swin": ("SwinForImageClassification", {"embed_dim": 8, "depths": [2, 2], "num_heads": [1, 2], "window_size": 2}),
-    "resnet": ("ResNetForImageClassification", {"embedding_size": 8, "hidden_sizes": [8, 16], "depths": [1, 1]}),
 }
 
 
-def make_batch(class_name, size):
+def make_batch(class_name, generator, *, length):
     if "Image" in class_name:
-        return {"pixel_values": torch.randn(size, 3, 32, 32), "labels": torch.randint(2, (size,))}
-    tokens = torch.randint(1, 50, (size, 12))
-    mask = torch.arange(12) < torch.randint(4, 13, (size, 1))
+        pixels = torch.randn(8, 3, 16, 16, generator=generator)
+        return {"pixel_values": pixels, "labels": torch.randint(2, (8,), generator=generator)}
+    tokens = torch.randint(1, 50, (8, length), generator=generator)
+    mask = torch.arange(length) < torch.randint(4, length + 1, (8, 1), generator=generator)
     return {"input_ids": tokens, "attention_mask": mask.long(), "labels": tokens.masked_fill(~mask, -100)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
-def test_only_a_loss_over_the_batch_is_refused(name):
+def test_a_model_of_transformers_has_its_trunk_served(name):
     class_name, options = MODELS[name]
     model_class = getattr(pytest.importorskip("transformers"), class_name)
+    config = model_class.config_class(**options)
+    for setting, value in config.to_dict().items():
+        if "drop" in setting and isinstance(value, float):
+            setattr(config, setting, 0.0)
     torch.manual_seed(0)
-    model = model_class(model_class.config_class(**options)).train()
-    for size in (4, 8):
-        trial = LossCheck(2, checks_terms=True, discount=lambda _: None)
-        batch = Match(None, size, True)
-        try:
-            for _ in range(3):
-                inputs = make_batch(class_name, size)
-                trial.begin_forward(((), inputs), batch)
-                outputs = model(**inputs)
-                trial.end_forward(outputs)
-                with untraced():
-                    trial.rules([outputs.loss], read_terms(outputs.loss), batch)
-                outputs.loss.backward()
-        finally:
-            trial.stop()
-        assert trial.objection is (Objection.STATISTIC if "auxiliary" in name else None), size
-        assert trial.has_passed or trial.objection
-        if name in ("llama", "gpt2", "t5", "resnet"):  # the language models branch on their attention mask
-            claims = trial.unverified.take(0)
-            assert ["as by a branch" in each for each in claims] == ([] if name == "resnet" else [True])
+    network = model_class(config).train()
+
+    def script(rank):
+        model = rank.wrap(copy.deepcopy(network))
+        generator = torch.Generator().manual_seed(rank.index)
+        for _ in range(7):
+            model.zero_grad()
+            loss = model(**make_batch(class_name, generator, length=10 + 2 * rank.index)).loss
+            rank.backward(loss)
+        return loss.detach(), [param.grad for param in model.parameters()]
+
+    run = like_torchrun(script, atol=1e-5)
+    assert not run.warnings
+
+
+class OverTokens(nn.Module):
+    """Reads 6 tokens of each sample. If ``batch_first`` contradicts the layout, it reads across the samples instead."""
+
+    def __init__(self, kind, *, batch_first, is_time_major):
+        super().__init__()
+        self.is_time_major = is_time_major
+        with seeded(0):
+            self.embed = nn.Linear(1, 10)
+            self.head = nn.Linear(10, 4)
+            if kind == "lstm":
+                self.layer = nn.LSTM(10, 10, batch_first=batch_first)
+            else:
+                self.layer = nn.TransformerEncoderLayer(10, 2, 12, dropout=0.0, batch_first=batch_first)
+
+    def forward(self, x):
+        tokens = self.embed(x[..., None])
+        tokens = self.layer(tokens.transpose(0, 1) if self.is_time_major else tokens)
+        tokens = tokens[0] if isinstance(tokens, tuple) else tokens
+        return self.head(tokens.mean(0 if self.is_time_major else 1))
+
+
+@pytest.mark.parametrize("is_time_major", [False, True], ids=["batch-major", "time-major"])
+@pytest.mark.parametrize("batch_first", [False, True])
+@pytest.mark.parametrize("kind", ["attention", "lstm"])
+def test_a_layer_that_reads_across_the_samples_keeps_them(kind, batch_first, is_time_major):
+    def script(rank):
+        network = OverTokens(kind, batch_first=batch_first, is_time_major=is_time_major)
+        return fit(rank, rank.wrap(network.double()), rank.loader())
+
+    assert ("rows of OverTokens" in like_torchrun(script).notes) == (batch_first != is_time_major)
+
+
+class Attends(nn.Module):
+    """Attends over a sample's 6 features, by the fused kernel or by the operators that the math kernel consists of."""
+
+    def __init__(self, kernel):
+        super().__init__()
+        self.kernel = kernel
+        with seeded(0):
+            self.embed = nn.Linear(1, 4).double()
+
+    def forward(self, x):
+        tokens = self.embed(x[:, None, :, None])
+        if self.kernel == "fused":
+            return F.scaled_dot_product_attention(tokens, tokens, tokens)[:, 0, 0]
+        if self.kernel == "math":
+            return torch.ops.aten._scaled_dot_product_attention_math(tokens, tokens, tokens)[0][:, 0, 0]
+        return ((tokens @ tokens.mT * 0.5).softmax(-1) @ tokens)[:, 0, 0]
+
+
+def test_workers_may_run_different_kernels():
+    def script(rank):
+        return fit(rank, rank.wrap(Attends(("fused", "math", "eager")[rank.index])), rank.loader())
+
+    assert "rows of Attends" in like_torchrun(script, 3).notes
+
+
+class Total(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, tensor, rank):
+        ctx.rank = rank
+        return rank.total(tensor)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return ctx.rank.total(gradient), None
+
+
+class SynchronizedNorm(nn.Module):
+    """What SyncBatchNorm does on GPUs."""
+
+    def __init__(self, rank):
+        super().__init__()
+        self.normalize = lambda x: x - Total.apply(x.sum(0), rank) / rank.total(torch.tensor(len(x)))
+
+    def forward(self, x):
+        return self.normalize(x)
+
+
+class Recurrent(nn.Module):
+    """Keeps a state per row from one batch to the next."""
+
+    state = 0
+
+    def forward(self, inputs):
+        outputs = torch.tanh(inputs + 0.5 * self.state)
+        self.state = outputs.detach()
+        return outputs
+
+
+class Graph(nn.Module):
+    """The rows are the nodes of a ring."""
+
+    def forward(self, nodes):
+        edges = torch.arange(len(nodes))
+        return nodes.index_add(0, edges, nodes[edges.roll(1)])
+
+
+@pytest.mark.parametrize(
+    "layer", [SynchronizedNorm, lambda _: Recurrent(), lambda _: Graph()], ids=["collective", "state", "graph"]
+)
+def test_only_the_layers_around_a_coupling_are_served(layer):
+    run = like_torchrun(lambda rank: fit(rank, rank.wrap(make_model(layer(rank))), rank.loader(drop_last=True)))
+    assert "rows of 0 (Linear), 3 (Linear)" in run.notes

@@ -6,10 +6,8 @@ import numpy as np
 import pytest
 
 from hpcps.policy.memory import FitPaddedMemory, PaddedPeak
-from hpcps.worker.batch_times import BatchTimes, TimedBatch
 from hpcps.worker.observer import Observer
 from hpcps.worker.padding import PaddedTime, Widths
-from hpcps.worker.stopwatch import Span
 
 GIB = 2**30
 EVEN = 8
@@ -76,17 +74,6 @@ def test_the_first_batches_show_the_ratio_of_the_speeds_and_no_fixed_time():
         for size, width in zip([EVEN] * 4 + [later] * 20, own, strict=True):
             usual_s = fit.usual_s(size, width, seconds=unit_s * size * width)
             assert usual_s == pytest.approx(unit_s * size * widths[:, 0].mean())
-
-
-def test_the_work_of_a_batch_that_is_cut_by_length_is_its_elements():
-    times = BatchTimes()
-    times.padded.begin([8, 8], [600, 1000])
-    for count, num_elems in ((12, 300), (4, 900)):
-        span = Span()
-        span.known_s = num_elems / 1000
-        times.add(TimedBatch(compute=[span], count=count, cost=count, size=count, num_elems=num_elems, is_sorted=True))
-    times.read(on_device=False)
-    assert times.take()[0] == pytest.approx([3, 0.3, 9, 0.9])
 
 
 def test_an_input_that_is_not_per_sample_is_no_padding():

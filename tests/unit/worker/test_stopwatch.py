@@ -1,12 +1,11 @@
-"""The stopwatch on a modelled stream, and the times that are reported from its spans."""
+"""The stopwatch on a modelled stream."""
 
 from __future__ import annotations
 
 import pytest
 
 from hpcps.worker import stopwatch
-from hpcps.worker.batch_times import BatchTimes, TimedBatch
-from hpcps.worker.stopwatch import Span, Stopwatch
+from hpcps.worker.stopwatch import Stopwatch
 
 
 class Stream:
@@ -73,15 +72,3 @@ def test_a_long_evaluation_releases_its_events(timer):
     work = timer.take()
     assert work.known_s > 3000
     assert work.seconds() == 5000
-
-
-@pytest.mark.parametrize(
-    ("discount_s", "on_device", "timed"), [(2, False, [8, 8]), (5, False, [0, 10]), (2, True, [0, 10])]
-)
-def test_own_time_is_deducted_or_the_batch_is_left_out(discount_s, on_device, timed):
-    times = BatchTimes()
-    span = Span()
-    span.known_s = 10
-    times.add(TimedBatch(compute=[span], count=8, cost=8, size=8, discount_s=discount_s))
-    times.read(on_device=on_device)
-    assert times.take() == (timed, [])

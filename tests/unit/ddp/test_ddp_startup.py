@@ -1,32 +1,14 @@
-import os
+"""What a DDP script finds when it starts: its environment and its port."""
+
 import socket
 
 import pytest
 import torch
-from hypothesis import given
-from hypothesis import strategies as st
-from torch.utils.data import DataLoader, DistributedSampler
 
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.ddp.data.datasets import digest_dataset
-from hpcps.ddp.data.loaders import Loaders, local_slice
-from hpcps.ddp.data.shadows import balanced_copy
-from hpcps.ddp.loss.gathers import fill_output
 from hpcps.ddp.startup.environment import torchrun_environment
 from hpcps.ddp.startup.join import _is_own_address, reserve_port
-from hpcps.errors import ConfigError, DataError
-
-
-@given(st.lists(st.integers(0, 50), min_size=2, max_size=6), st.integers(0, 200), st.integers(1, 2))
-def test_the_parts_cover_a_batch_once(partition, total, least):
-    parts = [local_slice(partition, worker, total=total, least=least) for worker in range(len(partition))]
-    if None in parts:
-        assert parts == [None] * len(partition) and (total < least * len(partition) or max(partition) <= least)
-        return
-    assert [index for part in parts for index in range(total)[part]] == list(range(total))
-    assert min(part.stop - part.start for part in parts) >= least
-    if total == sum(partition) and min(partition) >= least:
-        assert [part.stop - part.start for part in parts] == partition
+from hpcps.errors import ConfigError
 
 
 def test_the_environment_counts_workers_only():
@@ -61,28 +43,6 @@ def test_local_rank_is_a_gpu_that_the_worker_sees(gpus, local_rank):
     assert torchrun_environment({}, hosts="aa", worker=1, port=7, gpus=gpus)["LOCAL_RANK"] == local_rank
 
 
-def test_outputs_of_a_gather_are_resized():
-    parts = [torch.ones(3, 2), torch.zeros(1, 2)]
-    listed, whole, flattened = [torch.empty(3, 2), torch.empty(3, 2)], torch.empty(6, 2), torch.empty(12)
-    for output in (listed, whole, flattened):
-        fill_output(output, parts, name="all_gather")
-    for found in (torch.cat(listed), whole, flattened.view(-1, 2)):
-        assert torch.equal(found, torch.cat(parts))
-
-
-@pytest.mark.parametrize("output", [torch.empty(2, 3, 2), list(torch.empty(6, 2).chunk(2))])
-def test_an_output_that_cannot_be_resized_is_refused(output):
-    with pytest.raises(DataError, match="cannot run all_gather"):
-        fill_output(output, [torch.ones(3, 2), torch.zeros(2, 2)], name="all_gather")
-
-
-def test_a_stacked_output_gets_all_rows_in_the_shape_of_even_batches():
-    parts = [torch.ones(3, 2), torch.zeros(1, 2)]
-    output = torch.empty(2, 3, 2)
-    fill_output(output, parts, name="all_gather")
-    assert torch.equal(output, torch.cat(parts).view(2, 2, 2))
-
-
 @pytest.mark.parametrize(
     "settings",
     [
@@ -105,20 +65,6 @@ def test_features_that_need_the_hpcps_optimizer_are_refused_with_the_lines_to_ch
 def test_a_master_address_is_kept_if_it_is_the_first_workers(name, is_for_others, expected):
     assert _is_own_address(name, is_for_others=is_for_others) == expected
     assert torchrun_environment({}, hosts="ab", worker=1, port=7, address="a-ib")["MASTER_ADDR"] == "a-ib"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "method"), [({}, "fork"), ({"num_workers": 1, "multiprocessing_context": "spawn"}, "spawn")]
-)
-def test_a_dataset_is_read_without_a_fork_if_its_loader_avoids_one(monkeypatch, options, method):
-    dataset = list(torch.arange(8.0))
-    loader = DataLoader(dataset, 2, sampler=DistributedSampler(dataset, 2, 0), **options)
-    context = balanced_copy(loader, Loaders(0, min_batch_size=1), num_workers=2).batch_sampler.splitter.child_context
-    forked = digest_dataset(dataset, range(8))
-    if method == "spawn":
-        monkeypatch.setattr(os, "fork", None)
-    assert digest_dataset(dataset, range(8), context) == forked != 0
 
 
 @pytest.mark.parametrize("use_libuv", [True, False])
