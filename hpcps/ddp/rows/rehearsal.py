@@ -7,7 +7,6 @@ batch and its parts, while evaluation mode would hide what a module does only in
 
 from __future__ import annotations
 
-import copy
 import gc
 import random
 import warnings
@@ -71,7 +70,8 @@ class Rehearsal:
             stack.callback(torch.set_autocast_cache_enabled, torch.is_autocast_cache_enabled())
             torch.set_autocast_cache_enabled(False)
             stack.enter_context(eagerly())
-            stack.enter_context(warnings.catch_warnings(action="ignore"))
+            stack.enter_context(warnings.catch_warnings())
+            warnings.simplefilter("ignore")
             for layer in self._layers:
                 for name, buffer in layer._buffers.items():
                     layer._buffers[name] = None if buffer is None else buffer.detach().clone()
@@ -115,11 +115,11 @@ class Rehearsal:
 
     def state(self) -> list[Any]:
         """Return a shallow copy of the attributes of the module and its parts."""
-        return [copy.copy(each) for each in self._containers]
+        return [_contents(each) for each in self._containers]
 
     def has_state(self, state: list[Any]) -> bool:
         """Return whether the attributes have the values that `state` has returned."""
-        return all(map(_is_equal, self._containers, state))
+        return _is_equal(self.state(), state)
 
     def take_leftovers(self) -> bool:
         """After `staged`, return whether the script still holds values of the rows, and take them out of its lists."""
@@ -138,8 +138,10 @@ class Rehearsal:
             if isinstance(container, dict):
                 for name in container.keys() - saved.keys():
                     del container[name]
-                container.update(saved)
-            else:
+                for name, value in saved.items():
+                    if name not in container or container[name] is not value:  # some classes are read-only
+                        container[name] = value
+            elif list(map(id, container)) != list(map(id, saved)):
                 container.clear()
                 container += saved
 
@@ -224,6 +226,10 @@ def _containers(layer: torch.nn.Module) -> Iterator[Any]:
             yield value
         elif isinstance(getattr(value, "__dict__", None), dict):
             yield vars(value)
+
+
+def _contents(container: Any) -> dict[Any, Any] | list[Any]:
+    return dict(container) if isinstance(container, dict) else list(container)
 
 
 def _is_equal(one: Any, other: Any) -> bool:
