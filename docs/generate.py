@@ -128,11 +128,10 @@ def _patches() -> Iterator[str]:
         rows.append((why, ", ".join(labels), "; ".join(map(_attributes, patches))))
     yield markdown_table(("Purpose", "Needed by", "Attributes"), rows)
     yield (
-        "An [adapter](../how-to/ddp.md) without `--ddp` installs the same patches for DDP models, losses, collectives"
-        " and hybrid mode,\nand for the loop of its `Trainer` or Lightning. It leaves out those for launchers, sharded"
-        " models, samplers, iterable datasets\nand accelerate's loaders, so it balances only the loaders that pass"
-        " through it.\nhpcps also sets `sys.excepthook` and registers global optimizer hooks, and in hybrid mode a"
-        " global forward hook. In a native script, it"
+        "An [adapter](../how-to/ddp.md) without `--ddp` installs the same patches, except those for launchers.\n"
+        "hpcps also sets `sys.excepthook` and registers global optimizer hooks, and in hybrid mode a global forward"
+        " hook.\nDuring a DDP script's training pass, it stands in for the `forward` method of the served modules."
+        " In a native script, it"
         " may add a kernel to the operator\nbehind `x.data = y`, to notice when `y` is a parameter or gradient that it"
         " has yet to fill."
     )

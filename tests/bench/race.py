@@ -19,6 +19,8 @@ and ddp-fp16 is tuned DDP with torch's fp16 hook.
     race_rma_COURSE, race_rma_async_... step with one-sided pushes over that with messages; sync and async mode
     race_path_COURSE, race_path_async_. step on the paths that hpcps chose over that on the best forced ones
     race_script_mixed                   step of the unchanged DDP script under --ddp over that of hpcps's own loop
+    race_rows_50_COURSE                 its throughput with input rows of 50 KB over that of tuned DDP
+    race_rows_200_COURSE                the same with rows of 200 KB over that of plain DDP
     race_script_int8_mixed              its throughput with int8 over that of plain DDP
     race_torchrun_one-host              its step over that under torchrun, on equal workers and one host
     race_native_full-memory             throughput with micro-batches over that of DDP with accumulation
@@ -75,6 +77,8 @@ HPCPS_FLAGS = {
     "servers": "--heterogeneous --optimizer-on servers",
     "trainer": "--ddp --heterogeneous on",
     "script": "--ddp",
+    "script-50": "--ddp",
+    "script-200": "--ddp",
     "script-int8": "--ddp --compression *=int8",
 }
 TORCHRUN = "torch.distributed.run --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:0 --local-addr=127.0.0.1"
@@ -166,6 +170,12 @@ COMPARISONS = {
         contestants=("async", "async-rma", "async-p2p"), ratio=step_ratio, bars={"fast-net": 1.05}
     ),
     "script": Comparison(contestants=("script", "lossless"), ratio=step_ratio, bars={"mixed": 1.05}),
+    "rows_50": Comparison(
+        contestants=("ddp-tuned", "script-50"), ratio=step_ratio, bars=dict.fromkeys(PATH_COURSES, 0.95), at_most=False
+    ),
+    "rows_200": Comparison(
+        contestants=("ddp", "script-200"), ratio=step_ratio, bars={"fast-net": 1.45, "mixed": 1.0}, at_most=False
+    ),
     "script_int8": Comparison(contestants=("ddp", "script-int8"), ratio=step_ratio, bars={"mixed": 1.6}, at_most=False),
     **{
         kind: Comparison(contestants=("ddp", name), ratio=step_ratio, bars={"full-memory": 1.6}, at_most=False)
@@ -215,7 +225,8 @@ def script_of(name: str, contestant: str, out: Path) -> list[str]:
     if contestant == "trainer":
         return [str(HERE / "race_trainer.py"), name, str(out)]
     if contestant == "torchrun" or contestant.startswith("script"):
-        return [str(HERE / "race_script.py"), name, str(out)]
+        row_kb = contestant.removeprefix("script-")
+        return [str(HERE / "race_script.py"), name, str(out), *[row_kb] * row_kb.isdigit()]
     return [str(HERE / "race_rank.py"), "hpcps" if contestant in HPCPS_FLAGS else contestant, name, str(out)]
 
 

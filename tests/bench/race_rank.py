@@ -38,12 +38,15 @@ class Network(nn.Module):
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         """The loss."""
+        return self.outputs(inputs).square().mean()
+
+    def outputs(self, inputs: torch.Tensor) -> torch.Tensor:
         if self.training and 0 < self.max_samples < len(inputs):
             raise torch.OutOfMemoryError(f"got {len(inputs)} samples, but {self.max_samples} fit")
         values = inputs if self.table is None else self.table(inputs)
         for layer in self.layers:
             values = values + 0.1 * torch.tanh(layer(values))
-        return values.square().mean()
+        return values
 
 
 def make_samples(course: Course, num_steps: int) -> torch.Tensor:
@@ -110,7 +113,7 @@ def train(
 def write_worker(path: Path, course: Course, model: Network, steps: list[tuple[float, int]]) -> None:
     peak_bytes = 1024 * int(re.search(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[1])
     with torch.no_grad():
-        loss = model.eval()(make_samples(course, 1)).item()
+        loss = model.eval().outputs(make_samples(course, 1)).square().mean().item()
     path.write_text(json.dumps({"steps": steps, "peak_bytes": peak_bytes, "loss": loss}))
 
 

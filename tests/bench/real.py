@@ -7,13 +7,12 @@ HPCPS_DATA/images and WikiText-2 in HPCPS_DATA/text. The lora cases need the lib
 tests/programs, which make bench-real installs.
 
     figure                  what it is
-    real_CASE_all           hpcps' time over the baseline's: all steps, the first ones and the warm-up included
-    real_CASE_last_third    the same for the last third of the steps
-    real_CASE_vs_BASELINE   the baseline's time over hpcps', all steps
+    real_CASE_vs_BASELINE   the baseline's time over hpcps', all steps, the first ones and the warm-up included
+    real_CASE_of_s_star     that speedup over torchrun as a fraction of S*, which each torchrun run measures at its end
     real_CASE_parameters    the largest difference from torchrun's trained parameters in any round, in units of 1e-5
 
 The order alternates because the speed of shared cores drifts. hpcps's time includes the steps with equal batch sizes in
-which it checks the script and measures the workers; in runs this short they matter, most of all on fsdp.
+which it measures the workers and tests the modules; in runs this short they matter, most of all on fsdp.
 
     python tests/bench/real.py [--cases convnet short] [--pairs 5] [--store]
 """
@@ -27,7 +26,7 @@ import shutil
 import statistics
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 from runs import DATA, DDP_LAUNCHERS, ROOT, Figure, run_program
@@ -49,32 +48,35 @@ WINDOWS = {"all": 1, "last_third": 3}
 class Case:
     """A script with its environment variables, and a data file that it needs.
 
-    ``bars`` bound hpcps' time over that of ``baseline``, by window. ``speedups`` are the least speedups, by baseline.
+    ``speedups`` are the least speedups, by baseline, and ``of_s_star`` is the least fraction of the ideal one.
     """
 
     variables: str
-    baseline: str = "torchrun"
-    bars: Mapping[str, float] = field(default_factory=dict)
-    speedups: Mapping[str, float] = field(default_factory=dict)
+    speedups: Mapping[str, float]
+    of_s_star: float = 0.0
     script: str = "real_convnet.py"
     data: str = "images/t10k-images-idx3-ubyte.gz"
 
 
-def lora(variables: str, **speedups: float) -> Case:
-    return Case(variables=variables, speedups=speedups, script="real_lora.py", data="text/wikitext-2.valid.txt.gz")
+def lora(variables: str, of_s_star: float = 0.0, **speedups: float) -> Case:
+    return Case(
+        variables=variables,
+        speedups=speedups,
+        of_s_star=of_s_star,
+        script="real_lora.py",
+        data="text/wikitext-2.valid.txt.gz",
+    )
 
 
 CASES = {
-    "convnet": Case(variables="WIDTH=64 BATCH=32 STEPS=100", baseline="tuned", bars={"last_third": 1.05, "all": 1.15}),
-    "short": Case(variables="WIDTH=32 BATCH=16 STEPS=400", baseline="tuned", bars={"last_third": 1.10, "all": 1.15}),
-    "convnet-equal": Case(
-        variables="WIDTH=64 BATCH=32 STEPS=200 DEVICES=equal", baseline="torchrun", bars={"all": 1.03}
-    ),
-    "short-equal": Case(variables="WIDTH=32 BATCH=16 STEPS=600 DEVICES=equal", baseline="torchrun", bars={"all": 1.03}),
-    "fsdp": Case(variables="WIDTH=64 BATCH=64 STEPS=60 FSDP=1", baseline="tuned", bars={"all": 1.10}),
-    "lora": lora("", torchrun=1.5, rival=1.0),
+    "convnet": Case(variables="WIDTH=64 BATCH=32 STEPS=100", speedups={"tuned": 0.97}),
+    "short": Case(variables="WIDTH=32 BATCH=16 STEPS=400", speedups={"tuned": 0.92, "torchrun": 1.0}),
+    "convnet-equal": Case(variables="WIDTH=64 BATCH=32 STEPS=200 DEVICES=equal", speedups={"torchrun": 0.98}),
+    "short-equal": Case(variables="WIDTH=32 BATCH=16 STEPS=600 DEVICES=equal", speedups={"torchrun": 0.98}),
+    "fsdp": Case(variables="WIDTH=64 BATCH=64 STEPS=60 FSDP=1", speedups={"tuned": 0.97}),
+    "lora": lora("", 0.9, torchrun=1.5, rival=1.0),
     "lora-stream": lora("STREAM=1", torchrun=1.4, rival=1.0),
-    "lora-batch-8": lora("BATCH=8", torchrun=1.4, rebalance=1.0),
+    "lora-batch-8": lora("BATCH=8", 0.85, torchrun=1.4, rebalance=1.0),
     "lora-equal": lora("DEVICES=equal", torchrun=1.0),
 }
 
@@ -107,7 +109,7 @@ def stored_values(steps_s: Sequence[float]) -> dict[str, float]:
 def measure(name: str, num_pairs: int, rival: Path | None, store: Store) -> list[Figure]:
     case = CASES[name]
     speedups = {other: bar for other, bar in case.speedups.items() if rival is not None or other != "rival"}
-    order = [*dict.fromkeys([case.baseline, *speedups]), "hpcps"]
+    order = [*speedups, "hpcps"]
     rounds = []
     for pair in range(num_pairs):
         found = {each: run(name, each, pair=pair, rival=rival) for each in order[:: -1 if pair % 2 else 1]}
@@ -115,19 +117,19 @@ def measure(name: str, num_pairs: int, rival: Path | None, store: Store) -> list
         values = {each: stored_values(result["steps_s"]) for each, result in found.items()}
         store.add(name, [(pair, values)], setup={"script": case.script, "variables": case.variables})
 
-    def ratio(one: str, other: str, window: str) -> float:
-        steps_s = [(each[one]["steps_s"], each[other]["steps_s"]) for each in rounds]
-        return statistics.median(mean_step_s(ours, window) / mean_step_s(theirs, window) for ours, theirs in steps_s)
+    def gains(other: str) -> list[float]:
+        return [sum(each[other]["steps_s"]) / sum(each["hpcps"]["steps_s"]) for each in rounds]
 
     prefix = f"real_{name.replace('-', '_')}"
     figures = [
-        Figure(name=f"{prefix}_{window}", value=ratio("hpcps", case.baseline, window), bar=bar, at_most=True)
-        for window, bar in case.bars.items()
-    ]
-    figures += [
-        Figure(name=f"{prefix}_vs_{other}", value=ratio(other, "hpcps", "all"), bar=bar)
+        Figure(name=f"{prefix}_vs_{other}", value=statistics.median(gains(other)), bar=bar)
         for other, bar in speedups.items()
     ]
+    if case.of_s_star:
+        s_star = statistics.median(each["torchrun"]["s_star"] for each in rounds)
+        print(f"{name:<14}S* is {s_star:.2f}")
+        value = statistics.median(gains("torchrun")) / s_star
+        figures.append(Figure(name=f"{prefix}_of_s_star", value=value, bar=case.of_s_star))
     if rounds[0]["hpcps"]["parameters"]:
         pairs = (zip(each["hpcps"]["parameters"], each["torchrun"]["parameters"], strict=True) for each in rounds)
         difference = max(abs(ours - theirs) for values in pairs for ours, theirs in values)

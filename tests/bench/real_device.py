@@ -35,7 +35,7 @@ class Clock:
         self._sizes.append(local_batch)
         self._ended_s = now_s
 
-    def save(self, *, parameters: Sequence[float] = ()) -> None:
+    def save(self, *, parameters: Sequence[float] = (), s_star: float = 0.0) -> None:
         if RANK == 0:
-            result = {"steps_s": self._steps_s, "sizes": self._sizes, "parameters": list(parameters)}
+            result = {"steps_s": self._steps_s, "sizes": self._sizes, "parameters": list(parameters), "s_star": s_star}
             Path(os.environ["RESULT"]).write_text(json.dumps(result))

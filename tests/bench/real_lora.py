@@ -11,7 +11,9 @@ import real_device  # isort: skip
 import gzip
 import importlib
 import os
+import statistics
 import sys
+import time
 import zlib
 from pathlib import Path
 
@@ -41,7 +43,7 @@ class Timer(transformers.TrainerCallback):
         self._num_samples = 0
 
     def _count(self, _: torch.nn.Module, inputs: tuple[torch.Tensor, ...]) -> None:
-        self._num_samples += len(inputs[0])
+        self._num_samples += len(inputs[0]) * (not torch._C._len_torch_dispatch_stack())  # not in a test of the module
 
 
 def read_texts() -> datasets.Dataset | datasets.IterableDataset:
@@ -85,6 +87,20 @@ def make_trainer(out: Path) -> trl.SFTTrainer:
     )
 
 
+def measure_s_star(model: torch.nn.Module) -> float:
+    """Return the ideal speedup, from both workers' times for the same batch of a usual length."""
+    tokens = torch.randint(1, VOCABULARY, (BATCH, 128))
+    times_s = []
+    for _ in range(max(5, 24 // BATCH)):
+        torch.distributed.barrier()
+        began_s = time.monotonic()
+        model(input_ids=tokens, labels=tokens).loss.backward()
+        times_s.append(time.monotonic() - began_s)
+    speeds = [0.0, 0.0]
+    torch.distributed.all_gather_object(speeds, 1 / statistics.median(times_s))
+    return statistics.fmean(speeds) / min(speeds)
+
+
 if rival := os.environ.get("RIVAL"):
     sys.path.insert(0, str(Path(rival).parent))
     importlib.import_module(Path(rival).stem)
@@ -93,4 +109,4 @@ timer = Timer(trainer.model)
 trainer.add_callback(timer)
 trainer.train()
 trained = [param.detach().flatten() for param in trainer.model.parameters() if param.requires_grad]
-timer.clock.save(parameters=torch.cat(trained).tolist())
+timer.clock.save(parameters=torch.cat(trained).tolist(), s_star=measure_s_star(trainer.model))
