@@ -1,7 +1,7 @@
 """The test that admits a module: a batch gives the outputs and gradients of its parts, and leaves nothing behind.
 
     the whole batch, without gradients    every output must have its rows
-    on a GPU, its rows in another order   so must the outputs; an index into the rows would fault once they are split
+    on a GPU, its rows in other places    so must the outputs; an index into the rows would fault once they are split
     a few of its rows, and their halves   the same outputs as in the whole batch, and the same gradients as each other
 
 The gradients are taken for a few rows only, because a test of all would cost two steps. BatchNorm uses its running
@@ -172,10 +172,10 @@ class _Test:
             state = self.rehearsal.state()
             tolerance = self._tolerance()
             if self._device.type != "cpu":
-                rolled = call.join([call.part(call.leaves, 1, call.num_rows - 1), call.part(call.leaves, 0, 1)])
-                found = self._outputs(self._given(rolled), call.num_rows)
-                unrolled = [each.roll(1, 0) if torch.is_tensor(each) else each for each in found]
-                self.require(are_close(whole, unrolled, tolerance), _MIXES)
+                places = (1, call.num_rows - 1), (1, 1)  # no permutation, under which a graph may be symmetric
+                moved = call.join([call.part(call.leaves, *each) for each in places])
+                found = self._outputs(self._given(moved), call.num_rows)
+                self.require(are_close(_joined([rows_of(whole, *each) for each in places]), found, tolerance), _MIXES)
             expected = _joined([rows_of(whole, *each) for each in self._halves])
             probe = self._probe(call.leaves)
         (_, num_first), (_, num_second) = self._halves
