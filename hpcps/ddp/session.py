@@ -190,7 +190,9 @@ class Session(LoopHooks):
             self._check_partial_gradient(state)
         if not self._worker.metrics.num_steps and self._models.exchange is not None and is_scaled(losses):
             self._models.exchange.note_scaled()
-        return self._offload.before_backward(losses, [each.rows for each in waiting if each.syncs and each.rows])
+        # With sharded parameters all workers run the same passes, and a later one may reach an earlier call.
+        closing = [each.rows for each in waiting if each.syncs and each.rows and not each.rows.is_lasting]
+        return self._offload.before_backward(losses, closing)
 
     def before_grad(self, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -> None:
         """Run before ``torch.autograd.grad``, whose result for a parameter must be that of the rank's own rows.
