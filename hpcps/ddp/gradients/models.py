@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import weakref
+from collections.abc import Callable
 from typing import TypeAlias
 
 import torch
@@ -39,7 +40,6 @@ class ModelState:
     Attributes:
         params: the parameters that are reduced, by name.
         reduction: None while the library's own is used.
-        rows: its modules, once it has had a training forward pass.
         is_started: it has had a training forward pass.
         is_running: one is running now.
         awaits_backward: one has run since its last gradients.
@@ -54,7 +54,7 @@ class ModelState:
         for name in getattr(model, "parameters_to_ignore", ()):
             self.params.pop(name, None)
         self.reduction: Reduction | None = None
-        self.rows: ModelRows | None = None
+        self._rows: Callable[[], ModelRows | None] = lambda: None
         self.is_started = False
         self.is_running = False
         self.awaits_backward = False
@@ -62,6 +62,19 @@ class ModelState:
         self.is_exchanged = False
         self.bypasses = False
         self._versions: list[int] | None = None
+
+    @property
+    def rows(self) -> ModelRows | None:
+        """Its modules, once it has had a training forward pass."""
+        return self._rows()
+
+    def set_rows(self, model: Model, rows: ModelRows) -> None:
+        """A sharded model is held by its modules, so it would never be freed if its state held those."""
+        if isinstance(model, ShardedModel):
+            model.rows = rows
+            self._rows = weakref.ref(rows)
+        else:
+            self._rows = lambda: rows
 
     def note_gradient(self, *, is_partial: bool) -> None:
         """Run after a backward pass, whose gradient ``is_partial`` if it is to be reduced in a later one."""
@@ -131,7 +144,7 @@ class Models:
         reduced = None if shards_params else frozenset(map(id, state.params.values()))
         group = getattr(model, "process_group", torch.distributed.group.WORLD)
         root = Candidate(self._num_started, "", model.module, model.device, group, reduced)
-        state.rows = ModelRows(root, is_lasting=shards_params)
+        state.set_rows(model, ModelRows(root, is_lasting=shards_params))
         self._num_started += 1
         self._choose_reduction(model, needs_torch)
         hooks = [getattr(hook, "func", hook) for hook, _ in getattr(model, "_comm_hooks", ())]

@@ -159,6 +159,7 @@ class ServedModules:
                 digest = zlib.crc32(repr(name).encode())
                 params = frozenset(map(id, candidate.module.parameters()))
                 call_frac = frac / max(1, admission.num_calls)
+                admission.replay = list  # or the module would outlive its model
                 self.served[name] = Served(str(candidate), admission, params, digest, call_frac, frac)
                 self.refused.pop(name, None)
             elif name in common:

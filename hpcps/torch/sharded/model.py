@@ -22,6 +22,8 @@ class ShardedModel(abc.ABC):
 
     shards_params = False
     """Whether each call of a layer fetches its parameters from all workers."""
+    rows: object = None
+    """What the DDP front end knows of its modules."""
 
     def __init__(self, module: torch.nn.Module, device: torch.device) -> None:
         self.module = module
