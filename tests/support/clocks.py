@@ -20,7 +20,7 @@ __all__ = ["Clock", "ThreadClock", "simulate_time"]
 TICK_S = 1e-6
 """Added by each reading of a clock, because a batch that took no time counts as one without gradients."""
 MEASURING = (
-    "hpcps.ddp.balancing.timing",
+    "hpcps.ddp.balancing.",
     "hpcps.torch.",
     "hpcps.worker.",
     "hpcps.worker.encoders",

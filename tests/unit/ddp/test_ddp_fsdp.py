@@ -288,8 +288,8 @@ def test_a_parameter_that_is_not_reduced_keeps_the_rows_in_place():
 def test_a_model_that_the_script_drops_is_freed():
     def script(rank):
         model = shard(rank)
-        x, y = next(iter(rank.loader()))
-        rank.backward(cross_entropy(model(x), y))
+        for x, y in rank.loader():
+            rank.backward(cross_entropy(model(x), y))
         return weakref.ref(model), rank.session
 
     results = with_hpcps(on_threads(script)).results

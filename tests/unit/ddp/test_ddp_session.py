@@ -6,6 +6,7 @@ import itertools
 import sys
 import threading
 import types
+import weakref
 
 import pytest
 import torch
@@ -194,6 +195,19 @@ def training(num_steps):
 def test_rows_follow_the_speeds_with_each_reduction(reduce):
     run = like_torchrun(training(10), 3, comm={"reduce": reduce})
     assert [rank.sizes[-1] for rank in run.ranks] == [12, 4, 8] and run.reductions == [reduce]
+
+
+@pytest.mark.slow
+def test_a_served_model_that_the_script_drops_is_freed():
+    def script(rank):
+        model = rank.wrap(make_model())
+        fit(rank, model, rank.loader())
+        return weakref.ref(model.module)
+
+    run = with_hpcps(script)
+    nn.parallel.DistributedDataParallel._active_ddp_module = None  # threads may leave each other's model in it
+    gc.collect()
+    assert run.is_uneven and [module() for module in run.results] == [None, None]
 
 
 def test_no_rows_move_if_balancing_is_off():
