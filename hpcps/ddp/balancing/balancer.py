@@ -16,6 +16,7 @@ import numpy as np
 
 from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.notices import Notices
+from hpcps.ddp.rows.admission import RETURNS_LOSS
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
 from hpcps.exchange.planner import find_topology
 from hpcps.policy.row_moves import HOP_S, pair_up
@@ -36,11 +37,14 @@ _UNEQUAL_FRAC = 0.25
 """Workers whose first steps differ by so much examine their modules before the coordinator has a proposal."""
 _MIN_CALL_S = 8 * HOP_S
 """A shorter call, with its backward pass, cannot win back the time of its messages."""
-_PATIENCE_S = 2.0
-_PATIENCE_STEPS = 10
+_PATIENCE_S = 1.0
+_PATIENCE_STEPS = 3
+"""A worker waits so long, and so many steps in addition, for another one to make the same call."""
+_MAX_VAIN_STEPS = 4
+"""Consecutive steps in which it may do that in vain."""
 _HOST_BYTES_PER_S = 2e9
 _NUM_UNMOVED = 4
-"""Agreements on an unequal plan after which the user is told that nothing has moved."""
+"""After so many agreements without a moved row, the user is told, and the workers try only after one in so many."""
 _ACCUMULATE = "a script that accumulates gradients can pass them through hpcps.integrations.ddp.micro_batches"
 
 
@@ -77,6 +81,7 @@ class Balancer:
         self._sample_s: deque[float] = deque(maxlen=5)
         self._s_per_byte: Sequence[float] = ()
         self._num_unmoved = 0
+        self._num_vain = 0
         self._stop_reason = ""
 
     def stop(self, reason: str) -> None:
@@ -92,11 +97,12 @@ class Balancer:
             is_balanced: whole micro-batches are reassigned, so no rows need to move.
         """
         offload = self.offload
+        self._num_vain = self._num_vain + 1 if offload.trips.has_waited_in_vain else 0
         offload.end_step()
         self._num_steps += 1
         if self._num_steps > 1:  # the first one loads kernels
             self._sample_s.append(sample_s)
-        if offload.trips.has_waited_in_vain:
+        if self._num_vain == _MAX_VAIN_STEPS:
             self.stop("the ranks make different numbers of forward passes; run the further ones under torch.no_grad()")
         if is_balanced:
             self._use(Plan())
@@ -137,7 +143,10 @@ class Balancer:
         seems_unequal = rows["sample_s"].max() > (1 + _UNEQUAL_FRAC) * rows["sample_s"].min() > 0
         if is_unequal or (seems_unequal and not self._worker.config.capacity.prior):
             self._examine_if_due(has_new_kind=bool(rows["has_new_kind"].any()))
-        offload.trips.patience_s = _PATIENCE_S + _PATIENCE_STEPS * step_s
+        # Sharded layers need the same calls on all workers, so neither may give up.
+        is_sharded = any(model.is_lasting for model in self._models())
+        offload.trips.patience_s = math.inf if is_sharded else _PATIENCE_S + _PATIENCE_STEPS * step_s
+        offload.has_moved = False
         self._next_step = self._num_steps + self._interval(step_s)
 
     def _interval(self, step_s: float) -> int:
@@ -150,10 +159,11 @@ class Balancer:
     def _examine_if_due(self, *, has_new_kind: bool) -> None:
         """A new kind of call may be rare, so the waits for those double."""
         waited = self._num_steps - self._examined_step
-        if not self._examined_step or waited >= _EXAMINATION_STEPS or (has_new_kind and waited >= self._examined_step):
-            self._examined_step = self._num_steps
-            self.offload.has_new_kind = False
-            for model in self._models():
+        is_due = waited >= _EXAMINATION_STEPS or (has_new_kind and waited >= self._examined_step)
+        for model in self._models():
+            if is_due or model.is_new:
+                self._examined_step = self._num_steps
+                self.offload.has_new_kind = model.is_new = False
                 model.is_examined = True
 
     def _learn(self) -> None:
@@ -178,8 +188,15 @@ class Balancer:
         is_given = bool(self.fixed_partition) or (bool(capacity.prior) and self._num_steps < capacity.settle_steps)
         batch_s = math.inf if is_given else float(rows["sample_s"].max()) * statistics.fmean(sizes)
         active = {name: each for name, each in served.items() if each.total_frac * batch_s >= _MIN_CALL_S}
-        self._explain([each.title for each in active.values()], has_moved=bool(rows["has_moved"].any()))
-        if not active:
+        self._num_unmoved = 0 if rows["has_moved"].any() or not served else self._num_unmoved + 1
+        if rows["has_moved"].any():
+            self._say_served([each.title for each in active.values()])
+        elif self._num_unmoved >= _NUM_UNMOVED and max(sizes) > (1 + _UNEQUAL_FRAC) * min(sizes):
+            self._notices.warn_unbalanced(
+                f"hpcps does not speed this up: no rows can be sent in less time than that would save{self._outer}; use"
+                f" larger batches, or rows of one shape; or {_ACCUMULATE}"
+            )
+        if not active or (self._num_unmoved > _NUM_UNMOVED and self._num_unmoved % _NUM_UNMOVED):
             return Plan()
         totals = {name[0]: sum(each.total_frac for own, each in active.items() if own[0] == name[0]) for name in active}
         hosts = list(map(worker.client.channel.transport.memory_of, worker.roles.workers))
@@ -197,23 +214,17 @@ class Balancer:
         if not plan.edges:
             self.size_ratio = 1.0
 
-    def _explain(self, titles: list[str], *, has_moved: bool) -> None:
-        modules = self.offload.modules
-        if not modules.served:
-            return
-        self._num_unmoved = 0 if has_moved and titles else self._num_unmoved + 1
+    def _say_served(self, titles: list[str]) -> None:
         titles = list(dict.fromkeys(titles))
         names = ", ".join(titles[:3]) + (f" and {len(titles) - 3} more modules" if len(titles) > 3 else "")
-        outer = next((f"; {each}" for each in modules.refused.values() if "such as a loss" not in each), "")
-        if has_moved and titles and not self._notices.has_said("balancing behind forward"):
-            self._notices.say(
-                f"balancing behind forward: faster workers compute rows of {names} for slower ones{outer}"
-            )
-        elif self._num_unmoved == _NUM_UNMOVED:
-            self._refuse(
-                f"no rows can be sent in less time than that would save{outer}; use larger batches, or rows of one"
-                f" shape; or {_ACCUMULATE}"
-            )
+        start = "balancing behind forward: faster workers compute rows of"
+        if titles and not self._notices.has_said(start):
+            self._notices.say(f"{start} {names} for slower ones{self._outer}")
+
+    @property
+    def _outer(self) -> str:
+        """Why no larger module is served, unless that is only its loss."""
+        return next((f"; {each}" for each in self.offload.modules.refused.values() if RETURNS_LOSS not in each), "")
 
     def _refuse(self, reason: str) -> None:
         self.has_refused = True

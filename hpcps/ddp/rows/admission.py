@@ -21,10 +21,12 @@ from hpcps.ddp.rows.rehearsal import Rehearsal
 from hpcps.torch.intercept.autograd import graph_nodes
 from hpcps.torch.intercept.wait_patches import num_collectives
 
-__all__ = ["MIN_NORMALIZED_ROWS", "Admission", "admit", "are_close"]
+__all__ = ["MIN_NORMALIZED_ROWS", "RETURNS_LOSS", "Admission", "admit", "are_close"]
 
 MIN_NORMALIZED_ROWS = 16
 """With fewer rows in a call, BatchNorm's statistics are noisy enough to give a worse model."""
+
+RETURNS_LOSS = "returns a tensor without one row per sample, such as a loss"
 
 _BatchNorm = torch.nn.modules.batchnorm._BatchNorm
 _PROBE_ROWS = 4
@@ -95,6 +97,8 @@ def admit(
         reason = f"fails for a part of its batch ({type(error).__name__}: {str(error).partition(chr(10))[0]})"
     if test.rehearsal.take_leftovers():
         reason = reason or "leaves values of its batch behind, as a hook that keeps features does"
+    if test.rehearsal.has_written:
+        reason = "writes to its input or to a tensor that outlives the call"
     if agree is None and num_collectives(group) != num_before:
         reason = "runs a collective"
     test.require(not reason, reason)
@@ -211,7 +215,7 @@ class _Test:
         is_unchanged = len(after) == len(leaves) and all(one is other for one, other in zip(after, leaves, strict=True))
         self.require(is_unchanged, "changes its arguments")
         outputs = leaves_of(result)
-        self.require(has_rows(outputs, num_rows), "returns a tensor without one row per sample, such as a loss")
+        self.require(has_rows(outputs, num_rows), RETURNS_LOSS)
         return outputs
 
     def _differentiate(self, probe: Leaves, parts: Sequence[tuple[int, int]]) -> tuple[Leaves, Leaves]:
@@ -270,7 +274,6 @@ class _Test:
             """BatchNorm keeps training here: the workers have the same rows, but other running statistics."""
             rehearsal = Rehearsal(module, forward)
             with torch.no_grad(), torch.autocast(device, dtype, is_cast), rehearsal.staged():
-                rehearsal.allow_writes()
                 return leaves_of(rehearsal.call(with_leaves(template, leaves)))
 
         return replay

@@ -56,6 +56,7 @@ class ModelRows:
 
     Attributes:
         is_examined: its next forward passes test its modules, until a step ends.
+        is_new: it has never been examined.
         returns_rows: whether its first outputs have had one row per sample; None before.
         mark: is in the metadata of its outputs' nodes.
     """
@@ -64,6 +65,7 @@ class ModelRows:
         self.root = root
         self.is_lasting = is_lasting
         self.is_examined = False
+        self.is_new = True
         self.returns_rows: bool | None = None
         self.mark = f"hpcps.model.{root.model}"
         self._stand_ins: dict[str, tuple[torch.nn.Module, _StandIn]] = {}
@@ -103,7 +105,7 @@ class Offload:
         plan: what moves.
         is_stopped: it takes part with no rows.
         has_new_kind: a served module has been called in a way that is not tested.
-        has_moved: rows have moved to or from this worker.
+        has_moved: it has given rows away since this was last reset.
     """
 
     def __init__(self, worker: WorkerContext) -> None:
@@ -172,6 +174,7 @@ class Offload:
     def end_step(self) -> None:
         """Run on all workers when a gradient has been reduced."""
         self.trips.end_step()
+        self._running = None  # FSDP does not report the end of a pass that has raised
         while self._examined:
             model = self._examined.pop()
             model.is_examined = False
@@ -206,7 +209,7 @@ class Offload:
         with contextlib.suppress(Refusal):
             call = Call(candidate.module, arguments)
             name = candidate.model, candidate.path, call.kind
-        if self.is_stopped or name not in self.plan.active:
+        if self.is_stopped or self.trips.has_waited_in_vain or name not in self.plan.active:
             self.has_new_kind |= not self.modules.is_known(name)
             self.trips.skip(senders=senders, receivers=receivers)
             return (yield arguments)

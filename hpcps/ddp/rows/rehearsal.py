@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import random
 import warnings
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -20,7 +21,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from hpcps.ddp.rows.calls import Arguments, Refusal
+from hpcps.ddp.rows.calls import Arguments
 from hpcps.torch.device.rng import read_random, write_random
 from hpcps.torch.intercept.compiler import count_graphs
 from hpcps.torch.nested import tensors_in
@@ -75,6 +76,7 @@ class Rehearsal:
             for layer in self._layers:
                 for name, buffer in layer._buffers.items():
                     layer._buffers[name] = None if buffer is None else buffer.detach().clone()
+                    self._operators.copies |= _storages(layer._buffers[name])
                     stack.callback(layer._buffers.__setitem__, name, buffer)
                 for name, param in layer._parameters.items():
                     if has_aliases and param is not None and param.requires_grad:
@@ -91,27 +93,21 @@ class Rehearsal:
     def copy(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a copy of an input. Whatever is computed from it must not outlive the calls."""
         given = tensor.detach().clone()
-        self._operators.give(given)
+        self._operators.derived |= _storages(given)
+        self._operators.copies |= _storages(given)
         return given
 
     def call(self, arguments: Arguments) -> Any:
-        """Call the module, always with the same states of the generators.
-
-        Raises:
-            Refusal: it has written to a tensor that it has not made.
-        """
+        """Call the module, always with the same states of the generators."""
         write_random(self._random)
         random.seed(0)
         np.random.seed(0)
-        result = self._forward(*arguments[0], **arguments[1])
-        if self._operators.has_written:
-            raise Refusal("writes to its input or to a tensor that outlives the call")
-        return result
+        return self._forward(*arguments[0], **arguments[1])
 
-    def allow_writes(self) -> None:
-        """Let the calls write to the module's buffers, which are copies."""
-        for layer in self._layers:
-            self._operators.own(list(layer._buffers.values()))
+    @property
+    def has_written(self) -> bool:
+        """After `staged`, whether the calls have written to an input, a buffer or a tensor that outlives them."""
+        return self._operators.has_written_copy or bool(self._operators.overwritten)
 
     def state(self) -> list[Any]:
         """Return a shallow copy of the attributes of the module and its parts."""
@@ -151,6 +147,9 @@ class _Operators(TorchDispatchMode):
 
     Attributes:
         derived: the storages that depend on the rows, and ``dtypes`` their types.
+        copies: the storages that stand in for the script's inputs and buffers.
+        has_written_copy: an operator has written to one of them.
+        overwritten: the earlier contents of storages that no operator has made, for as long as those exist.
     """
 
     def __init__(self) -> None:
@@ -158,23 +157,20 @@ class _Operators(TorchDispatchMode):
         self.derived: set[StorageWeakRef] = set()
         self.dtypes: set[torch.dtype] = set()
         self._made: set[StorageWeakRef] = set()
-        self._overwritten: list[tuple[torch.Tensor, torch.Tensor]] = []
-
-    @property
-    def has_written(self) -> bool:
-        return bool(self._overwritten)
-
-    def give(self, tensor: torch.Tensor) -> None:
-        self.derived |= _storages(tensor)
-        self._made -= _storages(tensor)
-
-    def own(self, tensors: object) -> None:
-        self._made |= _storages(tensors)
+        self.copies: set[StorageWeakRef] = set()
+        self.has_written_copy = False
+        self.overwritten: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
     def undo_writes(self) -> None:
-        while self._overwritten:
-            tensor, before = self._overwritten.pop()
-            tensor.data.copy_(before)
+        for storage, before in self.overwritten.items():
+            storage.copy_(before)
+
+    def _before_write(self, tensor: torch.Tensor) -> None:
+        written = _storages(tensor)
+        if written & self.copies:
+            self.has_written_copy = True
+        elif not written <= self._made and tensor.untyped_storage() not in self.overwritten:
+            self.overwritten[tensor.untyped_storage()] = tensor.untyped_storage().clone()  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
@@ -188,8 +184,8 @@ class _Operators(TorchDispatchMode):
                 given: Any = args if is_positional else kwargs
                 given[place if is_positional else argument.name] = None if argument.name == "generator" else 0.0
             elif argument.alias_info is not None and argument.alias_info.is_write:
-                foreign = (each for each in tensors_in(value) if not _storages(each) <= self._made)
-                self._overwritten += [(each, each.clone()) for each in foreign]
+                for each in tensors_in(value):
+                    self._before_write(each)
         name = func.overloadpacket.__name__
         result = func(*args, **kwargs)
         if name == "native_dropout":

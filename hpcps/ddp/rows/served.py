@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 import msgspec
@@ -159,7 +159,8 @@ class ServedModules:
                 digest = zlib.crc32(repr(name).encode())
                 params = frozenset(map(id, candidate.module.parameters()))
                 call_frac = frac / max(1, admission.num_calls)
-                self.served[name] = Served(str(candidate), admission, params, digest, call_frac, frac)
+                facts = replace(admission, probe=[], replay=list)  # the script may free its model
+                self.served[name] = Served(str(candidate), facts, params, digest, call_frac, frac)
                 self.refused.pop(name, None)
             elif name in common:
                 self._refuse(name, candidate, "gives other outputs on other workers for the same rows")

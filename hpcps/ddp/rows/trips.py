@@ -82,7 +82,7 @@ class Trips:
 
     Attributes:
         patience_s: how long it waits for the other worker to make a call.
-        has_waited_in_vain: that time has passed once.
+        has_waited_in_vain: that time has passed in this step, as while the other worker saves a checkpoint.
     """
 
     def __init__(self, mail: Mail) -> None:
@@ -218,6 +218,7 @@ class Trips:
         self._mail.discard(lambda key: key[0] <= step - _GRADIENT_STEPS * key[2].endswith("'"))
         self._step += 1
         self._num_calls = 0
+        self.has_waited_in_vain = False
 
     def _serve(self, call: Call, model: object, shares: dict[_Route, Share], unanswered: set[_Route]) -> Calls:
         places = _places(call.leaves)

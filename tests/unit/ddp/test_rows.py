@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import gc
 import pickle
+import weakref
 
 import pytest
 import torch
@@ -377,3 +379,31 @@ def test_equal_workers_are_left_alone():
 
     run = with_hpcps(training(make), capacity={"prior": [1, 1], "rebalance": False, "warmup_steps": 1000})
     assert not run.is_uneven and calls == [False] * 2 * NUM_STEPS
+
+
+@pytest.mark.parametrize("worker", [0, 1])
+def test_a_worker_that_waits_for_the_other_in_a_collective_only_costs_it_its_patience(worker):
+    def step(rank, model, number, x, y):
+        if number == 5:
+            if rank.index == worker:
+                model(x)
+            rank.total(torch.zeros(1))
+        squared(rank, model, number, x, y)
+
+    run = check(training(step=step))
+    assert last_sizes(run) == [12, 4] and not run.warnings
+
+
+def test_a_later_model_is_served_and_the_earlier_one_is_freed():
+    def script(rank):
+        references = []
+        for _ in range(2):
+            model = rank.wrap(make_model())
+            references.append(weakref.ref(model.module))
+            for batch in batches(rank):
+                squared(rank, model, *batch)
+        gc.collect()
+        return references[0]() is None
+
+    run = with_hpcps(script, comm={"reduce": "torch"})
+    assert last_sizes(run) == [12, 4] and run.results == [True, True]
