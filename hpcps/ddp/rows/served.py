@@ -67,7 +67,7 @@ class Served:
         admission: this worker's.
         params: the ids of its module's parameters.
         digest: of its `Name`.
-        time_frac: the part of its model's forward passes that one call takes, and ``total_frac`` that of all its calls.
+        time_frac: the part of a forward pass of its model that one call takes, and ``total_frac`` that of all calls.
     """
 
     title: str
@@ -101,7 +101,7 @@ class ServedModules:
         self._mail = mail
         self._admitted: dict[Name, tuple[Candidate, Admission]] = {}
         self._tested: set[Name] = set()
-        self._pass_s: dict[int, float] = {}
+        self._pass_s: dict[int, list[float]] = {}
 
     def is_known(self, name: Name) -> bool:
         """Return whether a call needs no further test."""
@@ -139,13 +139,13 @@ class ServedModules:
 
     def add_pass(self, model: int, seconds: float) -> None:
         """Record the time of an examined forward pass, without its tests."""
-        self._pass_s[model] = self._pass_s.get(model, 0.0) + seconds
+        self._pass_s.setdefault(model, []).append(seconds)
         self.has_news = True
 
     def agree(self) -> list[str]:
         """Serve what all workers have admitted; return the modules that are no longer. Collective over the workers."""
         client = self._worker.client
-        own = [(name, each.seconds / self._pass_s[name[0]]) for name, (_, each) in self._admitted.items()]
+        own = [(name, each.seconds / sum(self._pass_s[name[0]])) for name, (_, each) in self._admitted.items()]
         found = client.gather_bytes(msgspec.json.encode([own, list(self.refused)]), "the other workers' modules")
         notes = [msgspec.json.decode(each, type=tuple[list[tuple[Name, float]], list[Name]]) for each in found]
         fracs = [dict(admitted) for admitted, _ in notes]
@@ -158,7 +158,7 @@ class ServedModules:
                 frac = min(1.0, sum(each[name] for each in fracs) / len(fracs))
                 digest = zlib.crc32(repr(name).encode())
                 params = frozenset(map(id, candidate.module.parameters()))
-                call_frac = frac / max(1, admission.num_calls)
+                call_frac = frac * len(self._pass_s[name[0]]) / max(1, admission.num_calls)
                 facts = replace(admission, probe=[], replay=list)  # the script may free its model
                 self.served[name] = Served(str(candidate), facts, params, digest, call_frac, frac)
                 self.refused.pop(name, None)
