@@ -238,15 +238,16 @@ class _Test:
             outputs = _joined(results)
         roots = [each for each in outputs if torch.is_tensor(each) and each.requires_grad]
         nodes = graph_nodes(torch.autograd.graph.get_gradient_edge(each).node for each in roots)
-        reached = {id(node.variable) for node in nodes if hasattr(node, "variable")}
-        if not reached <= set(map(id, (*params, *inputs))):
+        reached = {id(node.variable): node.variable for node in nodes if hasattr(node, "variable")}
+        known = set(map(id, (*params, *inputs)))
+        if not all(key in known or self.rehearsal.is_derived(leaf) for key, leaf in reached.items()):
             raise Refusal("computes with a trained tensor that is neither its parameter nor its argument")
         if roots:
             torch.autograd.backward(roots, [self._cotangent(each) for each in roots])
         for hook in hooks:
             hook.remove()
         # Reentrant checkpointing accumulates once per call, and DDP takes a second time for an error.
-        self._has_hidden_graph |= not sums.keys() <= reached
+        self._has_hidden_graph |= not sums.keys() <= reached.keys()
         zero = torch.zeros(1)
         by_kind = [[zero, *(sums[id(each)].cpu() for each in kind if id(each) in sums)] for kind in (params, inputs)]
         return outputs, [torch.cat(each) for each in by_kind]

@@ -97,6 +97,10 @@ class Rehearsal:
         self._operators.copies |= _storages(given)
         return given
 
+    def is_derived(self, tensor: torch.Tensor) -> bool:
+        """Return whether a tensor depends on the rows, as a frozen embedding's output does that needs a gradient."""
+        return bool(_storages(tensor) & self._operators.derived)
+
     def call(self, arguments: Arguments) -> Any:
         """Call the module, always with the same states of the generators."""
         write_random(self._random)
