@@ -6,6 +6,7 @@ import datetime
 import fcntl
 import functools
 import hashlib
+import os
 import subprocess
 import types
 import uuid
@@ -16,7 +17,8 @@ import torch.distributed as dist
 
 SOURCE = Path(__file__).with_name("accelerator.cpp")
 BUILT = Path(__file__).resolve().parents[2] / "build" / "device"
-JOB_VARIABLES = {"PYTHONPATH": str(SOURCE.with_name("plugin")), "GLOO_SOCKET_IFNAME": "lo", "STANDIN_DELAY_US": "0"}
+_SEARCH_PATH = os.pathsep.join(filter(None, [str(SOURCE.with_name("plugin")), os.environ.get("PYTHONPATH")]))
+JOB_VARIABLES = {"PYTHONPATH": _SEARCH_PATH, "GLOO_SOCKET_IFNAME": "lo", "STANDIN_DELAY_US": "0"}
 """The environment of a job that has the mock device from its start."""
 _AUTOCAST = {"linear": None, "matmul": None, "scaled_dot_product_attention": None, "layer_norm": torch.float32}
 """None stands for 16 bits. The part of CUDA's lists that the tests' models use. Others keep their inputs' types."""

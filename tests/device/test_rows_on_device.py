@@ -50,7 +50,9 @@ def training(make=make_model, *, dtype=None, more=lambda x: (), has_side_stream=
 
 
 @pytest.mark.parametrize("has_side_stream", [False, True], ids=["default stream", "side stream"])
-@pytest.mark.parametrize(("streams", "reduce"), [("mock_device", "torch"), ("mock_device", "servers"), ("late", "servers")])
+@pytest.mark.parametrize(
+    ("streams", "reduce"), [("mock_device", "torch"), ("mock_device", "servers"), ("late", "servers")]
+)
 def test_no_row_is_read_before_its_stream_has_written_it(streams, has_side_stream, reduce, request):
     """A lazy stream would never run its half of torch's all-reduce while its host waits for the other worker."""
     request.getfixturevalue(streams)

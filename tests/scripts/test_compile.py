@@ -29,18 +29,25 @@ class Compiled(torch.nn.Module):
 
     def __init__(self, job: Job, clock: Clock) -> None:
         super().__init__()
-        self.layers, self.num_graphs = make_model(), 0
+        self.layers = make_model()
+        graphs: list[None] = []
+        sizes: list[int] = []
+        self.count_graphs = graphs.__len__
+        self.add_size = sizes.append
+        self.sizes = sizes.copy
 
         def backend(graph: torch.fx.GraphModule, _: object) -> Callable[..., Any]:
-            self.num_graphs += 1
+            graphs.append(None)
             clock.sleep(COMPILE_S)
             return graph.forward
 
         code = (lambda layers, x: layers(x)).__code__.replace(co_name=f"forward_{job.worker_index}")
         self.run = torch.compile(types.FunctionType(code, globals()), backend=backend, dynamic=False)
-        job.loop.metrics.watch_compiler(lambda: self.num_graphs)
+        job.loop.metrics.watch_compiler(self.count_graphs)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
+        if not torch._C._len_torch_dispatch_stack():  # else hpcps is testing the model
+            self.add_size(len(x))
         return self.run(self.layers, x)
 
 
@@ -87,12 +94,12 @@ def test_at_most_four_graphs_while_speeds_change_twice(way: str, monkeypatch: py
     outcome = (
         with_hpcps(ddp, 3, emulate=EMULATE).outcome if way == "ddp" else run_ranks(native, num_workers=3, config=config)
     )
-    sizes = list(zip(*(map(len, batches) for batches, _ in outcome.results), strict=True))
+    sizes = list(zip(*(model.sizes() for _, model in outcome.results), strict=True))
     assert [sizes[30], sizes[54], sizes[-1]] == [(32, 8, 8), (8, 32, 8), (8, 8, 32)]
     assert sorted(event["ratio"] for event in outcome.of_event("change")) == pytest.approx([0.25, 0.25, 4, 4], rel=0.01)
     expected = one_process(pooled(outcome.results), torch.optim.SGD)
     for _, model in outcome.results:
-        assert 3 <= model.num_graphs <= 4
+        assert 3 <= model.count_graphs() <= 4
         torch.testing.assert_close(flat(model), expected, rtol=0, atol=1e-6)
 
 

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import functools
 import os
+import threading
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.thread import _threads_queues
 from dataclasses import dataclass, field
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -143,6 +146,30 @@ class Run:
         return [event["chosen"] for event in self.outcome.of_event("path") if event["what"] == "reduction"]
 
 
+class _SharedStance:
+    """The compiler's stance is for the whole process, so it ends when the last thread has left it."""
+
+    def __init__(self) -> None:
+        self._set_stance = torch.compiler.set_stance
+        self._lock = threading.Lock()
+        self._num_inside = 0
+        self.stack = contextlib.ExitStack()
+
+    @contextlib.contextmanager
+    def __call__(self, stance: str) -> Iterator[None]:
+        with self._lock:
+            if not self._num_inside:
+                self.stack.enter_context(self._set_stance(stance))
+            self._num_inside += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._num_inside -= 1
+                if not self._num_inside:
+                    self.stack.close()
+
+
 @functools.cache
 def _device(index: int) -> Any:
     """Each device has a thread that polls while any group refers to it, so the groups of all tests share a few."""
@@ -173,11 +200,11 @@ def with_hpcps(script: Callable[[Rank], Any], num_workers: int = 2, **settings: 
     defaults = {"ddp": True, "comm": {"reduce": "servers"}, "capacity": {} if "emulate" in settings else capacity}
     config = resolve([nested_layer("test", defaults | settings)]).config
 
-
     def worker(job):
         rank = ranks[job.worker_index] = _rank(store, job.worker_index, num_workers)
         rank.session = Session(job)
         return script(rank)
 
-    outcome = run_ranks(worker, num_workers=num_workers, config=config)
+    with mock.patch.object(torch.compiler, "set_stance", stance := _SharedStance()), stance.stack:
+        outcome = run_ranks(worker, num_workers=num_workers, config=config)
     return Run(outcome.results, ranks, outcome)

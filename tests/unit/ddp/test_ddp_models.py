@@ -9,6 +9,7 @@ from ddp_oracle import fit, like_torchrun
 from ddp_ranks import make_model
 from ranks import seeded
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 pytestmark = pytest.mark.slow
 
@@ -140,6 +141,25 @@ class SynchronizedNorm(nn.Module):
 
     def forward(self, x):
         return self.normalize(x)
+
+
+class FrozenInput(nn.Module):
+    """As LoRA with checkpointing, which makes the output of a frozen embedding require a gradient."""
+
+    def __init__(self, is_reentrant):
+        super().__init__()
+        self.layers = make_model()
+        self.layers[0].requires_grad_(False)
+        self.is_reentrant = is_reentrant
+
+    def forward(self, x):
+        return checkpoint(self.layers[1:], self.layers[0](x).requires_grad_(), use_reentrant=self.is_reentrant)
+
+
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_a_checkpoint_behind_a_frozen_layer_is_served(is_reentrant):
+    run = like_torchrun(lambda rank: fit(rank, rank.wrap(FrozenInput(is_reentrant)), rank.loader()))
+    assert "rows of FrozenInput" in run.notes
 
 
 class Recurrent(nn.Module):

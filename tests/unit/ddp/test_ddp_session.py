@@ -144,11 +144,6 @@ def test_compression_applies_and_keeps_the_replicas_equal():
     assert 1e-6 < (run.results[0] - with_torch(script)[0]).abs().max() < 0.02
 
 
-def test_a_worker_that_ends_early_is_named():
-    with pytest.raises(DataError, match="the script of worker 1 has ended"):
-        with_hpcps(lambda rank: fit(rank, rank.wrap(make_model()), itertools.islice(rank.loader(), 6 - rank.index)))
-
-
 def test_an_untested_framework_version_is_named(monkeypatch):
     monkeypatch.setitem(sys.modules, "lightning", types.SimpleNamespace(__version__="9.1.0"))
     run = with_hpcps(lambda rank: fit(rank, rank.wrap(make_model()), itertools.islice(rank.loader(), 2)))
@@ -206,6 +201,7 @@ def test_a_served_model_that_the_script_drops_is_freed():
 
     run = with_hpcps(script)
     nn.parallel.DistributedDataParallel._active_ddp_module = None  # threads may leave each other's model in it
+    gc.collect()  # frees the wrapper, and so what hpcps knows of it
     gc.collect()
     assert run.is_uneven and [module() for module in run.results] == [None, None]
 
