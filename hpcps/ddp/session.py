@@ -46,13 +46,11 @@ class Session(LoopHooks):
     Attributes:
         job: the worker's job.
         notices: what the user is told.
-        has_reassigned: the workers have run different numbers of micro-batches.
         loader_length: the batches per epoch of the latest training loader; 0 if unknown.
     """
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.has_reassigned = False
         self.loader_length = 0
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)

@@ -176,7 +176,6 @@ class WholeSteps:
         self._origins = assignment.origins
         self.is_uneven = assignment.has_reassigned
         self._has_reassigned |= self.is_uneven
-        session.has_reassigned |= self.is_uneven
         return assignment
 
     def _run(

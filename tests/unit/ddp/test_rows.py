@@ -402,6 +402,7 @@ def test_a_later_model_is_served_and_the_earlier_one_is_freed():
             references.append(weakref.ref(model.module))
             for batch in batches(rank):
                 squared(rank, model, *batch)
+        gc.collect()  # frees the wrapper, and so releases what the session knows of it
         gc.collect()
         return references[0]() is None
 
