@@ -12,7 +12,7 @@ def like_torchrun(script, num_workers=2, *, moves=True, atol=1e-11, **settings):
     run = with_hpcps(script, num_workers, **settings)
     torch.testing.assert_close(run.results, with_torch(script, num_workers), atol=atol, rtol=0)
     if moves is not None:
-        assert any(rank.session._offload.has_moved for rank in run.ranks) == moves, (run.notes, run.warnings)
+        assert ("balancing behind forward" in run.notes) == moves, run.notes
     return run
 
 
