@@ -70,7 +70,8 @@ class _RowCount:
         self.sizes, self.model = sizes, model and weakref.ref(model)
 
     def __call__(self, layer, args):
-        if self.sizes and self.model().training and torch.is_grad_enabled() and not _len_torch_dispatch_stack():
+        model = self.model and self.model()
+        if self.sizes and model and model.training and torch.is_grad_enabled() and not _len_torch_dispatch_stack():
             self.sizes[-1] += len(args[0])
 
     def __reduce__(self):
