@@ -1,7 +1,6 @@
 """``hpcps compare``: run the first batches of a script twice, with equal batches and with hpcps, and compare them.
 
-Each run is a launch of its own, which a ``SystemExit`` ends inside the training loop. A loss that is a mean over a
-count needs a third run as its reference, because DDP computes another gradient for it.
+Each run is a launch of its own, which a ``SystemExit`` ends inside the training loop.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ from hpcps.cli.help import TieredParser
 from hpcps.cli.options import Request, add_flags, add_launcher_flags, add_output_directory, read_request
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import GRADIENT_SAMPLES
-from hpcps.core.events import BY_COUNT
 from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError, DataError, LaunchError
 
@@ -40,7 +38,6 @@ _BASELINE_FLAGS = (
     "--heterogeneous=off", "--sync-mode=sync", "--overlap=0", "--optimizer-on=auto", "--compression=*=none",
     "--comm-mode=auto",
 )  # fmt: skip
-_POOLED_FLAGS = (*_BASELINE_FLAGS, "--set=comm.reduce=torch", "--heterogeneous=on", "--set=capacity.compare_even=on")
 _NOTICE = "each run stops the script early; the script writes its files as usual, and must not resume from them"
 _LOSS_NOTICE = "ignore the losses and metrics that the script prints; the runs undo different numbers of updates"
 
@@ -84,13 +81,12 @@ class _Script:
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's flags."""
     parser = TieredParser(
-        everyday=("--worker-num", "--server-num", "--sync-mode", "--compression", "--loss", "--batches", "--out"),
+        everyday=("--worker-num", "--server-num", "--sync-mode", "--compression", "--batches", "--out"),
         prog="hpcps compare",
         usage="hpcps compare [flags] script.py [arguments]",
         description="Run the first batches of a script twice: with plain DDP, then with hpcps and the given flags."
-        " Print both throughputs, what limits the gain, and whether the gradients and the workers' models agree. With"
-        " --loss, also check that setting, and print the launch command if it is right. For a native script, the"
-        " baseline is equal batch sizes with MPI's allreduce.",
+        " Print both throughputs, what limits the gain, and whether the gradients and the workers' models agree. For a"
+        " native script, the baseline is equal batch sizes with MPI's allreduce.",
         epilog=f"{_NOTICE.capitalize()}. A script that does not import hpcps runs with --ddp.",
     )
     add_launcher_flags(parser)
@@ -138,35 +134,26 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     read_request(launch.make_parser(), flags, environ)  # refuse wrong flags before the baseline runs
     print(f"hpcps compare: {_NOTICE}\nhpcps compare: {_LOSS_NOTICE}", file=sys.stderr)
     script = _Script(flags=flags, program=request.program, directory=directory, environ=environ)
-    own = flags[: flags.index(_FORCED_FLAGS[0])]
-    command = "" if config.loss == "auto" else shlex.join(["hpcps", "launch", *own, *request.program])
     try:
-        _compare(script, baseline, name=name, command=command)
+        _compare(script, baseline, name=name)
     except _RunFailed as failure:
         return failure.code
     return 0
 
 
-def _compare(script: _Script, baseline_flags: Sequence[str], *, name: str, command: str) -> None:
-    """Run the comparison. ``command`` launches the script with the ``--loss`` that is being checked; "" without one."""
+def _compare(script: _Script, baseline_flags: Sequence[str], *, name: str) -> None:
     from hpcps.telemetry.checks import compare_throughput
-    from hpcps.telemetry.gradient_check import check_gradients, check_replicas, doubt, gradients_differ
+    from hpcps.telemetry.gradient_check import check_gradients, check_replicas, doubt
 
     baseline = script.run(name, "baseline", baseline_flags)
     ours = script.run("hpcps", "hpcps", ())
     throughput = compare_throughput(baseline, ours, name=name)
     expected = _recordings(baseline)
     found = _recordings(ours)
-    pooled = None
-    if any(event.warning == BY_COUNT for event in ours.scripts) and gradients_differ(expected, found):
-        pooled = _recordings(script.run("equal batches, weighted by their counts", "pooled", _POOLED_FLAGS))
     print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}\n\n{throughput}")
-    print(check_gradients(expected, found, pooled=pooled, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
+    print(check_gradients(expected, found, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
     print(check_replicas(expected, found))
-    is_unbalanced = any(event.warning.startswith("even") for event in ours.scripts)
-    reason = "hpcps kept equal batch sizes; see the warning" if is_unbalanced else doubt(pooled or expected, found)
-    if command:
-        print(f"--loss is NOT confirmed: {reason}" if reason else f"--loss is confirmed; run:\n  {command}")
+    reason = doubt(expected, found)
     print(f"\nverdict: NOT confirmed: {reason}" if reason else "\nverdict: agrees")
 
 

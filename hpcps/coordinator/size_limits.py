@@ -117,14 +117,9 @@ class SizeLimits:
         given = self._config.multiple
         reported = self._all()
         default = default_multiple(loader.global_batch // len(reported)) if self.has_costly_shapes(loader) else 1
-        has_pairs = loader.is_script and loader.global_batch % (2 * len(reported)) == 0
-        default = max(default, 2) if has_pairs else default
         sizes = tuple(own.micro_batch or given or default for own in reported)
         is_strict = given > 1 or any(own.needs_whole for own in reported)
-        is_default = set(sizes) == {default}
-        multiples = Multiples(
-            sizes=sizes, is_strict=is_strict, may_halve=is_default, keeps_pairs=has_pairs and is_default
-        )
+        multiples = Multiples(sizes=sizes, is_strict=is_strict, may_halve=set(sizes) == {default})
         return multiples if max(sizes) > 1 and not loader.costs else None
 
     def has_costly_shapes(self, loader: Loader) -> bool:

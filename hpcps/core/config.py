@@ -76,12 +76,11 @@ class CapacityConfig(Section, frozen=True, kw_only=True):
     compare_batches: Annotated[
         int, "with capacity.probe, save the first gradients and stop after this many batches; set by hpcps compare"
     ] = 0
-    compare_even: Annotated[bool, "record gradients with equal batch sizes; set by hpcps compare"] = False
 
     @property
     def purpose(self) -> Purpose:
         """What ``hpcps probe`` or ``hpcps compare`` asks of the job."""
-        return purpose_of(probe=self.probe, compare_batches=self.compare_batches, compare_even=self.compare_even)
+        return purpose_of(probe=self.probe, compare_batches=self.compare_batches)
 
     @property
     def settle_steps(self) -> int:
@@ -108,7 +107,7 @@ class PartitionConfig(Section, frozen=True, kw_only=True):
         " compilation or autotuning; 1: any size",
     ] = 0
     micro_batches: Annotated[
-        bool, "give faster workers more micro-batches if a DDP script accumulates; off: only change batch sizes"
+        bool, "give faster workers more micro-batches if a DDP script accumulates; off: only move rows"
     ] = True
 
     def _check(self) -> None:
@@ -548,7 +547,7 @@ class RunConfig(Section, frozen=True, kw_only=True):
     server_num: Annotated[Count, "number of server ranks; a single process is both server and worker"] = 1
     worker_num: Annotated[Natural, "number of worker ranks; 0: all ranks that are not servers"] = 0
     heterogeneous: Annotated[
-        bool, "give faster workers larger batches; implied by --ddp, hpcps sbatch, and hybrid or async mode"
+        bool, "give faster workers more samples; implied by --ddp, hpcps sbatch, and hybrid or async mode"
     ] = False
     sync_mode: Annotated[
         Literal["sync", "async", "hybrid"],
@@ -569,8 +568,8 @@ class RunConfig(Section, frozen=True, kw_only=True):
     ddp: Annotated[bool, "run a script that was written for torchrun, unchanged; implied by torchrun's flags"] = False
     loss: Annotated[
         Literal["auto", "mean", "sum"],
-        "the kind of loss, which decides how unequal batches are weighted; auto: detect it; mean: a mean over the"
-        " local batch; sum: a sum, or a loss that is already normalized over all workers",
+        "the kind of a native script's loss, which decides how unequal batches are weighted; auto: detect it; mean: a"
+        " mean over the local batch; sum: a sum, or a loss that is already normalized over all workers",
     ] = "auto"
     seed: Annotated[Natural, "seed of the sample order"] = 0
     precision: Annotated[

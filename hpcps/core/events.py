@@ -21,7 +21,6 @@ from hpcps.core.config import RunConfig
 from hpcps.core.units import counted, format_bit_rate, format_bytes, format_seconds
 
 __all__ = [
-    "BY_COUNT",
     "EVENT_VERSION",
     "ONE_HOST",
     "PATH_NAMES",
@@ -72,8 +71,6 @@ SPAN_KINDS = ("step", "compute", "reduce", "push", "apply", "answer", "share", "
 """Stored names, in the order in which they occur in a step."""
 SHARED_MEMORY, ONE_HOST = "shared memory", "the members of a group share one host"
 """The transport and the reduction's reason in a `PathEvent` on one host. Readers compare stored events with them."""
-BY_COUNT = "weighted by count"
-"""The warning of a `ScriptEvent` about a mean over tokens or class weights."""
 PATH_NAMES = {
     "rma": "one-sided pushes",
     "p2p": "messages between hosts",
@@ -384,11 +381,11 @@ class PathEvent(Event, frozen=True, kw_only=True):
 
 
 class ScriptEvent(Event, frozen=True, kw_only=True):
-    """A notice about the script, such as which loader is balanced, or how its loss is weighted.
+    """A notice about the script, such as which of its modules are balanced.
 
     Args:
         text: the message for the user.
-        warning: what it warns of, such as `BY_COUNT`; empty if it is no warning.
+        warning: what it warns of; empty if it is no warning.
     """
 
     text: str

@@ -20,7 +20,6 @@ class Purpose:
         needs_exact_times: step times are the result, so no estimate may replace them.
         alternates_sizes: local batch sizes vary around equal ones, which separates fixed time from time per sample.
         records_gradients: the first gradients are saved.
-        is_reference: they are computed with equal batch sizes.
         num_batches: global batches until the stop; 0: until the speeds are measured.
     """
 
@@ -28,18 +27,16 @@ class Purpose:
     needs_exact_times: bool
     alternates_sizes: bool
     records_gradients: bool
-    is_reference: bool
     num_batches: int
 
 
 @cache
-def purpose_of(*, probe: bool, compare_batches: int, compare_even: bool) -> Purpose:
+def purpose_of(*, probe: bool, compare_batches: int) -> Purpose:
     """Interpret these ``capacity`` settings."""
     return Purpose(
         stops_script=probe,
         needs_exact_times=probe,
         alternates_sizes=probe and not compare_batches,
         records_gradients=compare_batches > 0,
-        is_reference=compare_even,
         num_batches=compare_batches,
     )

@@ -7,7 +7,7 @@ if the gain exceeds a dead band even with the fits off by `SLOPE_SIGMAS` standar
 these lines, whose error grows with the distance from the measured sizes.
 
 Unequal batch sizes cost a DDP script more than the compute time that the fits predict (`uneven_cost_frac`).
-Its workers then agree on weights in every step, while a job with equal sizes skips that. Short steps on equal devices
+Its workers then exchange rows in every step, while a job with equal sizes skips that. Short steps on equal devices
 would otherwise follow the noise of their host, and lose more than they gain.
 """
 

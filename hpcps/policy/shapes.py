@@ -24,9 +24,6 @@ NUM_NEIGHBORS = 3
 TOLERANCE_FRAC = 0.025
 """Optional multiples may lengthen the predicted step by this fraction, which is the error of a good fit."""
 
-PAIRS_TOLERANCE_FRAC = 0.1
-"""The same for even numbers where a script may rely on them, as mixup does: an odd size would end its run."""
-
 MAX_DEFAULT_MULTIPLE = 8
 """Tensor cores need no larger multiple."""
 
@@ -54,13 +51,11 @@ class Multiples:
         sizes: one per worker, at least 1.
         is_strict: round even if that lengthens the step. One worker then takes the remainder of the global batch.
         may_halve: where rounding would lengthen the step, try multiples of half the size.
-        keeps_pairs: multiples of 2 are worth `PAIRS_TOLERANCE_FRAC`.
     """
 
     sizes: tuple[int, ...]
     is_strict: bool = False
     may_halve: bool = False
-    keeps_pairs: bool = False
 
     def round(
         self, fits: Sequence[CapacityFit], counts: Sequence[int], *, low: Sequence[int], high: Sequence[int]
@@ -84,8 +79,7 @@ class Multiples:
         found = _fastest(fits, options, counts)
         if self.is_strict:
             return found or _fastest(fits, [near[0], *options[1:]], counts) or tuple(counts)
-        tolerance_frac = PAIRS_TOLERANCE_FRAC if self.keeps_pairs and max(self.sizes) == 2 else TOLERANCE_FRAC
-        if found is not None and finish_s(fits, found) <= (1 + tolerance_frac) * finish_s(fits, counts):
+        if found is not None and finish_s(fits, found) <= (1 + TOLERANCE_FRAC) * finish_s(fits, counts):
             return found
         halved = replace(self, sizes=tuple(max(1, size // 2) for size in self.sizes))
         return halved.round(fits, counts, low=low, high=high) if self.may_halve else tuple(counts)

@@ -60,7 +60,7 @@ class LoaderOpen(ControlMessage, frozen=True, kw_only=True):
             1 over all samples. 0: costs are given, or uniform.
         samples: digest of the samples; empty: not computed.
         is_even: the script splits its batches itself, so they cannot be balanced.
-        is_script: it belongs to a DDP script, whose workers step together and were written for equal sizes.
+        is_script: it belongs to a DDP script, whose workers step together and pay for unequal sizes with messages.
     """
 
     rank: Natural

@@ -69,7 +69,7 @@ def estimated_gain(run: RunEvents, diagnosis: Diagnosis) -> str:
     if len(workers) == 1:
         return "none, with one worker"
     if not balances(run, diagnosis):
-        return f"none, batch sizes are equal; balancing could gain up to {diagnosis.s_star:.2f} times (estimated)"
+        return f"none, no work moves; balancing could gain up to {diagnosis.s_star:.2f} times (estimated)"
     size = statistics.fmean(worker.num_samples for worker in workers)
     step_s = max(_compute_s(run, worker, size) for worker in workers) + min(worker.idle_s for worker in workers)
     equal_per_s = size * len(workers) / step_s
@@ -110,8 +110,8 @@ def compare_throughput(baseline: RunEvents, ours: RunEvents, *, name: str) -> st
         f"limit: {diagnosis}",
     ]
     lines += [f"warning: {event.text}" for event in ours.scripts if event.warning]
-    keeps_equal_sizes = any(event.warning.startswith("even") for event in ours.scripts)
-    if ours.runs[0].config.heterogeneous and not (ours.shares or keeps_equal_sizes):
+    is_unbalanced = any(event.warning.startswith("even") for event in ours.scripts)
+    if ours.runs[0].config.heterogeneous and not (ours.shares or is_unbalanced):
         lines.append("note: the run ended in its warm-up, before the speeds were known; raise --batches")
     return "\n".join(lines)
 

@@ -54,9 +54,9 @@ class Evidence:
         self._changed_s: dict[int, float] = {}
         self._exchange = ExchangeCauses(config)
         self._why_equal = ""
-        """Why a DDP script keeps equal batch sizes, with the remedy."""
+        """Why no work of a DDP script moves, with the remedy."""
         self._has_later_sizes = False
-        """Sizes were chosen after that warning, so it may concern an earlier loader."""
+        """Sizes were chosen after that warning, so it may concern an earlier model."""
 
     def note(self, event: Event) -> None:
         """Record any event. Events must arrive in time order."""
@@ -148,7 +148,7 @@ class Evidence:
         return Finding(
             kind="even",
             lost_frac=lost_frac,
-            brief=f"equal batch sizes, {lost_frac:.0%} lost to stragglers",
+            brief=f"no work moves, {lost_frac:.0%} lost to stragglers",
             text=f"{lost_frac:.0%} of the throughput is lost waiting for stragglers",
             remedy=self._why_equal,
         )
@@ -174,8 +174,8 @@ class Evidence:
         remedy = "check its data loading, memory and host; or raise the global batch, or leave that worker out"
         if not self._config.heterogeneous:
             kind = "shares"
-            text = f"{text}, because all workers have the same batch size"
-            remedy = f"--heterogeneous adapts the batch sizes, for up to {s_star:.2f} times the throughput"
+            text = f"{text}, because all workers compute equally many samples"
+            remedy = f"--heterogeneous moves work to faster workers, for up to {s_star:.2f} times the throughput"
         elif not self._config.capacity.rebalance:
             remedy = f"capacity.rebalance=off freezes the batch sizes after the warm-up; switch it on, or {remedy}"
         brief = f"{lost_frac:.0%} lost to straggler rank {rank}"

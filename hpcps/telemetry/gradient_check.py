@@ -11,7 +11,7 @@ import numpy as np
 
 from hpcps.core.config import GRADIENT_SAMPLES
 
-__all__ = ["Recording", "check_gradients", "check_replicas", "doubt", "gradients_differ", "read_recordings"]
+__all__ = ["Recording", "check_gradients", "check_replicas", "doubt", "read_recordings"]
 
 _ROUNDING_FRAC = 1e-4
 """Largest relative difference of gradients that float32 sums in another order explain."""
@@ -28,7 +28,7 @@ class Recording:
     """What one worker has recorded. The names are the keys of its file.
 
     Args:
-        sizes: its local batch size in each step.
+        sizes: the samples that it has computed in each step.
         values: the parameters at which each gradient was computed, shape [steps, elements].
         gradients: the reduced gradients, of that shape; empty if sharded, and on all workers but the first.
         replicas: the parameters after some updates, the last at the end of the run; empty if workers may differ.
@@ -54,57 +54,37 @@ def read_recordings(directory: Path, *, num_workers: int) -> list[Recording]:
     return recordings
 
 
-def gradients_differ(baseline: Sequence[Recording], ours: Sequence[Recording]) -> bool:
-    """Whether two runs can be compared, and differ by more than float32's rounding."""
-    return max(_differences(baseline, ours).values(), default=0.0) > _ROUNDING_FRAC
-
-
-def check_gradients(
-    baseline: Sequence[Recording],
-    ours: Sequence[Recording],
-    *,
-    pooled: Sequence[Recording] | None = None,
-    is_lossy: bool = False,
-) -> str:
+def check_gradients(reference: Sequence[Recording], ours: Sequence[Recording], *, is_lossy: bool = False) -> str:
     """Say whether the gradients of two runs agree.
 
     Args:
-        baseline: the run with equal batches.
+        reference: the run in which no work moves.
         ours: the run with hpcps.
-        pooled: for a mean over a count, the run with equal batches and weights by that count. It is the reference.
         is_lossy: ``ours`` has compressed its gradients.
     """
-    reference = baseline if pooled is None else pooled
     differences = _differences(reference, ours)
     if not differences:
         return f"gradient: not compared; {_obstacle(reference, ours)}"
     uneven = [step for step in differences if _is_uneven(reference, ours, step)]
     worst = max(differences.values())
     steps = f"{len(differences)} step{'s' * (len(differences) > 1)}"
-    found = f"relative difference up to {worst:.1e} in {steps}, {len(uneven)} with unequal batch sizes"
+    found = f"relative difference up to {worst:.1e} in {steps}, {len(uneven)} with unequal work"
     limit = _limit(ours)
     if worst > limit and is_lossy:
         return f"gradient: not verified ({found}); that includes the error of --compression, so compare without it"
     if worst > limit:
         first = min(step for step, difference in differences.items() if difference > limit)
         cause = (
-            "the loss has the wrong weight (see --loss), or the script depends on the local batch size or draws random"
-            " numbers for each batch"
+            "the model draws random numbers outside its dropout layers, or a native script's loss has the wrong weight"
+            " (see --loss) or depends on the local batch size"
             if first in uneven
-            else "that step had equal batch sizes, so look for random numbers that differ between runs"
+            else "no work moved in that step, so look for random numbers that differ between runs"
         )
         return f"gradient: DIFFERS ({found}), first in step {first + 1}: {cause}"
-    verdict = "agrees" if worst <= _ROUNDING_FRAC else "agrees within the rounding of 16-bit or TF32 arithmetic"
-    lines = [f"gradient: {verdict} ({found})"]
     if not uneven:
-        lines = [f"gradient: not checked ({found}), because no work moved; see the warnings, or raise --batches"]
-    if pooled is not None:
-        from_ddp = max(_differences(baseline, ours).values(), default=0.0)
-        lines.append(
-            "note: the reference is the mean over all tokens of the global batch; DDP's mean of the ranks' means"
-            f" differs by up to {from_ddp:.1e}"
-        )
-    return "\n".join(lines)
+        return f"gradient: not checked ({found}), because no work moved; see the warnings, or raise --batches"
+    verdict = "agrees" if worst <= _ROUNDING_FRAC else "agrees within the rounding of 16-bit or TF32 arithmetic"
+    return f"gradient: {verdict} ({found})"
 
 
 def check_replicas(baseline: Sequence[Recording], ours: Sequence[Recording]) -> str:
@@ -115,15 +95,15 @@ def check_replicas(baseline: Sequence[Recording], ours: Sequence[Recording]) -> 
     if not drift:
         return f"replicas: equal on the {len(ours)} workers"
     if _drift(baseline):
-        return f"replicas: DIFFER ({drift}), and they differ with equal batches too"
-    return f"replicas: DIFFER ({drift}); the update depends on the local batch size, so pass --heterogeneous off"
+        return f"replicas: DIFFER ({drift}), and they differ in the baseline too"
+    return f"replicas: DIFFER ({drift}); the update depends on a worker's samples, so pass --heterogeneous off"
 
 
 def doubt(reference: Sequence[Recording], ours: Sequence[Recording]) -> str:
-    """Return why a run with uneven batches is not shown to equal the reference; "" if it is."""
+    """Return why a run with moved work is not shown to equal the reference; "" if it is."""
     differences = _differences(reference, ours)
     if not any(_is_uneven(reference, ours, step) for step in differences):
-        return "no step with unequal batch sizes was compared"
+        return "no work moved in the compared steps"
     if max(differences.values()) > _limit(ours):
         return "the gradients differ"
     if not all(each.replicas.size for each in ours):

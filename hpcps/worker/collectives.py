@@ -87,10 +87,10 @@ class WorkerCollectives:
         self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
         return rows
 
-    def gather_named(self, what: str, *, everyone: bool = True, **fields: float | list[Any]) -> Rows:
-        """All-gather named numbers, or lists of numbers, from all workers or from the group."""
+    def gather_named(self, what: str, **fields: float | list[Any]) -> Rows:
+        """All-gather named numbers, or lists of numbers, from all workers."""
         row_format = RowFormat.of(fields)
-        return row_format.unpack(self.gather(row_format.pack(fields), what, everyone=everyone))
+        return row_format.unpack(self.gather(row_format.pack(fields), what))
 
     def gather_group(self, row: Sequence[float], what: str) -> Array:
         """All-gather one row per member. In a group of all workers this counts as a collective of all workers."""

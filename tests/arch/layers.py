@@ -35,19 +35,19 @@ MAY_IMPORT = {
     "torch.device": "kernels compression exchange worker",
     "torch.state": "protocol worker torch.device",
     "torch.metrics": "worker torch.intercept torch.state",
-    "torch.trace": "torch.intercept",
-    "torch.sharded": "torch.intercept torch.trace",
+    "torch.nested": "",
+    "torch.sharded": "torch.intercept torch.nested",
     "torch.server": "kernels compression protocol torch.device",
     "torch.model": "kernels protocol worker torch.intercept torch.device torch.state torch.server",
     "torch.reduce": "kernels transport.base compression exchange worker torch.device torch.model",
-    "torch.loss": "worker torch.intercept torch.device torch.trace torch.reduce",
+    "torch.loss": "worker torch.intercept torch.device torch.nested torch.reduce",
     "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",
     "torch.update": "policy compression protocol worker torch.device torch.state torch.server torch.model torch.reduce"
     " torch.intercept torch.gradient",
     "torch.step": "worker torch.intercept torch.device torch.model torch.gradient torch.update",
     "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
-    "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.trace"
+    "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.nested"
     " torch.gradient torch.step checkpoint.hooks checkpoint.reader checkpoint.saved_table checkpoint.keyed_rows",
     "forecast": "policy telemetry compression.rules coordinator.cluster_facts coordinator.stalls",
     "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
@@ -57,7 +57,7 @@ MAY_IMPORT = {
     " torch.files runtime.job kernels",
     "root": "torch.hdf5 runtime",
     "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
-    "ddp": "policy.partition policy.dealing launch.programs protocol worker torch runtime.job runtime.process"
+    "ddp": "policy.partition policy.dealing policy.row_moves exchange.planner launch.programs protocol worker torch runtime.job runtime.process"
     " runtime.failures runtime.interpreter runtime.process_groups root",
     "integrations": "launch.environment torch.intercept runtime.process ddp",
     "demo": "runtime.job torch",

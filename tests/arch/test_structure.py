@@ -16,7 +16,6 @@ USERS = {
     " telemetry/diagnosis.py",  # only words a remedy
     "probe": "",
     "compare_batches": "",
-    "compare_even": "",
     # A warning names the setting that has no effect, and an emulated link delays only hpcps's own streams, so no
     # speed test holds for it. Do not let these lists grow.
     "emulates": "worker/control_flow.py worker/step_metrics.py",

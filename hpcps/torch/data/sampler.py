@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
-import numpy as np
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpcps.errors import DataError
@@ -14,21 +13,13 @@ from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import SampleIndices
 from hpcps.torch.data.dataset_probe import DatasetProbe
 from hpcps.torch.data.epochs import Batch
-from hpcps.torch.data.orders import scaled_part
 from hpcps.torch.data.splitter import ONE_TO_ONE, JobSplitter
 from hpcps.torch.device.rng import read_random, write_random
 from hpcps.worker.current_batch import WorkerEpoch
 
-__all__ = ["BalancedBatchSampler", "Splitter", "scaled_part"]
+__all__ = ["BalancedBatchSampler"]
 
 _Batch = TypeVar("_Batch")
-
-
-class Splitter(Protocol):
-    """Decides which part of each global batch this worker gets."""
-
-    def split(self, batches: Iterable[Sequence[int]]) -> Iterator[list[int]]:
-        """Yield this worker's sample indices for one epoch of global batches."""
 
 
 class BalancedBatchSampler(Sampler[list[int]]):
@@ -39,7 +30,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
 
     Args:
         batches: yields the global batches of an epoch as lists of indices, the same on every worker. Sizes may vary.
-        job: the result of ``hpcps.init()``, or the splitter of an integration.
+        job: the result of ``hpcps.init()``.
         global_batch: the global batch size that balancing plans for; by default the size of the largest batch.
         train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
 
@@ -63,34 +54,25 @@ class BalancedBatchSampler(Sampler[list[int]]):
     def __init__(
         self,
         batches: Iterable[Sequence[int]],
-        job: Job | Splitter,
+        job: Job,
         *,
         global_batch: int | None = None,
         train: bool = True,
     ) -> None:
         self.batches = batches
-        self._job = job if isinstance(job, Job) else None
-        self._splitter = (
-            JobSplitter(batches, job, global_batch=global_batch, train=train) if isinstance(job, Job) else job
-        )
+        self._job = job
+        self._splitter = JobSplitter(batches, job, global_batch=global_batch, train=train)
         dataset = getattr(getattr(batches, "sampler", None), "data_source", None)
-        if isinstance(job, Job) and train and isinstance(dataset, Dataset):
+        if train and isinstance(dataset, Dataset):
             self._probe = DatasetProbe(dataset)  # by which a resumed job recognizes its data
             job.checkpoints.data.add_probe(job.loop.num_loaders - 1, self._probe)
 
-    @property
-    def splitter(self) -> Splitter:
-        """The object that decides this worker's part of each global batch."""
-        return self._splitter
-
     def __iter__(self) -> Iterator[list[int]]:
-        return self._splitter.split(self.batches)
+        return (indices.tolist() for indices in self._splitter.arrays())
 
     def __len__(self) -> int:
         """Return the number of global batches in an epoch."""
-        if isinstance(self._splitter, JobSplitter):
-            return self._splitter.num_batches()
-        return len(self.batches)  # type: ignore[arg-type]
+        return self._splitter.num_batches()
 
     def __getattr__(self, name: str) -> Any:
         """Forward ``set_epoch``, ``sampler``, ``batch_size`` and the like, which frameworks look for."""
@@ -101,15 +83,11 @@ class BalancedBatchSampler(Sampler[list[int]]):
     @property
     def batch_index(self) -> int:
         """The number of the current batch of `iterate` in its epoch, from 0, also when the job resumes in mid-epoch."""
-        if not isinstance(self._splitter, JobSplitter):
-            raise AttributeError("batch_index")
         return self._splitter.runner.batch_index
 
     def arrays(self) -> Iterator[SampleIndices]:
         """Like iterating over the sampler, but yield numpy arrays, which are faster for indexing a tensor."""
-        if isinstance(self._splitter, JobSplitter):
-            return self._splitter.arrays()
-        return (np.array(indices, np.int64) for indices in self)
+        return self._splitter.arrays()
 
     def iterate(self, loader: Iterable[_Batch], *, lookahead: int | None = None) -> Iterator[_Batch]:
         """Yield one epoch of a loader's batches, and tell the job which one the script is working on.
@@ -121,8 +99,6 @@ class BalancedBatchSampler(Sampler[list[int]]):
         Raises:
             DataError: the loader drops, merges or reorders batches, or prefetches more.
         """
-        if not isinstance(self._splitter, JobSplitter):
-            return iter(loader)
         if isinstance(loader, DataLoader):
             self._check(loader)
         if lookahead is None:
@@ -143,7 +119,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
 
     def _read(self, loader: Iterable[Any], epoch: WorkerEpoch) -> Iterator[Batch]:
         restored = read_random() if epoch.first_index else None
-        if isinstance(loader, DataLoader) and self._job is not None:
+        if isinstance(loader, DataLoader):
             own_init = loader.worker_init_fn
             loader.worker_init_fn = self._job.loop.wrap_worker_init(own_init)
             try:

@@ -130,12 +130,8 @@ class JobSplitter:
         """Yield the batches of the next epoch, which ``read`` makes of the indices from `split`."""
         return self.runner.run(partial(self._begin, read, lookahead), lookahead=lookahead, rows=rows)
 
-    def split(self, batches: Iterable[Sequence[int]]) -> Iterator[list[int]]:
-        """Yield this worker's sample indices for the epoch that `iterate` has begun."""
-        return (indices.tolist() for indices in self.arrays())
-
     def arrays(self) -> Iterator[SampleIndices]:
-        """Like `split`, without the cost of making lists."""
+        """Yield this worker's sample indices for the epoch that `iterate` has begun."""
         reading = self._unclaimed
         self._unclaimed = None
         if reading is None:

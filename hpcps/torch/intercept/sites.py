@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import os
 import sys
 import sysconfig
-from collections.abc import Callable
 from types import FrameType
 
 import torch
 
-__all__ = ["definition_site", "is_own_call", "is_script_file", "script_site"]
+__all__ = ["is_own_call", "script_site"]
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _PLUMBING = tuple(each + os.sep for each in (_PACKAGE, os.path.dirname(torch.__file__)))
@@ -29,7 +27,7 @@ def script_site() -> str:
     in_library = ""
     while frame is not None:
         path = frame.f_code.co_filename
-        if is_script_file(path):
+        if _is_script_file(path):
             return f"{path}:{frame.f_lineno}"
         if not in_library and not _is_plumbing(path):
             in_library = f"{path}:{frame.f_lineno}"
@@ -45,14 +43,8 @@ def is_own_call() -> bool:
     return frame.f_code.co_filename.startswith(_PLUMBING[0])
 
 
-def definition_site(function: Callable[..., object]) -> str:
-    """Return ``file:line`` of a function or method, or its ``repr`` if it has no source."""
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return repr(function) if code is None else f"{code.co_filename}:{code.co_firstlineno}"
-
-
 @functools.cache
-def is_script_file(path: str) -> bool:
+def _is_script_file(path: str) -> bool:
     """Return whether a source file is the user's, as opposed to Python's or an installed package's."""
     is_entry_point = os.path.dirname(path) == _PATHS["scripts"]
     return not (_is_plumbing(path) or is_entry_point or any(part in path for part in _INSTALLED))

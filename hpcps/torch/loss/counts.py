@@ -1,20 +1,14 @@
-"""The classifier of loss terms, for native and DDP scripts: what a term is a mean over.
-
-That count is the term's weight when local batch sizes differ. `classify` reads it from the autograd graph. A native
-script's workers may not wait for each other, so they rely on that (``form.py``). A DDP script must equal torchrun, so
-a trace confirms the class (``proof.py``), and the workers compare their counts (``ddp/loss/weights.py``).
-"""
+"""Reads what the constants of a loss term mean: a Python number, or a count of targets that may really be 0."""
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Iterator
 
 import torch
 
-from hpcps.torch.loss.graph import Constant, Edge, LossTerm, Node, TermKind, input_edges, is_by_constant, operation
+from hpcps.torch.loss.graph import Constant, Edge, LossTerm, Node, input_edges, is_by_constant, operation
 
-__all__ = ["Count", "classify", "is_clamped", "is_empty", "is_number"]
+__all__ = ["is_clamped", "is_empty", "is_number"]
 
 _MAX_NODES = 32
 """Nodes below a term within which its masks must be."""
@@ -25,32 +19,6 @@ _SELECTING = frozenset(
 """Operations whose derivative does not depend on the values that they differentiate."""
 _MODEL = frozenset(("AccumulateGrad", "Addmm", "Convolution", "Embedding", "Mm"))
 """Operations that end the loss: a zero below them, such as one of dropout, is no mask of targets."""
-
-
-class Count(enum.IntEnum):
-    """What a term is a mean over."""
-
-    NOTHING = 0
-    """It is a sum, or the same on all workers."""
-    SAMPLES = enum.auto()
-    """The local samples; the graph does not show the count."""
-    ELEMENTS = enum.auto()
-    """All elements of the local batch."""
-    TARGETS = enum.auto()
-    """The elements that the data selects."""
-    DIVISOR = enum.auto()
-    """It is a sum, and one of its divisors is a local count."""
-    ITEMS = enum.auto()
-    """It is a sum that compiled code has divided by ``num_items_in_batch``, which may or may not be a local count."""
-
-
-def classify(term: LossTerm) -> Count:
-    """Return what a term is a mean over, as far as its graph shows. It reads no device value."""
-    if term.kind is TermKind.UNKNOWN:
-        return Count.SAMPLES
-    if term.is_mean:
-        return Count.ELEMENTS if term.total_weight is None else Count.TARGETS
-    return Count.NOTHING if all(map(is_number, term.divisors)) else Count.DIVISOR
 
 
 def is_number(constant: Constant) -> bool:

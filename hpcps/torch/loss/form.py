@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 import torch
 
-from hpcps.torch.loss.counts import Count, classify, is_number
+from hpcps.torch.loss.counts import is_number
 from hpcps.torch.loss.graph import Constant, LossTerm, TermKind
 
 __all__ = ["BatchTerm", "LossForm", "LossKind", "as_multiplier", "describe_loss"]
@@ -50,6 +50,11 @@ class BatchTerm:
     num_elems: int = 1
     divisor: float = 1.0
     is_by_size: bool = False
+
+    @property
+    def is_divided(self) -> bool:
+        """Whether it is a sum that the script divides by a count."""
+        return self.count is not None and not self.term.is_mean
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -122,17 +127,16 @@ def as_multiplier(gradient: torch.Tensor) -> torch.Tensor:
 
 def _as_mean(term: LossTerm, samples: int | None, factors: Sequence[float]) -> BatchTerm | None:
     """Describe a term as a mean, or return None if it may not be one. ``factors`` multiply the whole loss."""
-    over = classify(term)
     counts = _tensors(term.divisors)
     divisors = _numbers(term.divisors)
-    if over is Count.SAMPLES or not all(divisors):  # only a trace could confirm a mean over the samples
+    if term.kind is TermKind.UNKNOWN or not all(divisors):
         return None
     divisor = math.prod(divisors) / (math.prod(factors) or 1.0)
-    if over in (Count.ELEMENTS, Count.TARGETS):
+    if term.is_mean:
         mean = BatchTerm(term=term, count=term.total_weight, num_elems=term.num_elems, divisor=divisor)
         return None if counts else mean
     num_elems = math.prod(term.shape) // (max(1, term.shape[1]) if _is_nll(term) and len(term.shape) > 1 else 1)
-    if over is Count.DIVISOR:
+    if counts:
         is_innermost = len(counts) == 1 and counts[0] is term.divisors[-1]
         return BatchTerm(term=term, count=counts[0], num_elems=num_elems, divisor=divisor) if is_innermost else None
     sizes = {samples or num_elems, num_elems, *itertools.accumulate(term.shape, operator.mul)}

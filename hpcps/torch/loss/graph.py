@@ -76,8 +76,6 @@ class LossTerm:
         total_weight: for a mean cross entropy or NLL loss, the class weights of its targets that are not ignored.
         multipliers: constants between the term and the loss.
         divisors: likewise.
-        sequence_numbers: the sequence numbers of the nodes whose constants and counts the term includes.
-        is_recomputed: reading its constants would run a checkpointed forward pass again.
     """
 
     kind: TermKind
@@ -90,18 +88,11 @@ class LossTerm:
     total_weight: torch.Tensor | None = None
     multipliers: tuple[Constant, ...] = ()
     divisors: tuple[Constant, ...] = ()
-    sequence_numbers: tuple[int, ...] = ()
-    is_recomputed: bool = False
 
     @property
     def name(self) -> str:
         """The name of its operation, such as ``NllLoss``."""
         return operation(self.node)
-
-    @property
-    def is_zero(self) -> bool:
-        """Whether the host knows that it is multiplied by 0, as scripts do to give every parameter a gradient."""
-        return any(not each for each in self.multipliers if not torch.is_tensor(each) or each.is_cpu)
 
     def scale_gradient(self, factor: float) -> RemovableHandle:
         """Multiply the gradient of this term, but not its value. A factor of 0 also clears NaN and inf."""
@@ -166,9 +157,7 @@ def _walk(root: LossTerm, *, stops: set[Edge]) -> tuple[list[LossTerm], set[Edge
     while stack:
         path = stack.pop()
         edge = path.node, path.output
-        if _is_recomputed(path.node):
-            terms.append(dataclasses.replace(path, is_recomputed=True))
-        elif edge in stops:
+        if _is_recomputed(path.node) or edge in stops:
             terms.append(path)
         elif (inputs := _linear_inputs(path)) is None:
             terms.append(_read_reduction(path))
@@ -185,9 +174,7 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
     node = path.node
     name = path.name
     edges = list(input_edges(path.node))
-    if name == "_DDPSink":  # with find_unused_parameters, DDP passes all outputs through it, after one other argument
-        edges = edges[sum(node.needs_input_grad[: 1 + path.output]) :][: node.needs_input_grad[1 + path.output]]
-    elif name in ("Mean", "Sum"):
+    if name in ("Mean", "Sum"):
         is_of_scalars = operation(edges[0][1][0]) == "Stack" and len(_shape(edges[0][1])) == 1
         if _shape(edges[0][1]) and not is_of_scalars:
             return None
@@ -214,7 +201,6 @@ def _read_reduction(path: LossTerm) -> LossTerm:
         return dataclasses.replace(
             path,
             kind=TermKind.LOSS,
-            sequence_numbers=(*path.sequence_numbers, node._sequence_nr()),
             shape=shape,
             is_mean=is_mean,
             num_elems=math.prod(shape) // max(1, num_classes) if is_mean else 1,
@@ -229,7 +215,6 @@ def _read_reduction(path: LossTerm) -> LossTerm:
     while True:
         edge = next(input_edges(node))[1]
         shape = _shape(edge)
-        path = dataclasses.replace(path, sequence_numbers=(*path.sequence_numbers, node._sequence_nr()))
         if operation(node) == "Mean":
             num_elems = num_elems * math.prod(shape) // max(1, num_outputs)
             is_mean = True
@@ -255,10 +240,9 @@ def _constant_of(node: Node) -> Constant | None:
 
 
 def _with_constant(path: LossTerm, node: Node, constant: Constant) -> LossTerm:
-    numbers = (*path.sequence_numbers, node._sequence_nr())
     if operation(node) == "Mul":
-        return dataclasses.replace(path, multipliers=(*path.multipliers, constant), sequence_numbers=numbers)
-    return dataclasses.replace(path, divisors=(*path.divisors, constant), sequence_numbers=numbers)
+        return dataclasses.replace(path, multipliers=(*path.multipliers, constant))
+    return dataclasses.replace(path, divisors=(*path.divisors, constant))
 
 
 def _is_of_parameters(node: Node) -> bool:

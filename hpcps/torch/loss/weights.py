@@ -6,9 +6,6 @@
 
 The *density* of a batch is its count, such as its targets that are not ignored, per sample. No member waits for another
 here, so members may skip batches.
-
-A DDP script has other weights (``ddp/loss/weights.py``), because its gradients are averaged equally: each term needs
-its final factor before backward, from all workers' counts, whereas a group divides by its total weight afterwards.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.torch.device.devices import record_event
 from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.intercept.patches import watch_backward
-from hpcps.torch.loss.counts import Count, classify, is_clamped
+from hpcps.torch.loss.counts import is_clamped
 from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
 from hpcps.torch.loss.graph import activation_shapes, reaches, read_terms
 from hpcps.torch.reduce.reducer import Reducer
@@ -300,7 +297,7 @@ class LossWeights:
             form = LossForm(kind=LossKind.UNKNOWN)
             counts = []
         for at, each in enumerate(form.terms):
-            if classify(each.term) is Count.DIVISOR and is_clamped(each.term, counts[at]):
+            if each.is_divided and is_clamped(each.term, counts[at]):
                 counts[at] = 0.0
         findings = Finding.LATE if is_late else Finding(0)
         density = 1.0
@@ -322,7 +319,7 @@ class LossWeights:
             for term, count in zip(form.terms, counts, strict=True)
         ):
             findings |= Finding.MISFIT
-        is_divided = form.kind is LossKind.COUNTED and classify(form.terms[0].term) is Count.DIVISOR
+        is_divided = form.kind is LossKind.COUNTED and form.terms[0].is_divided
         held = self._worker.metrics.loader_use.held_size
         may_be_held = held and all(math.prod(each.term.shape) % held == 0 for each in form.terms)
         report = LossReport(

@@ -63,7 +63,7 @@ def watch_fsdp(watcher: ShardedWatcher) -> None:
 def _patch(watcher: ShardedWatcher, module: Any) -> None:
     owner = module.FSDPState
     if not all(hasattr(owner, name) for name in _PASSES):
-        return  # batch sizes stay equal, as for any unknown kind of model
+        return  # no rows move, as for any unknown kind of model
     for each, names in ((module.FSDPParamGroup, _GROUP_WAITS), (owner, _STATE_WAITS)):
         hide_methods(each, names, as_waits=True)
     hide_methods(module.FSDPParamGroup, ["reshard"])

@@ -39,7 +39,7 @@ class ShardedModel(abc.ABC):
 
     @abc.abstractmethod
     def objection(self, num_workers: int) -> str:
-        """Return why the model needs equal batches, or ""."""
+        """Return why no rows of the model may move, or ""."""
 
 
 class ShardedWatcher(Protocol):

@@ -70,12 +70,10 @@ class FirstGradient(StepHooks):
 
     @property
     def partition(self) -> tuple[int, ...]:
-        """The proportions in which a DDP script's batches must be split; empty once the coordinator may choose."""
-        config = self._worker.config
-        if self._is_finished or not config.heterogeneous:
+        """The proportions in which the workers of a DDP script compute rows; empty once the coordinator chooses."""
+        if self._is_finished or not self._worker.config.heterogeneous:
             return ()
-        period = 1 if config.capacity.purpose.is_reference else len(_UNEVEN)
-        return tuple(_UNEVEN[index % period] for index in range(self._worker.num_workers))
+        return tuple(_UNEVEN[index % len(_UNEVEN)] for index in range(self._worker.num_workers))
 
     def before_fetch(self) -> None:
         """Begin to record, before the first training batch."""
@@ -97,7 +95,7 @@ class FirstGradient(StepHooks):
             self._initial = [
                 (each, each.detach().to("cpu", copy=True)) for each in self._models.parameters() if each.requires_grad
             ]
-            self._hooks += [model.register_forward_pre_hook(_Hook(self._undo_update)) for model in self._models]
+            self._hooks += [model.register_forward_pre_hook(_Hook(self._before_forward)) for model in self._models]
             atexit.register(self.close)  # no hpcps optimizer calls the hooks of a DDP script
 
     def check_step(self, optimizer_index: int) -> None:
@@ -149,7 +147,10 @@ class FirstGradient(StepHooks):
         return self._num_uneven >= NUM_COMPARED_STEPS or bool(is_half_done)
 
     @uncompiled
-    def _undo_update(self, *_: object) -> None:
+    def _before_forward(self, *_: object) -> None:
+        """Undo the update. BatchNorm is switched here, because a module that changes during its call is refused."""
+        for layer, _training in self._norms:
+            layer.training = False
         if len(self._replicas) < len(self._sizes):
             self._replicas.append(_sample(self._params))
             for param, initial in self._initial:

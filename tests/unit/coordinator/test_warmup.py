@@ -102,23 +102,6 @@ def test_a_probe_alternates_until_noise_cannot_hide_a_gain() -> None:
 
 
 @pytest.mark.parametrize(
-    ("batch", "options", "expected"),
-    [
-        (20, {"is_script": True}, [16, 4]),
-        (20, {"is_script": True, "prior": (3.0, 1.0)}, [16, 4]),
-        (20, {"is_script": True, "multiple": 1}, [15, 5]),
-        (20, {}, [15, 5]),
-        (22, {"is_script": True}, [17, 5]),  # the script's own size is odd
-        (4, {"is_script": True}, [3, 1]),  # 2 and 2 would take twice as long
-    ],
-)
-def test_a_script_keeps_even_numbers_where_that_costs_little(
-    batch: int, options: dict[str, Any], expected: list[int]
-) -> None:
-    assert run((3, 1), batch, **options)[7:] == [expected] * 23
-
-
-@pytest.mark.parametrize(
     ("speed", "sample_s", "is_even"), [(1.25, 0.0005, True), (1.25, 0.01, False), (1.6, 0.0005, False)]
 )
 def test_a_script_with_short_steps_needs_a_larger_gain(speed: float, sample_s: float, is_even: bool) -> None:

@@ -39,7 +39,7 @@ def test_equal_batches_show_in_the_compute_times():
     assert "the longest compute time is 1.00 times the shortest" in text_of(on=made_run(SPEEDS))
     text = text_of(off=made_run(SPEEDS, balanced=False))
     assert "the longest compute time is 3.00 times the shortest" in text
-    assert "none, batch sizes are equal; balancing could gain up to 2.00 times (estimated)" in text
+    assert "none, no work moves; balancing could gain up to 2.00 times (estimated)" in text
     assert "none, with one worker" in text_of(alone=made_run([100]))
 
 

@@ -29,8 +29,8 @@ RUNS = [
         "equal shares",
         made_run(SPEEDS, balanced=False),
         "shares",
-        "43% of the throughput is lost waiting for straggler rank 3, because all workers have the same batch size;"
-        " --heterogeneous adapts the batch sizes, for up to 1.75 times the throughput",
+        "43% of the throughput is lost waiting for straggler rank 3, because all workers compute equally many samples;"
+        " --heterogeneous moves work to faster workers, for up to 1.75 times the throughput",
     ),
     (
         "slow link",
@@ -85,7 +85,7 @@ def test_the_diagnosis(run: RunEvents, kind: str, said: str) -> None:
 
 RECORDED = {
     "balanced": r"balanced: 9\d% of this cluster's ideal throughput",
-    "shares": r"straggler rank [34], .* --heterogeneous adapts the batch sizes, for up to 1.7\d times",
+    "shares": r"straggler rank [34], .* --heterogeneous moves work to faster workers, for up to 1.7\d times",
     "throttled": r"rank 1 slowed down: it takes (2.9|3.0|3.1) times as long",
     "server": r"for server 1, which is busy \d+% of the time; add a server",
     "link": r"for rank 3's link: eth0 of hpcps-4 at 9\S+ Mb/s, .* others have",

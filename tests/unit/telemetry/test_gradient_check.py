@@ -23,9 +23,9 @@ def run(gradients=(1, 1, 1), *, shift=2, values=(1, 1, 1), ends=(2, 2), is_low_p
 @pytest.mark.parametrize(
     ("ours", "text"),
     [
-        (run(), "agrees (relative difference up to 0.0e+00 in 3 steps, 1 with unequal batch sizes)"),
-        (run((1, 1, 1.01)), "first in step 3: the loss has the wrong weight"),
-        (run((1, 2, 1)), "first in step 2: that step had equal batch sizes"),
+        (run(), "agrees (relative difference up to 0.0e+00 in 3 steps, 1 with unequal work)"),
+        (run((1, 1, 1.01)), "first in step 3: the model draws random numbers"),
+        (run((1, 2, 1)), "first in step 2: no work moved in that step"),
         (run((1, 1, np.nan)), "DIFFERS"),
         (run((1, 1, 1.01), is_low_precision=True), "agrees within the rounding"),
         (run((1, 1, 1.1), is_low_precision=True), "DIFFERS"),
@@ -41,18 +41,15 @@ def test_gradients(ours, text):
     assert text in check_gradients(run(shift=0), ours)
 
 
-def test_neither_a_token_mean_nor_compression_excuses_a_difference():
+def test_compression_does_not_excuse_a_difference():
     baseline = run(shift=0)
-    pooled = run((2, 2, 2), shift=0)
-    assert "gradient: agrees" in check_gradients(baseline, run((2, 2, 2)), pooled=pooled)
-    assert "gradient: DIFFERS" in check_gradients(baseline, run((2, 2, 3)), pooled=pooled)
     assert "gradient: not verified" in check_gradients(baseline, run((2, 2, 2)), is_lossy=True)
 
 
 def test_replicas(tmp_path):
     assert "equal on the 2 workers" in check_replicas(run(), run(ends=(2, 2 + 1e-6)))
-    assert "depends on the local batch size" in check_replicas(run(), run(ends=(2, 2.1)))
-    assert "with equal batches too" in check_replicas(run(ends=(2, 3)), run(ends=(2, np.nan)))
+    assert "depends on a worker's samples" in check_replicas(run(), run(ends=(2, 2.1)))
+    assert "in the baseline too" in check_replicas(run(ends=(2, 3)), run(ends=(2, np.nan)))
     assert "not compared" in check_replicas(run(), read_recordings(tmp_path, num_workers=2))
 
 
@@ -62,9 +59,9 @@ def test_replicas(tmp_path):
         (run(), ""),
         (run((1, 1, 1.01), is_low_precision=True), ""),
         (run((1, 1, 1.01)), "the gradients differ"),
-        (run(shift=0), "no step with unequal batch sizes was compared"),
-        (run(()), "no step with unequal batch sizes was compared"),
-        ([], "no step with unequal batch sizes was compared"),
+        (run(shift=0), "no work moved in the compared steps"),
+        (run(()), "no work moved in the compared steps"),
+        ([], "no work moved in the compared steps"),
         (run(ends=(2, 2.1)), "the replicas differ"),
     ],
 )
