@@ -1,4 +1,4 @@
-"""The adapter's ``gather`` takes tensors of any lengths, whatever the batch sizes, also in compiled code."""
+"""The adapter's ``gather`` takes tensors of any lengths, also in compiled code."""
 
 import sys
 
@@ -18,15 +18,18 @@ for function in (gather, compiled):
     assert function(torch.ones(0)).tolist() == []
     assert function(torch.tensor(rank)).tolist() == [0, 1]
 data = torch.arange(320)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(1, 1)))
 seen = []
 sizes = set()
+model.module[0].register_forward_pre_hook(
+    lambda _, args: None if torch._C._len_torch_dispatch_stack() else sizes.add(len(args[0]))
+)
 for ids in balance(DataLoader(data, 8, sampler=DistributedSampler(data)), model):
     model(ids[:, None] / 320).square().mean().backward()
     seen += compiled(ids[ids % 3 == 0]).tolist()
-    sizes.add(len(ids))
+    assert len(ids) == 8
 assert sorted(seen) == data[::3].tolist()
-print(f"resized: {sizes != {8}}")
+print(f"rows moved: {sizes != {8}}")
 dist.barrier()
 dist.destroy_process_group()
 """
@@ -39,4 +42,4 @@ TORCHRUN = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "
 def test_lengths_may_differ(run_mpi, launcher):
     command = ["env", f"PYTHONPATH={STARTUP}", sys.executable, "-m", *launcher, run_mpi.script(SCRIPT)]
     job = run_mpi.finish(*run_mpi.start(command), timeout_s=120)
-    assert job.rc == 0 and f"resized: {launcher is not TORCHRUN}" in job.output, job.output
+    assert job.rc == 0 and f"rows moved: {launcher is not TORCHRUN}" in job.output, job.output

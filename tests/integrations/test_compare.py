@@ -17,7 +17,7 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 data = TensorDataset(torch.randn(2000, 4), torch.randn(2000, 1))
 loader = DataLoader(data, 8, sampler=DistributedSampler(data))
-layers = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1))
+layers = nn.Sequential(nn.Linear(4, 8), nn.LayerNorm(8), nn.Dropout(), nn.Linear(8, 1))
 """
 LOOP = """
 model = nn.parallel.DistributedDataParallel(layers)
@@ -53,7 +53,7 @@ def test_compare_reports_both_runs_and_stops_the_script(run_mpi, capsys):
 
 
 @pytest.mark.slow
-def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explains_a_token_mean(run_mpi):
+def test_compare_stops_an_accumulating_script_after_the_same_batches(run_mpi):
     text = HEAD + (
         "import contextlib\n"
         "model = nn.parallel.DistributedDataParallel(nn.Linear(4, 3))\n"
@@ -64,11 +64,11 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches_and_explain
     )
     # the warm-up would balance unequal workers within these steps
     output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=16", run_mpi.script(text))
-    assert "gradient: agrees" in output and "the reference is the mean over all tokens" in output, output
-    assert "raise --batches" in output
+    assert "gradient: agrees" in output and "raise --batches" in output, output
 
 
 TOKEN_MEAN = """
+import time
 model = nn.parallel.DistributedDataParallel(nn.Linear(4, 3))
 for x, y in loader:
     nn.functional.cross_entropy(model({inputs}), x.argmax(1), ignore_index=3).backward()
@@ -76,45 +76,27 @@ for x, y in loader:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("inputs", "verdict"), [("x", "agrees"), ("x + torch.randn_like(x)", "DIFFERS")])
-def test_a_token_mean_is_checked_against_the_pooled_gradient(run_mpi, inputs, verdict):
+@pytest.mark.parametrize(("inputs", "verdict"), [("x", "agrees"), ("x + time.time_ns() % 997 / 997", "DIFFERS")])
+def test_a_token_mean_is_checked_against_ddp(run_mpi, inputs, verdict):
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs=inputs)))
-    assert "running equal batches, weighted by their counts" in output, output
-    assert f"gradient: {verdict}" in output and "4 with unequal batch sizes" in output, output
+    assert f"gradient: {verdict}" in output and "4 with unequal work" in output, output
 
 
 @pytest.mark.slow
-def test_compare_says_that_a_statistic_of_the_batch_keeps_the_batches_even(run_mpi):
-    output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + TOKEN_MEAN.format(inputs="x - x.mean(0)")))
-    assert "uses a statistic of the local batch" in output and "gradient: not checked" in output, output
+def test_compare_does_not_agree_for_a_model_that_mixes_its_rows(run_mpi):
+    model = "class Centered(nn.Linear):\n    def forward(self, x):\n        return super().forward(x - x.mean(0))\n"
+    script = run_mpi.script(HEAD + model + "layers = Centered(4, 1)" + LOOP.format(line="", loss=MSE))
+    output = compare(run_mpi, "--batches=16", script)
+    assert "hpcps does not speed this up" in output and "gradient: not checked" in output, output
     assert "agrees" not in output, output
-    assert output.endswith("\nverdict: NOT confirmed: hpcps kept equal batch sizes; see the warning\n"), output
+    assert output.endswith("\nverdict: NOT confirmed: no work moved in the compared steps\n"), output
 
 
 @pytest.mark.slow
-def test_compare_finds_a_wrong_weight(run_mpi):
+def test_the_loss_setting_has_no_effect_on_a_ddp_script(run_mpi):
     script = run_mpi.script(HEAD + LOOP.format(line="", loss="(out - y).square().sum()"))
     output = compare(run_mpi, "--loss=mean", "--batches=12", script)
-    assert "gradient: DIFFERS" in output and "--loss is NOT confirmed: the gradients differ" in output, output
-
-
-OPAQUE_MEAN = f"torch.utils.checkpoint.checkpoint(lambda out: {MSE}, out, use_reentrant=True)"
-
-
-@pytest.mark.slow
-def test_compare_prints_the_launch_command_of_a_right_loss_setting(run_mpi):
-    script = run_mpi.script(HEAD + "import torch.utils.checkpoint" + LOOP.format(line="", loss=OPAQUE_MEAN))
-    output = compare(run_mpi, "--loss=mean", "--batches=12", script)
-    assert re.search(rf"is confirmed; run:\n  hpcps launch .*--loss=mean .*--ddp=on {re.escape(script)}$", output, re.M)
-
-
-@pytest.mark.slow
-def test_compare_prints_none_for_a_center_that_is_divided_by_the_local_size(run_mpi):
-    line = "total = out.detach().sum(0); dist.all_reduce(total); out = out - center"
-    line += "; center = 0.999 * center + 0.001 * total / (len(out) * dist.get_world_size())"
-    script = run_mpi.script(HEAD + "center = torch.zeros(1)" + LOOP.format(line=line, loss=MSE))
-    output = compare(run_mpi, "--loss=mean", "--batches=16", script)
-    assert "follows the local batch size" in output and "--loss is NOT confirmed" in output, output
+    assert output.endswith("\nverdict: agrees\n"), output
 
 
 @pytest.mark.slow
@@ -144,28 +126,51 @@ for x, y in loader:
 @pytest.mark.parametrize(("casts", "verdict"), [(False, "agrees ("), (True, "agrees within the rounding of 16-bit")])
 def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict):
     output = compare(run_mpi, run_mpi.script(HEAD + STEP.format(line="copy.deepcopy(layers)", casts=casts)))
-    assert f"gradient: {verdict}" in output and "4 with unequal batch sizes" in output, output
+    assert f"gradient: {verdict}" in output and "4 with unequal work" in output, output
     assert "replicas: equal on the 2 workers" in output
 
 
 @pytest.mark.slow
 def test_compare_finds_replicas_that_differ(run_mpi):
-    line = "layers[1].weight.data.add_(0.01 * len(x))"  # an ordinary run samples only the first and the last parameter
+    line = "layers[1].weight.data.add_(0.01 * dist.get_rank())"  # an ordinary run does not sample this parameter
     output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + STEP.format(line=line, casts=False)))
     assert "replicas: DIFFER" in output and output.endswith("NOT confirmed: the replicas differ\n"), output
 
 
 @pytest.mark.slow
-def test_compare_ends_like_an_ordinary_run_if_the_learning_rate_follows_the_batch_size(run_mpi):
-    line = "optimizer.param_groups[0]['lr'] = 0.01 * len(x)"
-    script = run_mpi.script(HEAD + STEP.format(line=line, casts=False))
-    command = [sys.executable, "-m", "hpcps", "compare", "--worker-num=2", *SPEEDS, "--batches=16", script]
-    job = run_mpi.finish(*run_mpi.start(command), timeout_s=240)
-    assert job.rc != 0 and "the workers' parameters drift apart" in job.output, job.output
+def test_compare_says_if_no_work_moved(run_mpi):
+    script = run_mpi.script(HEAD + "loader = [data[:1]] * 99" + LOOP.format(line="", loss=MSE))
+    output = compare(run_mpi, "--batches=12", script)
+    assert "because no work moved" in output and "agrees" not in output, output
 
 
 @pytest.mark.slow
-def test_compare_says_if_no_step_was_uneven(run_mpi):
-    script = run_mpi.script(HEAD + "loader = [data[:8]] * 99" + LOOP.format(line="", loss=MSE))
-    output = compare(run_mpi, "--batches=12", script)
-    assert "because no work moved" in output and "agrees" not in output, output
+@pytest.mark.parametrize("size", [8, 32])
+def test_batch_norm_keeps_16_rows_in_the_timed_steps(run_mpi, size):
+    head = HEAD.replace("LayerNorm", "BatchNorm1d").replace("data, 8,", f"data, {size},")
+    check = f"""
+def check(layer, args):
+    assert not layer.training or len(args[0]) >= min(16, {size}), len(args[0])
+layers[1].register_forward_hook(lambda layer, args, _: check(layer, args))
+"""
+    script = run_mpi.script(head + check + LOOP.format(line="model.train()", loss=MSE))
+    output = compare(run_mpi, "--capacity-prior=3:1", "--batches=36", script)
+    assert output.endswith("\nverdict: agrees\n"), output
+    assert size < 16 or re.search(r"^hpcps +[\d.,]+  48:16$", output, re.MULTILINE), output
+
+
+PADDED = """
+def collate(samples):
+    return nn.utils.rnn.pad_sequence(samples, batch_first=True)
+texts = [torch.randint(1, 30, (int(length),)) for length in torch.randint(3, 40, (560,))]
+model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Embedding(30, 8), nn.Linear(8, 1)))
+for tokens in DataLoader(texts, {size}, sampler=DistributedSampler(texts), collate_fn=collate):
+    nn.functional.cross_entropy(model(tokens).squeeze(-1), tokens.argmax(1)).backward()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [2, 4])
+def test_rows_of_small_padded_batches_move_in_the_compared_steps(run_mpi, size):
+    output = compare(run_mpi, "--batches=24", run_mpi.script(HEAD + PADDED.format(size=size)))
+    assert output.endswith("\nverdict: agrees\n"), output

@@ -44,24 +44,26 @@ def test_a_script_for_hpcps_is_told_to_leave_the_flag_out(run_mpi):
 
 
 @pytest.mark.slow
-def test_fsdp_without_a_loader_runs_and_is_told_that_nothing_is_balanced(run_mpi):
-    text = HEAD + (
-        "from torch.distributed.fsdp import fully_shard\n"
-        "mesh = dist.device_mesh.init_device_mesh('cpu', (2,))\n"
-        "fully_shard(layers, mesh=mesh)(data[:8][0]).mean().backward()\n"
-    )
-    job = run_mpi.launch(3, "--ddp", run_mpi.script(text), timeout_s=120)
-    assert job.rc == 0 and "hpcps does not speed this up: the batches do not come from a DataLoader" in job.output
+def test_a_gather_into_the_loss_sees_torchruns_batches(run_mpi):
+    line = "parts = [torch.ones_like(y), torch.ones_like(y)]; step > 5 and dist.all_gather(parts, y)"
+    line += "; y = torch.cat(parts)[dist.get_rank() * len(y) :][: len(y)]"
+    line += "; assert len(y) == 8"
+    script = run_mpi.script(HEAD + "del layers[1]" + LOOP.format(line=line, loss=MSE))
+    job = run_mpi.launch(3, "--ddp", "--capacity-prior=3:1", script, timeout_s=120)
+    assert job.rc == 0 and "balancing behind forward" in job.output, job.output
 
 
 @pytest.mark.slow
-def test_a_gather_into_the_loss_is_refused_by_name(run_mpi):
-    line = "parts = [torch.ones_like(y), torch.ones_like(y)]; step > 5 and dist.all_gather(parts, y)"
-    line += "; y = torch.cat(parts)[dist.get_rank() * len(y) :][: len(y)]"
-    job = run_mpi.launch(
-        3, "--ddp", "--capacity-prior=3:1", run_mpi.script(HEAD + LOOP.format(line=line, loss=MSE)), timeout_s=120
+def test_fsdp_without_a_loader_is_balanced(run_mpi):
+    text = HEAD + (
+        "from torch.distributed.fsdp import fully_shard\n"
+        "del layers[1]\n"
+        "fully_shard(layers, mesh=dist.device_mesh.init_device_mesh('cpu', (2,)))\n"
+        "for _ in range(12):\n"
+        "    layers(data[:8][0]).mean().backward()\n"
     )
-    assert job.rc and "cannot run torch.distributed.all_gather" in job.output
+    job = run_mpi.launch(3, "--ddp", "--capacity-prior=3:1", run_mpi.script(text), timeout_s=120)
+    assert job.rc == 0 and "balancing behind forward" in job.output, job.output
 
 
 @pytest.mark.slow
@@ -92,7 +94,7 @@ def test_a_compiled_model(run_mpi, flags):
     job = run_mpi.finish(
         *run_mpi.start([*command, "--capacity-prior=3:1", *flags, run_mpi.script(text)]), timeout_s=240
     )
-    assert job.rc == 0 and "balancing the loader" in job.output, job.output
+    assert job.rc == 0 and "balancing behind forward" in job.output, job.output
 
 
 @pytest.mark.parametrize("flags", [["--sync-mode=async"], ["--sync-mode=hybrid", "--local-steps=off"]])

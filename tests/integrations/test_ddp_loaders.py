@@ -1,4 +1,4 @@
-"""The patch of ``--ddp`` reaches loaders that never call ``DataLoader.__iter__``."""
+"""Rows move whatever loader makes the batches, and the script sees torchrun's."""
 
 import pytest
 
@@ -14,15 +14,23 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 keys = "yx" if dist.get_rank() else "xy"  # as from a set, whose order differs between processes
 data = [{key: {"x": row, "y": at}[key] for key in keys} for at, row in enumerate(torch.randn(240, 4))]
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+class Model(torch.nn.Sequential):
+    def forward(self, batch):
+        return super().forward(batch["x"]) + batch["y"][:, None]
+
+model = torch.nn.parallel.DistributedDataParallel(Model(torch.nn.Linear(4, 4)))
+rows = []
+model.module[0].register_forward_pre_hook(
+    lambda _, args: None if torch._C._len_torch_dispatch_stack() else rows.append(len(args[0]))
+)
 seen = torch.zeros(len(data))
 for batch in Loader(data, 8, sampler=DistributedSampler(data)):
-    model(batch["x"]).square().mean().backward()
+    model(batch).square().mean().backward()
     seen[batch["y"]] += 1
-num_own = int(seen.sum())
+assert seen.sum() == 120
 dist.all_reduce(seen)
 assert (seen == 1).all()
-assert dist.get_rank() or num_own > 140, num_own
+assert dist.get_rank() or sum(rows) > 140, rows
 """
 
 
@@ -31,4 +39,4 @@ def test_a_subclass_over_samples_with_unordered_keys_is_balanced(run_mpi):
     flags = ["--ddp", "--capacity-prior", "3:1", "--set", "capacity.rebalance=off"]
     job = run_mpi.launch(3, *flags, run_mpi.script(SCRIPT), timeout_s=120)
     assert job.rc == 0, job.output
-    assert "balancing the loader of list" in job.output
+    assert "balancing behind forward" in job.output

@@ -18,14 +18,17 @@ def train(rank, word):
     if not dist.is_initialized():
         dist.init_process_group("gloo", rank=rank, world_size=2)
     torch.manual_seed(0)
-    rows, model = torch.randn(960, 4), torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+    rows = torch.randn(960, 4)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(torch.nn.Linear(4, 1)))
     optimizer, sizes = torch.optim.SGD(model.parameters(), lr=0.01), set()
+    model.module[0].register_forward_pre_hook(
+        lambda _, args: None if torch._C._len_torch_dispatch_stack() else sizes.add(len(args[0]))
+    )
     for x in DataLoader(rows, 16, sampler=DistributedSampler(rows, shuffle=False)):
         optimizer.zero_grad()
         (model(x) - 1).square().mean().backward()
         optimizer.step()
-        sizes.add(len(x))
-    facts = {"weight": model.module.weight[0].tolist(), "sizes": sorted(sizes), "word": word}
+    facts = {"weight": model.module[0].weight[0].tolist(), "sizes": sorted(sizes), "word": word}
     with open(f"rank{rank}.json", "x") as file:
         json.dump({**facts, "variable": os.environ.get("WORD")}, file)
     dist.destroy_process_group()

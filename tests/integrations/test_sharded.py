@@ -1,4 +1,4 @@
-"""Scripts with FSDP2 and DeepSpeed end with the parameters of torchrun, with uneven batches in equal numbers."""
+"""Scripts with FSDP2 and DeepSpeed end with the parameters of torchrun, while rows move to the faster worker."""
 
 import os
 import sys
@@ -33,7 +33,7 @@ def run(folder, launcher, script, *arguments):
 
 
 def compare(folder, script, *arguments):
-    """Return hpcps's output, and for each part of the script the pairs of local batch sizes."""
+    """Return hpcps's output, and for each part of the script the pairs of rows that the workers have computed."""
     output, found = run(folder / "hpcps", [*HPCPS.split(), "--ddp"], script, *arguments)
     _, expected = run(folder / "torchrun", [*TORCHRUN.split(), "--nproc-per-node=2", REFERENCE_RUN], script, *arguments)
     first, second = (each.pop("sizes") for each in found)

@@ -25,5 +25,5 @@ def test_the_script_is_balanced_and_ends_with_the_weights_of_torchrun(run_mpi):
     (run_mpi.folder / "train.py").write_text(script)
     output = run_line(run_mpi, "hpcps launch")
     assert result in output
-    assert "balancing the loader of TensorDataset (8,192 samples): global batches of 128 samples" in output
+    assert "balancing behind forward: faster workers compute rows of Linear for slower ones" in output
     assert "gain over equal batches: " in run_line(run_mpi, "hpcps report")

@@ -283,7 +283,7 @@ def test_an_unchanged_ddp_script_runs_as_a_batch_job(slurm: Slurm) -> None:
     code, output = slurm.call("hpcps", "sbatch", "--ddp", "--wait", "--output=job.out", *ON_GPUS, script, timeout_s=120)
     output += (slurm.run.folder / "job.out").read_text(errors="replace")
     assert code == 0, output
-    assert "balancing the loader" in output and output.count("accuracy 0.9") == 1
+    assert "balancing behind forward" in output and output.count("accuracy 0.9") == 1
     assert not list(slurm.run.folder.glob("hpcps-checkpoints-*"))
 
 

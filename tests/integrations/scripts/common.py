@@ -38,5 +38,16 @@ def flat(model):
     return torch.cat([param.detach().flatten() for param in model.parameters()])
 
 
+def count_rows(layer, sizes):
+    """Append the rows of each training call of a layer, other than the calls by which hpcps tests a module."""
+
+    @torch.compiler.disable
+    def count(_, args):
+        if torch.is_grad_enabled() and not torch._C._len_torch_dispatch_stack():
+            sizes.append(len(args[0]))
+
+    layer.register_forward_pre_hook(count)
+
+
 def save(**results):
     torch.save(results, f"result-{os.environ['RANK']}.pt")

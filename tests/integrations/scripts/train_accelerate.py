@@ -11,6 +11,7 @@ def train(resume):
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=common.ACCUMULATE)
     accelerator.scaler = common.make_scaler()
     model, dataset = common.make_model(), common.make_dataset()
+    common.count_rows(model[0], sizes)
     sampler = torch.utils.data.RandomSampler(dataset, generator=torch.Generator().manual_seed(2))
     loader = DataLoader(dataset, common.BATCH, sampler=sampler, num_workers=common.loader_workers())
     model, optimizer, loader, test = accelerator.prepare(
@@ -28,7 +29,6 @@ def train(resume):
                     accelerator.clip_grad_norm_(model.parameters(), common.MAX_NORM)
                 optimizer.step()
                 optimizer.zero_grad()
-            sizes.append(len(y))
             seen.append(accelerator.gather_for_metrics(y))
             if (epoch, step, resume) == (0, 4, False):
                 accelerator.save_state("checkpoint")

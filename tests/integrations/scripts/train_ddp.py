@@ -17,6 +17,7 @@ else:
 
 def train(resume):
     model = torch.nn.parallel.DistributedDataParallel(common.make_model())
+    common.count_rows(model.module[0], sizes)
     optimizer, scaler, dataset = common.make_optimizer(model), common.make_scaler(), common.make_dataset()
     sampler, num_workers = DistributedSampler(dataset), common.loader_workers()
     loader = DataLoader(
@@ -38,7 +39,6 @@ def train(resume):
             with contextlib.nullcontext() if syncs else model.no_sync():
                 loss = torch.nn.functional.cross_entropy(model(x), y) / common.ACCUMULATE
                 scaler.scale(weighted(loss) if common.USES_ADAPTER else loss).backward()
-            sizes.append(len(y))
             labels.append(gather(y))
             if syncs:
                 scaler.unscale_(optimizer)

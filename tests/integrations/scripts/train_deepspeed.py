@@ -14,6 +14,7 @@ import deepspeed
 
 def train(stage):
     model = common.make_model()
+    common.count_rows(model[0], sizes.setdefault(f"stage_{stage}", []))
     dataset = common.make_dataset()
     config = {
         "train_micro_batch_size_per_gpu": common.BATCH,
@@ -29,7 +30,6 @@ def train(stage):
     for x, y in loader:
         engine.backward(cross_entropy(engine(x), y))
         engine.step()
-        sizes.setdefault(f"stage_{stage}", []).append(len(y))
     with deepspeed.zero.GatheredParameters(list(model.parameters())):
         return common.flat(model)
 

@@ -37,6 +37,7 @@ def whole(model):
 
 def by_hand(name, prepare=lambda model: model):
     model = common.make_model()
+    common.count_rows(model[0], sizes[name])
     for module in (model[0], model[2], model):
         fully_shard(module)
     prepared = prepare(model)
@@ -48,12 +49,11 @@ def by_hand(name, prepare=lambda model: model):
         model.set_requires_gradient_sync(syncs)
         loss = cross_entropy(prepared(x), y) / common.ACCUMULATE
         (weighted(loss) if common.USES_ADAPTER else loss).backward()
-        sizes[name].append(len(y))
         if syncs:
             torch.nn.utils.clip_grad_norm_(model.parameters(), common.MAX_NORM)
             optimizer.step()
             optimizer.zero_grad()
-    assert not torch._C._len_torch_dispatch_stack(), "a trace would slow down every operator"
+    assert not torch._C._len_torch_dispatch_stack(), "a dispatch mode would slow down every operator"
     return whole(model)
 
 
@@ -61,6 +61,7 @@ def with_accelerate():
     plugin = FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="size_based_wrap", min_num_params=20)
     accelerator = Accelerator(cpu=True, fsdp_plugin=plugin, gradient_accumulation_steps=4)
     model = common.make_model()
+    common.count_rows(model[0], sizes["accelerate"])
     loader = DataLoader(common.make_dataset(), common.BATCH)
     model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), loader)
     labels = []
@@ -71,7 +72,6 @@ def with_accelerate():
                 accelerator.clip_grad_norm_(model.parameters(), common.MAX_NORM)
             optimizer.step()
             optimizer.zero_grad()
-        sizes["accelerate"].append(len(y))
         labels.append(accelerator.gather_for_metrics(y))
     return torch.cat([whole(model), *labels])
 
@@ -83,7 +83,7 @@ def with_trainer():
     labels = tokens.masked_fill(tokens > tokens[:, :1] + 8, -100)
     shape = {"vocab_size": 30, "hidden_size": 12, "intermediate_size": 20, "num_attention_heads": 2}
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**shape, num_hidden_layers=2))
-    model.get_input_embeddings().register_forward_pre_hook(lambda _, args: sizes["trainer"].append(len(args[0])))
+    common.count_rows(model.get_input_embeddings(), sizes["trainer"])
     arguments = transformers.TrainingArguments(
         "checkpoints",
         use_cpu=True,

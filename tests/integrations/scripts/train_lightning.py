@@ -24,7 +24,6 @@ class Module(lightning.LightningModule):
         self.layers = common.make_model()
 
     def training_step(self, batch, _):
-        sizes.append(len(batch[0]))
         loss = torch.nn.functional.cross_entropy(self.layers(batch[0]), batch[1])
         self.log("loss", loss, sync_dist=True)
         return loss
@@ -38,6 +37,7 @@ class Module(lightning.LightningModule):
 
 def train(resume):
     module, dataset = Module(), common.make_dataset()
+    common.count_rows(module.layers[0], sizes)
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=int(os.environ["WORLD_SIZE"]),

@@ -45,7 +45,7 @@ def train(make_model, kind=Trainer, resume=None, saves=False):
     labels = tokens[:, 0] % 2 if make_model is bert else tokens.masked_fill(tokens > tokens[:, :1] + 8, -100)
     model = make_model()
     sizes.clear()
-    model.get_input_embeddings().register_forward_pre_hook(lambda _, args: sizes.append(len(args[0])))
+    common.count_rows(model.get_input_embeddings(), sizes)
     arguments = transformers.TrainingArguments(
         "checkpoints",
         use_cpu=True,
