@@ -76,7 +76,7 @@ class Call:
     """
 
     def __init__(self, module: torch.nn.Module, arguments: Arguments) -> None:
-        form: list[object] = [module.training]
+        form: list[object] = [each.training for each in module.modules()]  # a script may unfreeze its BatchNorm
         self.leaves = leaves_of(arguments, form)
         self.num_rows = next((len(each) for each in self.leaves if torch.is_tensor(each) and each.dim()), 0)
         self.is_split = [has_rows([leaf], self.num_rows) for leaf in self.leaves]
