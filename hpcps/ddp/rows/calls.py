@@ -14,6 +14,8 @@ from typing import Any, TypeAlias
 
 import torch
 
+from hpcps.torch.nested import leading_length
+
 __all__ = ["Arguments", "Call", "Leaves", "Refusal", "has_rows", "leaves_of", "rows_of", "with_leaves"]
 
 Leaves: TypeAlias = list[Any]
@@ -78,7 +80,7 @@ class Call:
     def __init__(self, module: torch.nn.Module, arguments: Arguments) -> None:
         form: list[object] = [each.training for each in module.modules()]  # a script may unfreeze its BatchNorm
         self.leaves = leaves_of(arguments, form)
-        self.num_rows = next((len(each) for each in self.leaves if torch.is_tensor(each) and each.dim()), 0)
+        self.num_rows = leading_length(arguments) or leading_length(self.leaves) or 0
         self.is_split = [has_rows([leaf], self.num_rows) for leaf in self.leaves]
         self.kind = zlib.crc32(repr((form, self.is_split)).encode())
         self._arguments = arguments
@@ -145,7 +147,7 @@ def _rebuild(value: Any, replace: Callable[[Any], Any], form: list[object], dept
         return kind(*items) if hasattr(value, "_fields") else kind(items)
     rebuilt = copy.copy(value)
     fields = rebuilt if is_container else vars(rebuilt)
-    for name, each in list(fields.items()):
+    for name in sorted(fields, key=str):  # keys that come from a set have another order in each process
         form.append(name)
-        fields[name] = _rebuild(each, replace, form, depth + 1)
+        fields[name] = _rebuild(fields[name], replace, form, depth + 1)
     return rebuilt
