@@ -29,6 +29,9 @@ _MAX_ELEMS = 1024
 """Evenly spaced elements that are saved per parameter."""
 _UNEVEN = 50, 30
 """Proportions of the workers' batches, in turn."""
+_UNEVEN_SMALL = 3, 1
+_MIN_LARGE_SIZE = 8
+"""Smaller batches need those proportions, because rows of another shape move at least two at a time."""
 
 _Array = np.ndarray[Any, Any]
 
@@ -64,6 +67,7 @@ class FirstGradient(StepHooks):
         self._replicas: list[_Array] = []
         self._optimizer_index: int | None = None
         self._num_uneven = 0
+        self._proportions = _UNEVEN
         self._is_low_precision = False
         self._is_started = False
         self._is_finished = False
@@ -73,7 +77,7 @@ class FirstGradient(StepHooks):
         """The proportions in which the workers of a DDP script compute rows; empty once the coordinator chooses."""
         if self._is_finished or not self._worker.config.heterogeneous:
             return ()
-        return tuple(_UNEVEN[index % len(_UNEVEN)] for index in range(self._worker.num_workers))
+        return tuple(self._proportions[index % 2] for index in range(self._worker.num_workers))
 
     def before_fetch(self) -> None:
         """Begin to record, before the first training batch."""
@@ -142,6 +146,7 @@ class FirstGradient(StepHooks):
         with worker.metrics.waiting():
             every = worker.client.gather_named("the other workers' batch sizes", size=self._sizes[-1], done=num_batches)
         self._num_uneven += bool(np.ptp(every["size"]))
+        self._proportions = _UNEVEN if every["size"].mean() >= _MIN_LARGE_SIZE else _UNEVEN_SMALL
         # At most half of the run, because its last third is timed.
         is_half_done = 2 * every["done"].max() >= worker.config.capacity.purpose.num_batches
         return self._num_uneven >= NUM_COMPARED_STEPS or bool(is_half_done)
