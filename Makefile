@@ -46,7 +46,7 @@ OWN_VERBS := tests/gpu/test_compile.py tests/gpu/test_shim_sanitized.py
 CHAOS := tests/mpi_launch/test_chaos.py
 # integration tests whose speeds are given, widely apart or of no concern, so that a job beside them changes no result
 BY_PRIOR := $(addprefix tests/integrations/test_,frameworks.py sharded.py ddp_commands.py ddp_loaders.py \
-    ddp_late_changes_launched.py footprint.py endings.py)
+    footprint.py endings.py)
 ifeq ($(filter $(SLOW),yes no only),)
 $(error cannot use SLOW=$(SLOW): need yes, no or only)
 endif

@@ -62,7 +62,7 @@ def test_zero_stages_1_and_2(tmp_path):
 
 @pytest.mark.slow
 @needs_deepspeed
-def test_zero_stage_3_stays_even(tmp_path):
+def test_zero_stage_3_is_not_balanced(tmp_path):
     output, sizes = compare(tmp_path, "train_deepspeed.py", "3")
     assert "hpcps does not speed this up: DeepSpeed uses ZeRO stage 3" in output
     assert all(first == second for first, second in sizes["stage_3"])

@@ -27,7 +27,7 @@ def train(stage):
         model=model, optimizer=common.make_optimizer(model), training_data=dataset, config=config
     )
     loader = own_loader if stage == 1 else DataLoader(dataset, common.BATCH, sampler=DistributedSampler(dataset))
-    for x, y in loader:
+    for x, y in (batch for _ in range(common.EPOCHS) for batch in loader):
         engine.backward(cross_entropy(engine(x), y))
         engine.step()
     with deepspeed.zero.GatheredParameters(list(model.parameters())):

@@ -1,5 +1,7 @@
 """FSDP2 by hand, through accelerate and through the Trainer. Each accumulates and clips its gradients."""
 
+import itertools
+
 import common
 import torch
 import torch.distributed as dist
@@ -15,6 +17,9 @@ if common.USES_ADAPTER:
     from hpcps.integrations.accelerate import Accelerator
     from hpcps.integrations.ddp import balance, weighted
     from hpcps.integrations.transformers import Trainer
+
+NUM_EPOCHS = 4
+"""Of the later models, whose rows move only after the workers' next agreement."""
 
 
 def allow_fsdp_on_the_cpu():
@@ -44,8 +49,9 @@ def by_hand(name, prepare=lambda model: model):
     optimizer = common.make_optimizer(model)
     dataset = common.make_dataset()
     loader = DataLoader(dataset, common.BATCH, sampler=DistributedSampler(dataset))
-    for step, (x, y) in enumerate(balance(loader, model) if common.USES_ADAPTER else loader, 1):
-        syncs = step % common.ACCUMULATE == 0 or step == len(loader)
+    loader = balance(loader, model) if common.USES_ADAPTER else loader
+    for step, (x, y) in enumerate(itertools.chain(loader, loader), 1):
+        syncs = step % common.ACCUMULATE == 0
         model.set_requires_gradient_sync(syncs)
         loss = cross_entropy(prepared(x), y) / common.ACCUMULATE
         (weighted(loss) if common.USES_ADAPTER else loss).backward()
@@ -65,7 +71,7 @@ def with_accelerate():
     loader = DataLoader(common.make_dataset(), common.BATCH)
     model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), loader)
     labels = []
-    for x, y in loader:
+    for x, y in itertools.chain(*[loader] * NUM_EPOCHS):
         with accelerator.accumulate(model):
             accelerator.backward(cross_entropy(model(x), y))
             if accelerator.sync_gradients:
@@ -95,7 +101,7 @@ def with_trainer():
         max_grad_norm=common.MAX_NORM,
         optim="sgd",
         learning_rate=0.5,
-        num_train_epochs=1,
+        num_train_epochs=NUM_EPOCHS,
         save_strategy="no",
         disable_tqdm=True,
         report_to=[],
