@@ -30,7 +30,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
 
     Args:
         batches: yields the global batches of an epoch as lists of indices, the same on every worker. Sizes may vary.
-        job: the result of ``hpcps.init()``.
+        job: the result of ``hpcps.init()``; ``DistributedLoader`` passes its own splitter.
         global_batch: the global batch size that balancing plans for; by default the size of the largest batch.
         train: set it to False for evaluation: local batch sizes are then equal, and no step is expected.
 
@@ -54,16 +54,18 @@ class BalancedBatchSampler(Sampler[list[int]]):
     def __init__(
         self,
         batches: Iterable[Sequence[int]],
-        job: Job,
+        job: Job | JobSplitter,
         *,
         global_batch: int | None = None,
         train: bool = True,
     ) -> None:
         self.batches = batches
-        self._job = job
-        self._splitter = JobSplitter(batches, job, global_batch=global_batch, train=train)
+        self._job = job if isinstance(job, Job) else None
+        self._splitter = (
+            JobSplitter(batches, job, global_batch=global_batch, train=train) if isinstance(job, Job) else job
+        )
         dataset = getattr(getattr(batches, "sampler", None), "data_source", None)
-        if train and isinstance(dataset, Dataset):
+        if isinstance(job, Job) and train and isinstance(dataset, Dataset):
             self._probe = DatasetProbe(dataset)  # by which a resumed job recognizes its data
             job.checkpoints.data.add_probe(job.loop.num_loaders - 1, self._probe)
 
@@ -119,7 +121,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
 
     def _read(self, loader: Iterable[Any], epoch: WorkerEpoch) -> Iterator[Batch]:
         restored = read_random() if epoch.first_index else None
-        if isinstance(loader, DataLoader):
+        if isinstance(loader, DataLoader) and self._job is not None:
             own_init = loader.worker_init_fn
             loader.worker_init_fn = self._job.loop.wrap_worker_init(own_init)
             try:
