@@ -29,7 +29,7 @@ MAY_IMPORT = {
     " comm.channel comm.tracing coordinator.costs",
     "server": "kernels policy telemetry compression protocol comm.channel comm.tracing coordinator.service"
     " coordinator.progress_meter",
-    "torch.intercept": "kernels",
+    "torch.intercept": "kernels torch.nested",
     "torch.hdf5": "",
     "torch.files": "kernels",
     "torch.device": "kernels compression exchange worker",
@@ -57,7 +57,8 @@ MAY_IMPORT = {
     " torch.files runtime.job kernels",
     "root": "torch.hdf5 runtime",
     "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
-    "ddp": "policy.partition policy.dealing policy.row_moves exchange.planner launch.programs protocol worker torch runtime.job runtime.process"
+    "ddp": "policy.partition policy.dealing policy.row_moves exchange.planner comm.channel launch.programs protocol"
+    " worker torch runtime.job runtime.process"
     " runtime.failures runtime.interpreter runtime.process_groups root",
     "integrations": "launch.environment torch.intercept runtime.process ddp",
     "demo": "runtime.job torch",

@@ -48,7 +48,7 @@ class Admission:
         must_join: a worker may call it only once, so it can only take rows that join its own.
         in_bytes: the size of the inputs over that of their rows' elements, and likewise ``out_bytes`` of the outputs.
         tolerance: the relative error that rounding explains.
-        probe: a few of the rows.
+        rows: a few of the rows.
         replay: returns the outputs for such rows.
         seconds: the time of the script's calls in the examined step, and ``num_calls`` their number.
     """
@@ -58,7 +58,7 @@ class Admission:
     in_bytes: float
     out_bytes: float
     tolerance: float
-    probe: Leaves
+    rows: Leaves
     replay: Callable[[Leaves], Leaves]
     seconds: float = 0.0
     num_calls: int = 0
@@ -164,7 +164,7 @@ class _Test:
             in_bytes=in_bytes / self._num_elems,
             out_bytes=out_bytes / self._num_elems,
             tolerance=tolerance,
-            probe=probe,
+            rows=probe,
             replay=self._replayer(probe),
         )
 

@@ -159,7 +159,7 @@ class ServedModules:
                 digest = zlib.crc32(repr(name).encode())
                 params = frozenset(map(id, candidate.module.parameters()))
                 call_frac = frac / max(1, admission.num_calls)
-                facts = replace(admission, probe=[], replay=list)  # the script may free its model
+                facts = replace(admission, rows=[], replay=list)  # the script may free its model
                 self.served[name] = Served(str(candidate), facts, params, digest, call_frac, frac)
                 self.refused.pop(name, None)
             elif name in common:
@@ -205,11 +205,11 @@ class ServedModules:
         key = -1, number, "probe"
         is_first = self._worker.worker_index == 0
         for peer in range(1, self._worker.num_workers) if is_first else ():
-            self._mail.send(peer, key, admission.probe)
-        rows = admission.probe if is_first else self._mail.receive(0, key)
+            self._mail.send(peer, key, admission.rows)
+        rows = admission.rows if is_first else self._mail.receive(0, key)
         self.is_testing = True
         try:
-            outputs = admission.replay(_like(rows, admission.probe))
+            outputs = admission.replay(_like(rows, admission.rows))
         except Exception:  # the code is the script's, and may need what its caller has prepared
             outputs = []
         finally:
