@@ -58,12 +58,12 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches(run_mpi):
         "import contextlib\n"
         "model = nn.parallel.DistributedDataParallel(nn.Linear(4, 3))\n"
         "for step, (x, y) in enumerate(loader, 1):\n"
-        "    assert step < 40\n"
+        "    assert step < 56\n"
         "    with model.no_sync() if step % 4 else contextlib.nullcontext():\n"
         "        nn.functional.cross_entropy(model(x), x.argmax(1), ignore_index=3).backward()\n"
     )
     # the warm-up would balance unequal workers within these steps
-    output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=16", run_mpi.script(text))
+    output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=32", run_mpi.script(text))
     assert "gradient: agrees" in output and "raise --batches" in output, output
 
 
@@ -132,8 +132,9 @@ def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict)
 
 @pytest.mark.slow
 def test_compare_finds_replicas_that_differ(run_mpi):
-    line = "layers[1].weight.data.add_(0.01 * dist.get_rank())"  # an ordinary run does not sample this parameter
-    output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + STEP.format(line=line, casts=False)))
+    """They begin to differ after the compared steps, because the test of the module would keep the rows in place."""
+    line = "layers[1].weight.data.add_(0.01 * dist.get_rank() * (next(steps) > 10))"
+    output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + "steps = iter(range(999))" + STEP.format(line=line, casts=False)))
     assert "replicas: DIFFER" in output and output.endswith("NOT confirmed: the replicas differ\n"), output
 
 
