@@ -1,4 +1,4 @@
-"""Scripts with FSDP2 and DeepSpeed end with the parameters of torchrun, with uneven batches in equal numbers."""
+"""Scripts with FSDP2 and DeepSpeed end with the parameters of torchrun, while rows move to the faster worker."""
 
 import os
 import sys
@@ -33,7 +33,7 @@ def run(folder, launcher, script, *arguments):
 
 
 def compare(folder, script, *arguments):
-    """Return hpcps's output, and for each part of the script the pairs of local batch sizes."""
+    """Return hpcps's output, and for each part of the script the pairs of rows that the workers have computed."""
     output, found = run(folder / "hpcps", [*HPCPS.split(), "--ddp"], script, *arguments)
     _, expected = run(folder / "torchrun", [*TORCHRUN.split(), "--nproc-per-node=2", REFERENCE_RUN], script, *arguments)
     first, second = (each.pop("sizes") for each in found)
@@ -62,7 +62,7 @@ def test_zero_stages_1_and_2(tmp_path):
 
 @pytest.mark.slow
 @needs_deepspeed
-def test_zero_stage_3_stays_even(tmp_path):
+def test_zero_stage_3_is_not_balanced(tmp_path):
     output, sizes = compare(tmp_path, "train_deepspeed.py", "3")
     assert "hpcps does not speed this up: DeepSpeed uses ZeRO stage 3" in output
     assert all(first == second for first, second in sizes["stage_3"])

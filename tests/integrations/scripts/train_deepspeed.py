@@ -14,6 +14,7 @@ import deepspeed
 
 def train(stage):
     model = common.make_model()
+    common.count_rows(model[0], sizes.setdefault(f"stage_{stage}", []))
     dataset = common.make_dataset()
     config = {
         "train_micro_batch_size_per_gpu": common.BATCH,
@@ -26,10 +27,9 @@ def train(stage):
         model=model, optimizer=common.make_optimizer(model), training_data=dataset, config=config
     )
     loader = own_loader if stage == 1 else DataLoader(dataset, common.BATCH, sampler=DistributedSampler(dataset))
-    for x, y in loader:
+    for x, y in (batch for _ in range(common.EPOCHS) for batch in loader):
         engine.backward(cross_entropy(engine(x), y))
         engine.step()
-        sizes.setdefault(f"stage_{stage}", []).append(len(y))
     with deepspeed.zero.GatheredParameters(list(model.parameters())):
         return common.flat(model)
 

@@ -1,5 +1,7 @@
 """FSDP2 by hand, through accelerate and through the Trainer. Each accumulates and clips its gradients."""
 
+import itertools
+
 import common
 import torch
 import torch.distributed as dist
@@ -15,6 +17,9 @@ if common.USES_ADAPTER:
     from hpcps.integrations.accelerate import Accelerator
     from hpcps.integrations.ddp import balance, weighted
     from hpcps.integrations.transformers import Trainer
+
+NUM_EPOCHS = 4
+"""Of the later models, whose rows move only after the workers' next agreement."""
 
 
 def allow_fsdp_on_the_cpu():
@@ -37,23 +42,24 @@ def whole(model):
 
 def by_hand(name, prepare=lambda model: model):
     model = common.make_model()
+    common.count_rows(model[0], sizes[name])
     for module in (model[0], model[2], model):
         fully_shard(module)
     prepared = prepare(model)
     optimizer = common.make_optimizer(model)
     dataset = common.make_dataset()
     loader = DataLoader(dataset, common.BATCH, sampler=DistributedSampler(dataset))
-    for step, (x, y) in enumerate(balance(loader, model) if common.USES_ADAPTER else loader, 1):
-        syncs = step % common.ACCUMULATE == 0 or step == len(loader)
+    loader = balance(loader, model) if common.USES_ADAPTER else loader
+    for step, (x, y) in enumerate(itertools.chain(loader, loader), 1):
+        syncs = step % common.ACCUMULATE == 0
         model.set_requires_gradient_sync(syncs)
         loss = cross_entropy(prepared(x), y) / common.ACCUMULATE
         (weighted(loss) if common.USES_ADAPTER else loss).backward()
-        sizes[name].append(len(y))
         if syncs:
             torch.nn.utils.clip_grad_norm_(model.parameters(), common.MAX_NORM)
             optimizer.step()
             optimizer.zero_grad()
-    assert not torch._C._len_torch_dispatch_stack(), "a trace would slow down every operator"
+    assert not torch._C._len_torch_dispatch_stack(), "a dispatch mode would slow down every operator"
     return whole(model)
 
 
@@ -61,17 +67,17 @@ def with_accelerate():
     plugin = FullyShardedDataParallelPlugin(fsdp_version=2, auto_wrap_policy="size_based_wrap", min_num_params=20)
     accelerator = Accelerator(cpu=True, fsdp_plugin=plugin, gradient_accumulation_steps=4)
     model = common.make_model()
+    common.count_rows(model[0], sizes["accelerate"])
     loader = DataLoader(common.make_dataset(), common.BATCH)
     model, optimizer, loader = accelerator.prepare(model, common.make_optimizer(model), loader)
     labels = []
-    for x, y in loader:
+    for x, y in itertools.chain(*[loader] * NUM_EPOCHS):
         with accelerator.accumulate(model):
             accelerator.backward(cross_entropy(model(x), y))
             if accelerator.sync_gradients:
                 accelerator.clip_grad_norm_(model.parameters(), common.MAX_NORM)
             optimizer.step()
             optimizer.zero_grad()
-        sizes["accelerate"].append(len(y))
         labels.append(accelerator.gather_for_metrics(y))
     return torch.cat([whole(model), *labels])
 
@@ -83,7 +89,7 @@ def with_trainer():
     labels = tokens.masked_fill(tokens > tokens[:, :1] + 8, -100)
     shape = {"vocab_size": 30, "hidden_size": 12, "intermediate_size": 20, "num_attention_heads": 2}
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(**shape, num_hidden_layers=2))
-    model.get_input_embeddings().register_forward_pre_hook(lambda _, args: sizes["trainer"].append(len(args[0])))
+    common.count_rows(model.get_input_embeddings(), sizes["trainer"])
     arguments = transformers.TrainingArguments(
         "checkpoints",
         use_cpu=True,
@@ -95,7 +101,7 @@ def with_trainer():
         max_grad_norm=common.MAX_NORM,
         optim="sgd",
         learning_rate=0.5,
-        num_train_epochs=1,
+        num_train_epochs=NUM_EPOCHS,
         save_strategy="no",
         disable_tqdm=True,
         report_to=[],
