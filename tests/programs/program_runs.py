@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import shutil
 import sys
 from dataclasses import dataclass
@@ -21,6 +22,12 @@ FURTHER_LISTS = {
     **dict.fromkeys(("monai", "speechbrain", "mace"), "science"),
 }
 """The libraries that a driver sees besides those of libraries.txt."""
+PRETRAINED = {
+    "translation": "google-t5/t5-small",
+    **dict.fromkeys(("multiple_choice", "ner", "question_answering"), "sentence-transformers/all-MiniLM-L6-v2"),
+}
+MODELS = "models/hub"
+"""The cache of pretrained models, in the folder of the libraries."""
 TORCHRUN = [
     *("torch.distributed.run", "--nproc-per-node=2"),
     *("--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"),
@@ -43,9 +50,11 @@ OFFLINE = [
 class Run:
     """What a run left, by rank. Parameters are flat."""
 
-    initial: list[torch.Tensor]
     final: list[torch.Tensor]
-    num_samples: list[int]
+    moved: list[float]
+    """The distance of the final parameters from the initial ones."""
+    metrics: list[dict[str, list[float]]]
+    num_rows: list[int]
     output: str
 
     @classmethod
@@ -56,8 +65,37 @@ class Run:
 
     def error_frac(self, oracle: Run) -> float:
         """The worst rank's distance from the oracle's parameters, over the distance that training moved those."""
-        moved = (oracle.final[0] - oracle.initial[0]).norm()
-        return float(torch.stack([(each - oracle.final[0]).norm() for each in self.final]).max() / moved)
+        return float(torch.stack([(each - oracle.final[0]).norm() for each in self.final]).max() / oracle.moved[0])
+
+    def metric_errors_frac(self, oracle: Run) -> dict[str, float]:
+        """For each metric of each rank, the largest difference from the oracle's values, over the largest of those."""
+        return {
+            f"{name} of rank {rank}": _difference_frac(own.get(name, []), expected.get(name, []))
+            for rank, (own, expected) in enumerate(zip(self.metrics, oracle.metrics, strict=True))
+            for name in sorted({*own, *expected})
+        }
+
+
+def _difference_frac(own: list[float], expected: list[float]) -> float:
+    """Infinite if a value is missing or not a number."""
+    if len(own) != len(expected):
+        return math.inf
+    if own == expected:
+        return 0.0
+    first, second = torch.tensor([own, expected], dtype=torch.float64)
+    return float(((first - second).abs().max() / second.abs().max()).nan_to_num(math.inf, math.inf))
+
+
+def download(name: str, libraries: Path) -> None:
+    """Put the driver's pretrained model, if it has one, into the cache from which the offline runs load it."""
+    if name not in PRETRAINED:
+        return
+    from huggingface_hub import constants, hf_hub_download, try_to_load_from_cache
+
+    constants.HF_HUB_ETAG_TIMEOUT = min(constants.HF_HUB_ETAG_TIMEOUT, 86_400)  # above 24 days it overflows in poll
+    for file in ("config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"):
+        if not isinstance(try_to_load_from_cache(PRETRAINED[name], file, libraries / MODELS), str):
+            hf_hub_download(PRETRAINED[name], file, cache_dir=libraries / MODELS)
 
 
 def run_driver(name: str, launcher: list[str], *, libraries: Path, folder: Path) -> Run:
@@ -70,6 +108,7 @@ def run_driver(name: str, launcher: list[str], *, libraries: Path, folder: Path)
         *OFFLINE,
         f"PYTHONPATH={path}",
         f"HF_HOME={folder / 'huggingface'}",
+        f"HF_HUB_CACHE={libraries / MODELS}",
         f"YOLO_CONFIG_DIR={folder}",
         "CUDA_VISIBLE_DEVICES=",
         "GLOO_SOCKET_IFNAME=lo",

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 MIN_BALANCED = 17
 TOLERANCE_FRAC = 1e-4
-"""Of the distance that training moves the parameters."""
+"""Of the distance that training moves the parameters, and of a metric's largest value."""
 
 
 class Program(NamedTuple):
@@ -15,15 +15,15 @@ class Program(NamedTuple):
     title: str
     library: str
     how: str
-    """``micro-batches``, ``batch sizes`` or ``even``."""
+    """What moves: ``micro-batches``, ``rows`` or ``nothing``."""
     logs: str
-    """What the log must say; for an even program, the reason."""
+    """What the log must say; the modules whose rows move, or the reason why nothing does."""
     tolerance_frac: float = TOLERANCE_FRAC
     """Larger in 16 bits, whose rounding depends on the split of a batch and on the kernel."""
 
 
 MOVED = ("micro-batches", "balancing whole micro-batches")
-CUT = ("batch sizes", "balancing the loader of")
+ROWS = ("rows", "balancing behind forward")
 
 PROGRAMS = [
     Program("trl_sft", "TRL SFT", "trl", *MOVED),
@@ -32,21 +32,27 @@ PROGRAMS = [
     Program("trl_reward", "TRL Reward", "trl", *MOVED),
     Program("trl_grpo", "TRL GRPO", "trl", "nothing", "feeds the gradient, so all workers need the same number"),
     Program("trainer_streaming", "Trainer, streaming", "transformers", *MOVED),
-    Program("trainer_compiled", "Trainer, compiled", "transformers", *CUT),
+    Program("trainer_compiled", "Trainer, compiled", "transformers", *ROWS),
     Program("sentence_transformers", "Sentence Transformers", "sentence-transformers", *MOVED),
-    Program("timm", "timm", "timm", *CUT),
-    Program("resnet_scaler", "ResNet, fp16", "timm", *CUT, tolerance_frac=4e-3),
-    Program("diffusers", "Diffusers", "diffusers", *CUT),
+    Program("timm", "timm", "timm", *ROWS),
+    Program("resnet_scaler", "ResNet, fp16", "timm", *ROWS, tolerance_frac=4e-3),
+    Program("diffusers", "Diffusers", "diffusers", *ROWS),
     Program(
         "ultralytics", "Ultralytics", "ultralytics", "nothing", "cannot tell how the loss is reduced over the batch"
     ),
-    Program("geometric", "PyTorch Geometric", "torch-geometric", *CUT),
-    Program("monai", "MONAI", "monai", *CUT),
-    Program("speechbrain", "SpeechBrain", "speechbrain", *CUT),
+    Program("geometric", "PyTorch Geometric", "torch-geometric", *ROWS),
+    Program("monai", "MONAI", "monai", *ROWS),
+    Program("speechbrain", "SpeechBrain", "speechbrain", *ROWS),
     Program("mace", "MACE", "mace-torch", "nothing", "cannot tell how the loss is reduced over the batch"),
-    Program("torchdata", "torchdata", "torchdata", *CUT),
-    Program("webdataset", "WebDataset", "webdataset", *CUT),
-    Program("lightning", "Lightning", "lightning", *CUT),
-    Program("fabric", "Fabric", "lightning", *CUT),
-    Program("fsdp2", "FSDP2", "torch", *CUT),
+    Program("torchdata", "torchdata", "torchdata", *ROWS),
+    Program("webdataset", "WebDataset", "webdataset", *ROWS),
+    Program("lightning", "Lightning", "lightning", *ROWS),
+    Program("fabric", "Fabric", "lightning", *ROWS),
+    Program("fsdp2", "FSDP2", "torch", *ROWS),
+    Program("clip", "CLIP", "transformers", *ROWS),
+    Program("dino", "DINO", "torch", *ROWS),
+    Program("translation", "Translation", "transformers", *ROWS),
+    Program("ner", "Named entities", "transformers", *ROWS),
+    Program("multiple_choice", "Multiple choice", "accelerate", *ROWS),
+    Program("question_answering", "Question answering", "accelerate", *ROWS),
 ]

@@ -1,8 +1,11 @@
-"""What a driver leaves for the suite: its parameters before and after training, and how many samples it trained on."""
+"""What a driver leaves for the suite: its parameters, the metrics that it logged, and how many rows it computed."""
 
 import os
 
 import torch
+
+TIMINGS = ("_runtime", "_per_second", "_time")
+"""The endings of the names under which a Trainer logs times."""
 
 
 def flat_parameters(model):
@@ -12,13 +15,17 @@ def flat_parameters(model):
 
 
 class Record:
-    """Counts the rows that `layer` puts out with gradients on: what the model got, whatever the loader yielded."""
+    """Counts the rows that `layer` puts out with gradients on: what this worker computed, whatever its loader yielded.
 
-    def __init__(self, model, layer, rows_per_sample=1, output_key=None):
+    The layer belongs to the model's trunk, so that balancing only an embedding or a head does not count. The count is
+    kept outside the model, because hpcps does not balance a module whose call changes its own state.
+    """
+
+    def __init__(self, model, layer, output_key=None):
         self.model = model
         self.initial = flat_parameters(model)
-        self.rows_per_sample = rows_per_sample
-        self.num_rows = 0  # a tensor that each pass updates is state, which would keep micro-batches in place
+        self.metrics = {}
+        self.num_rows = 0
         compiled_rows = torch.zeros((), dtype=torch.long)  # with an int, each batch would compile the model again
         self.compiled_rows = compiled_rows
 
@@ -28,15 +35,24 @@ class Record:
             num_rows = (output if output_key is None else output[output_key]).shape[0]
             if torch.compiler.is_compiling():
                 compiled_rows.add_(num_rows)
-            else:
+            elif not torch._C._len_torch_dispatch_stack():  # hpcps's admission test calls it in a dispatch mode
                 self.num_rows += num_rows
 
         layer.register_forward_hook(count)
 
-    def save(self):
+    def log(self, **values):
+        for name, value in values.items():
+            self.metrics.setdefault(name, []).append(float(value.detach() if torch.is_tensor(value) else value))
+
+    def save(self, log_history=()):
+        """Write the result, with the log history of a Trainer if there is one."""
+        for entry in log_history:
+            self.log(**{name: value for name, value in entry.items() if not name.endswith(TIMINGS)})
+        final = flat_parameters(self.model)
         result = {
-            "initial": self.initial,
-            "final": flat_parameters(self.model),
-            "num_samples": (self.num_rows + int(self.compiled_rows)) // self.rows_per_sample,
+            "final": final,
+            "moved": float((final - self.initial).norm()),
+            "metrics": self.metrics,
+            "num_rows": self.num_rows + int(self.compiled_rows),
         }
         torch.save(result, f"result-{os.environ['RANK']}.pt")

@@ -25,13 +25,13 @@ model = UNet2DModel(
     down_block_types=("DownBlock2D", "AttnDownBlock2D"),
     up_block_types=("AttnUpBlock2D", "UpBlock2D"),
 )
-record = Record(model, model.conv_out)
+record = Record(model, model.mid_block.resnets[0])
 noise_schedule = DDPMScheduler(num_train_timesteps=1000)
 loader = DataLoader(data, batch_size=8, shuffle=True)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
 schedule = get_cosine_schedule_with_warmup(optimizer, 2, 2 * len(loader))
 model, optimizer, loader, schedule = accelerator.prepare(model, optimizer, loader, schedule)
-for epoch in range(2):
+for _ in range(2):
     for batch in loader:
         noisy = noise_schedule.add_noise(batch["image"], batch["noise"], batch["timestep"])
         with accelerator.accumulate(model):
@@ -43,6 +43,6 @@ for epoch in range(2):
             optimizer.step()
             schedule.step()
             optimizer.zero_grad()
-    accelerator.print(f"epoch {epoch}: loss {mean_loss:.4f}")
+    record.log(loss=mean_loss)
 record.save()
 accelerator.end_training()

@@ -11,14 +11,14 @@ fabric = L.Fabric(accelerator="cpu", devices=2, strategy="ddp")
 fabric.launch()
 fabric.seed_everything(0)
 net = make_classifier()
-record = Record(net, net[-1])
+record = Record(net, net[2])
 model, optimizer = fabric.setup(net, torch.optim.SGD(net.parameters(), lr=0.1))
 loader = fabric.setup_dataloaders(DataLoader(make_dataset(), batch_size=8, shuffle=True))
-for epoch in range(3):
+for _ in range(3):
     for x, y in loader:
         optimizer.zero_grad()
         loss = F.cross_entropy(model(x), y)
         fabric.backward(loss)
         optimizer.step()
-    fabric.print(f"epoch {epoch}: loss {fabric.all_reduce(loss.detach()):.4f}")
+    record.log(loss=fabric.all_reduce(loss.detach()))
 record.save()

@@ -33,7 +33,7 @@ graphs = [
 sampler = DistributedSampler(graphs)
 loader = DataLoader(graphs, batch_size=8, sampler=sampler)
 net = Net()
-record = Record(net, net.head)
+record = Record(net, net.second)
 model = DistributedDataParallel(net)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 for epoch in range(3):
@@ -43,6 +43,6 @@ for epoch in range(3):
         loss = F.cross_entropy(model(data.x, data.edge_index, data.batch), data.y)
         loss.backward()
         optimizer.step()
-    print(f"epoch {epoch}: loss {loss.item():.4f}")
+    record.log(loss=loss)
 record.save()
 dist.destroy_process_group()

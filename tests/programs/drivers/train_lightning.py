@@ -16,12 +16,15 @@ class Classifier(L.LightningModule):
     def training_step(self, batch, index):
         x, y = batch
         loss = F.cross_entropy(self.net(x), y)
-        self.log("train_loss", loss, sync_dist=True)
+        self.log("train_loss", loss, on_epoch=True, sync_dist=True)
         return loss
 
     def validation_step(self, batch, index):
         x, y = batch
         self.log("val_loss", F.cross_entropy(self.net(x), y), sync_dist=True)
+
+    def on_train_epoch_end(self):
+        record.log(**self.trainer.callback_metrics)
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1)
@@ -29,7 +32,7 @@ class Classifier(L.LightningModule):
 
 L.seed_everything(0)
 model = Classifier()
-record = Record(model, model.net[-1])
+record = Record(model, model.net[2])
 trainer = L.Trainer(
     accelerator="cpu",
     devices=2,

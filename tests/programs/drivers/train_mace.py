@@ -70,7 +70,7 @@ for epoch in range(3):
     sampler.set_epoch(epoch)
     for batch in loader:
         loss, _ = take_step(model, criterion, batch, optimizer, average, outputs, 100.0, torch.device("cpu"))
-    print(f"epoch {epoch}: loss {loss.item():.4f}")
+    record.log(loss=loss)
 average.copy_to()
 record.save()
 dist.destroy_process_group()

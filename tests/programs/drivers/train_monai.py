@@ -36,6 +36,6 @@ for epoch in range(3):
         loss = criterion(model(batch["image"]), batch["mask"])
         loss.backward()
         optimizer.step()
-    print(f"epoch {epoch}: loss {loss.item():.4f}")
+    record.log(loss=loss)
 record.save()
 dist.destroy_process_group()

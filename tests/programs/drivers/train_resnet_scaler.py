@@ -25,7 +25,7 @@ net = ResNet(
     replace_stem_pool=True,  # and the choices of a max pool
     zero_init_last=False,
 )
-record = Record(net, net.fc)
+record = Record(net, net.layer2)
 model = DistributedDataParallel(net)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.002, momentum=0.5)
 scaler = torch.amp.GradScaler("cpu", init_scale=256.0, growth_interval=12)
@@ -40,6 +40,6 @@ for epoch in range(3):
         nn.utils.clip_grad_norm_(model.parameters(), 100.0)
         scaler.step(optimizer)
         scaler.update()
-    print(f"epoch {epoch}: loss {loss.item():.4f}, scale {scaler.get_scale()}")
+    record.log(loss=loss, scale=scaler.get_scale())
 record.save()
 dist.destroy_process_group()

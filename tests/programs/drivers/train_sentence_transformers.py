@@ -36,6 +36,6 @@ args = SentenceTransformerTrainingArguments(
 trainer = SentenceTransformerTrainer(
     model, args, train_dataset=Dataset.from_dict(pairs), loss=MultipleNegativesRankingLoss(model)
 )
-record = Record(model, model[0].auto_model.get_input_embeddings(), rows_per_sample=2)
+record = Record(model, model[0].auto_model.encoder.layer[0].output)
 trainer.train()
-record.save()
+record.save(trainer.state.log_history)

@@ -31,7 +31,7 @@ class SpeakerBrain(sb.Brain):
         return nll_loss(predictions, batch.speaker.data, batch.signal.lengths)
 
     def on_stage_end(self, stage, stage_loss, epoch=None):
-        print(f"epoch {epoch}: {stage.name} loss {stage_loss:.4f}")
+        record.log(**{f"{stage.name.lower()}_loss": stage_loss})
 
 
 def make_dataset(count):
@@ -54,7 +54,7 @@ modules = {
     "encoder": torch.nn.Sequential(Conv1d(16, 3, in_channels=12), torch.nn.Tanh(), AdaptivePool(1)),
     "classifier": Linear(NUM_SPEAKERS, input_size=16),
 }
-record = Record(torch.nn.ModuleDict(modules), modules["classifier"])
+record = Record(torch.nn.ModuleDict(modules), modules["encoder"][0])
 brain = SpeakerBrain(modules, partial(torch.optim.SGD, lr=0.1), {}, options)
 train_set = make_dataset(192)
 valid_set = make_dataset(16)

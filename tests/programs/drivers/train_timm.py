@@ -27,7 +27,7 @@ torch.manual_seed(0)
 net = timm.create_model(
     "vit_tiny_patch16_224", num_classes=4, img_size=16, patch_size=4, embed_dim=24, depth=1, num_heads=2
 )
-record = Record(net, net.head)
+record = Record(net, net.blocks[0])
 model = DistributedDataParallel(net)
 loader = create_loader(
     create_dataset("", "images", split="train", is_training=True),
@@ -52,6 +52,6 @@ for epoch in range(num_epochs):
         optimizer.step()
         losses.update(reduce_tensor(loss.detach(), dist.get_world_size()).item(), images.size(0))
     schedule.step(epoch + 1)
-    print(f"epoch {epoch}: loss {losses.avg:.4f}")
+    record.log(loss=losses.avg)
 record.save()
 dist.destroy_process_group()

@@ -18,8 +18,10 @@ def train(loader, epoch, num_steps=None):
     loader.sampler.set_epoch(epoch)
     for step, (x, y) in enumerate(loader, 1):
         optimizer.zero_grad()
-        F.cross_entropy(model(x), y).backward()
+        loss = F.cross_entropy(model(x), y)
+        loss.backward()
         optimizer.step()
+        record.log(loss=loss)
         if step == num_steps:
             break
 
@@ -27,7 +29,7 @@ def train(loader, epoch, num_steps=None):
 dist.init_process_group("gloo")
 data = make_dataset()
 net = make_classifier()
-record = Record(net, net[-1])
+record = Record(net, net[2])
 model = DistributedDataParallel(net)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 

@@ -13,6 +13,6 @@ args = TrainingArguments(
 )
 data = Dataset.from_dict({"input_ids": blocks, "labels": blocks})
 trainer = Trainer(model, args, default_data_collator, train_dataset=data)
-record = Record(model, model.get_input_embeddings())
+record = Record(model, model.model.layers[0].mlp)
 trainer.train()
-record.save()
+record.save(trainer.state.log_history)

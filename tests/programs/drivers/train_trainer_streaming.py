@@ -20,6 +20,6 @@ args = TrainingArguments(
     per_device_train_batch_size=2, gradient_accumulation_steps=4, max_steps=16, learning_rate=0.1, **TRAINING
 )
 trainer = Trainer(model, args, DataCollatorForLanguageModeling(tokenizer, mlm=False), train_dataset=stream)
-record = Record(model, model.get_input_embeddings())
+record = Record(model, model.model.layers[0].mlp)
 trainer.train()
-record.save()
+record.save(trainer.state.log_history)

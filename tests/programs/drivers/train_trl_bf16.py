@@ -24,7 +24,7 @@ trainer = SFTTrainer(
     processing_class=make_tokenizer(),
     peft_config=LoraConfig(task_type="CAUSAL_LM", r=4),
 )
-record = Record(trainer.model, model.get_input_embeddings())
+record = Record(trainer.model, model.model.layers[0].mlp)
 with sdpa_kernel(SDPBackend.MATH if args.process_index else SDPBackend.FLASH_ATTENTION):
     trainer.train()
-record.save()
+record.save(trainer.state.log_history)

@@ -25,6 +25,6 @@ trainer = DPOTrainer(
     train_dataset=Dataset.from_dict(pairs),
     processing_class=make_tokenizer(),
 )
-record = Record(model, model.get_input_embeddings(), rows_per_sample=2)
+record = Record(model, model.model.layers[0].mlp)
 trainer.train()
-record.save()
+record.save(trainer.state.log_history)

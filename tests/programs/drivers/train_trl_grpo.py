@@ -29,6 +29,6 @@ trainer = GRPOTrainer(
     train_dataset=Dataset.from_dict({"prompt": sentences(96, 4, 12, seed=0)}),
     processing_class=make_tokenizer(),
 )
-record = Record(model, model.get_input_embeddings())
+record = Record(model, model.model.layers[0].mlp)
 trainer.train()
-record.save()
+record.save(trainer.state.log_history)

@@ -13,6 +13,6 @@ args = RewardConfig(
     per_device_train_batch_size=4, gradient_accumulation_steps=4, num_train_epochs=2, learning_rate=0.05, **TRAINING
 )
 trainer = RewardTrainer(model, args, train_dataset=Dataset.from_dict(pairs), processing_class=make_tokenizer())
-record = Record(model, model.get_input_embeddings(), rows_per_sample=2)
+record = Record(model, model.model.layers[0].mlp)
 trainer.train()
-record.save()
+record.save(trainer.state.log_history)

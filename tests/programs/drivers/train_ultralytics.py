@@ -49,7 +49,7 @@ net.train()
 for layer in net.modules():
     if isinstance(layer, torch.nn.BatchNorm2d):
         layer.eval()
-record = Record(net, net.model[0])
+record = Record(net, net.model[3])
 model = DistributedDataParallel(net, find_unused_parameters=True)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9, nesterov=True)
 for epoch in range(3):
@@ -61,7 +61,7 @@ for epoch in range(3):
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-    print(f"epoch {epoch}: loss {loss.item():.4f}")
+    record.log(loss=loss)
 record.save()
 loader.close()
 dist.destroy_process_group()

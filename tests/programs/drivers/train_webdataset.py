@@ -24,15 +24,15 @@ data = (
 )
 loader = wds.WebLoader(data, batch_size=None, num_workers=1)
 net = make_classifier()
-record = Record(net, net[-1])
+record = Record(net, net[2])
 model = DistributedDataParallel(net)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for epoch in range(3):
+for _ in range(3):
     for x, y in loader:
         optimizer.zero_grad()
         loss = F.cross_entropy(model(x), y)
         loss.backward()
         optimizer.step()
-    print(f"epoch {epoch}: loss {loss.item():.4f}")
+    record.log(loss=loss)
 record.save()
 dist.destroy_process_group()
