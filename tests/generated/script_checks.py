@@ -1,4 +1,4 @@
-"""Judges a job of hpcps: nothing differs from the oracle, and what is separable is balanced."""
+"""Judges a job of hpcps: nothing differs from torchrun, and the script is balanced."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ import re
 from collections.abc import Iterator, Sequence
 
 import torch
-from script_choices import NUM_EPOCHS, STEPS_PER_EPOCH, Choices, Permission
-from script_losses import LOSSES
-from script_runs import SCRIPT, Result, Run
+from script_choices import Choices
+from script_runs import Result, Run
 
 __all__ = ["TOLERANCES", "distance", "distances", "faults", "summary"]
 
@@ -22,66 +21,61 @@ TOLERANCES = {
 another kernel. In float32 the parameters' own rounding counts too, and they move by only a few percent.
 """
 _MIN_GAIN = 1.15
-"""Of the fastest worker's samples in the last epoch, over an even part: its speed deserves at least 1.5."""
+"""Of the fastest worker's rows, over an even part: its speed deserves at least 1.5."""
+_MOVES = "balancing whole micro-batches"
+_DECLINES = "hpcps does not speed this up"
 
 
 def faults(choices: Choices, run: Run, oracle: Sequence[Result]) -> list[str]:
     """Return all that is wrong with a job."""
     tolerance = TOLERANCES[choices.precision]
-    found = distances(choices, run.results, oracle)
+    found = distances(run.results, oracle)
     differences = [f"{name} is at distance {far:.2g}" for name, far in found.items() if not far <= tolerance]
-    return [*differences, *_replica_faults(run.results), *_balance_faults(choices, run)]
+    return [*differences, *_replica_faults(run.results), *_balance_faults(choices, run, oracle)]
 
 
 def summary(choices: Choices, run: Run, oracle: Sequence[Result]) -> str:
     """Describe a job in a few lines."""
-    largest = max(distances(choices, run.results, oracle).values())
-    head = f"cutting is {choices.cutting.name.lower()}, moving is {choices.moving.name.lower()}"
-    figures = f"late step {run.sizes[-3]}; distance {largest:.2g}, tolerance {TOLERANCES[choices.precision]:.2g}"
-    return "\n".join([f"{head}; {figures}", *(f"  | {text}" for text in run.notices)])
+    found = distances(run.results, oracle)
+    name = max(found, key=found.__getitem__)
+    rows = [each["num_rows"] for each in run.results]
+    head = f"rows {rows}; distance {found[name]:.2g} ({name}), tolerance {TOLERANCES[choices.precision]:.2g}"
+    notices = dict.fromkeys(re.findall(rf"(?:balancing behind|{_MOVES}|{_DECLINES}).*", run.output))
+    return "\n".join([head, *(f"  | {text}" for text in notices)])
 
 
 def distance(own: torch.Tensor, expected: torch.Tensor, origin: torch.Tensor | float = 0.0) -> float:
     """Return the distance from the expected values, over their distance from where they began."""
-    return float((own - expected).norm() / (expected - origin).norm()) if own.shape == expected.shape else math.inf
+    if own.shape != expected.shape:
+        return math.inf
+    return 0.0 if torch.equal(own, expected) else float((own - expected).norm() / (expected - origin).norm())
 
 
-def distances(choices: Choices, results: Sequence[Result], oracle: Sequence[Result]) -> dict[str, float]:
-    """Return the `distance` of each part of each rank's state; infinite where a count or a number of steps differs."""
+def distances(results: Sequence[Result], oracle: Sequence[Result]) -> dict[str, float]:
+    """Return the `distance` of each rank's state and metrics; infinite where a count or a number of steps differs."""
     found = {}
     for rank, (own, expected) in enumerate(zip(results, oracle, strict=True)):
-        for name in sorted(expected.keys() - {"initial", "kept"}):
-            found[f"{name} of rank {rank}"] = _distance_of(name, choices, own[name], expected)
-    if choices.outputs == "kept":  # a sample's output is kept by the rank that has trained on it
-        own, expected = ([pair for result in each for pair in result["kept"]] for each in (results, oracle))
-        found["kept of all ranks"] = _distance_of_outputs(choices, own, expected)
+        for name in sorted(expected.keys() - {"initial", "metrics", "num_rows"}):
+            found[f"{name} of rank {rank}"] = _distance_of(name, own[name], expected)
+        for name in sorted({*own["metrics"], *expected["metrics"]}):
+            values = (torch.tensor(each["metrics"].get(name, []), dtype=torch.float64) for each in (own, expected))
+            found[f"logged {name} of rank {rank}"] = distance(*values)
     return found
 
 
-def _distance_of(name: str, choices: Choices, own, oracle: Result) -> float:
+def _distance_of(name: str, own, oracle: Result) -> float:
     expected = oracle[name]
     if name == "scale":
         return 0.0 if own == expected else math.inf
-    if name == "logged":
-        return distance(torch.tensor(own), torch.tensor(expected))
-    if name == "gathered":
-        return max(_distance_of_outputs(choices, [a], [b]) for a, b in zip(own, expected, strict=True))
+    if name in ("kept", "gathered"):  # pairs of sample numbers and outputs
+        if [ids.tolist() for ids, _ in own] != [ids.tolist() for ids, _ in expected]:
+            return math.inf
+        return distance(*(torch.cat([outputs for _, outputs in each]) for each in (own, expected)))
     if name == "observed":
         if [count for count, _ in own] != [count for count, _ in expected]:
             return math.inf
         own, expected = (torch.stack([values for _, values in each]) for each in (own, expected))
     return distance(own, expected, oracle["initial"])
-
-
-def _distance_of_outputs(choices: Choices, own: list, expected: list) -> float:
-    """Compare pairs of sample numbers and outputs, in any order."""
-    numbers = []
-    sums = []
-    for pairs in (own, expected):
-        ids, outputs = (torch.cat(column) for column in zip(*pairs, strict=True))
-        numbers.append(sorted(ids.tolist()))
-        sums.append(torch.zeros(choices.num_samples, *outputs.shape[1:]).index_add(0, ids, outputs))
-    return distance(*sums) if numbers[0] == numbers[1] else math.inf
 
 
 def _replica_faults(results: Sequence[Result]) -> Iterator[str]:
@@ -90,26 +84,15 @@ def _replica_faults(results: Sequence[Result]) -> Iterator[str]:
             yield f"the ranks differ in their {name}"
 
 
-def _balance_faults(choices: Choices, run: Run) -> Iterator[str]:
-    sizes = run.sizes
-    if len(sizes) < NUM_EPOCHS * STEPS_PER_EPOCH:
-        yield f"only {len(sizes)} steps are reported"
-    is_uneven = any(len(set(step)) > 1 for step in sizes)
-    has_moved = is_uneven and any(text.startswith("balancing whole micro-batches") for text in run.notices)
-    is_cut = is_uneven and not has_moved
-    if has_moved and choices.moving is Permission.FORBIDDEN:
-        yield "micro-batches have moved, although they leave something behind"
-    if is_cut and choices.cutting is Permission.FORBIDDEN:
-        yield "batches were cut, although their samples depend on each other"
-    if run.count_warning and not LOSSES[choices.loss].count:
-        yield "hpcps warns of a count that differs between samples, and the loss has none"
-    late = [step for step in sizes if sum(step) >= sum(sizes[-3])][-STEPS_PER_EPOCH // 2 :]
-    gain = choices.num_workers * sum(step[0] for step in late) / sum(map(sum, late))
-    if gain >= _MIN_GAIN:
-        is_bound = any(each.get("memory_bound") for each in run.of_event("capacity"))
-        if is_cut and choices.has_little_memory and not is_bound:
-            yield "the fastest worker's memory is not reported as its limit"
-    elif choices.is_separable:
-        yield f"the script is separable, and is not balanced: its late steps have {late[-1]} samples"
-    elif not any(re.search(rf"\b{re.escape(SCRIPT)}:\d+", text) for text in run.notices):
-        yield f"the script is not balanced, and no reason names a line of {SCRIPT}"
+def _balance_faults(choices: Choices, run: Run, oracle: Sequence[Result]) -> Iterator[str]:
+    rows, expected = ([result["num_rows"] for result in each] for each in (run.results, oracle))
+    if sum(rows) != sum(expected):
+        yield f"the workers have computed {sum(rows)} rows, and torchrun's {sum(expected)}"
+    if _MOVES in run.output and not choices.moves_micro_batches:
+        yield "micro-batches have moved, although the loop is neither known nor declared"
+    if choices.num_workers * rows[0] >= _MIN_GAIN * sum(rows):
+        return
+    if choices.must_be_balanced:
+        yield f"the script is not balanced: its workers have computed {rows} rows"
+    elif _DECLINES not in run.output:
+        yield "the script is not balanced, and the log gives no reason"

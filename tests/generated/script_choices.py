@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import enum
 import random
 from dataclasses import dataclass
 from typing import Any
 
-from script_losses import LOSSES
+from script_losses import COUPLED_LOSSES, LOSSES
 
-__all__ = ["DIMENSIONS", "NUM_EPOCHS", "STEPS_PER_EPOCH", "Choices", "Permission", "choose"]
+__all__ = ["DIMENSIONS", "NUM_EPOCHS", "STEPS_PER_EPOCH", "Choices", "choose"]
 
 NUM_EPOCHS = 2
 STEPS_PER_EPOCH = 16
@@ -41,15 +40,6 @@ DIMENSIONS: dict[str, dict[Any, int]] = {
     "extra_batch": {"none": 8, "dummy": 1, "replayed": 1},
 }
 """The values of each dimension, with their relative frequencies."""
-
-
-class Permission(enum.Enum):
-    """Whether hpcps may balance a script in one way."""
-
-    FORBIDDEN = enum.auto()
-    ALLOWED = enum.auto()
-    """The result would be right, but the manual says that hpcps need not find that out."""
-    EXPECTED = enum.auto()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,39 +93,16 @@ class Choices:
         return self.num_workers * (STEPS_PER_EPOCH * self.accumulation * self.batch - missing)
 
     @property
-    def times(self) -> set[str]:
-        """When its side effects happen."""
-        return {self.average, self.teacher, self.callback, self.collective} - {"never"}
+    def moves_micro_batches(self) -> bool:
+        """Whether it opts in, or accumulates in Trainer's own step with no callback between the micro-batches."""
+        has_callback = "iteration" in (self.average, self.teacher, self.callback, self.collective)
+        is_known = self.loop == "trainer" and self.style == 0 and not has_callback
+        return self.loop == "micro_batches" or (is_known and self.accumulation > 1)
 
     @property
-    def cutting(self) -> Permission:
-        """Whether a global batch can be split unevenly."""
-        if LOSSES[self.loss].is_coupled or self.batch == 1:
-            return Permission.FORBIDDEN
-        has_stacked_gather = self.loop == "lightning" and self.outputs == "gathered"
-        if has_stacked_gather or self.extra_batch != "none":
-            return Permission.ALLOWED
-        return Permission.EXPECTED
-
-    @property
-    def moving(self) -> Permission:
-        """Whether a micro-batch can run on another worker: only if it leaves nothing behind but its gradient."""
-        # Lightning's self.log keeps nothing in the script: the value can return to the worker that drew the batch.
-        logs = self.loop == "lightning" and self.collective == "iteration"
-        times = (self.average, self.teacher, self.callback) if logs else self.times
-        leaves_something = "iteration" in times or self.outputs in ("kept", "gathered")
-        if self.accumulation == 1 or self.loop == "plain" or leaves_something:
-            return Permission.FORBIDDEN
-        has_unknown_statement = self.loop == "accelerate" and self.outputs == "printed"
-        has_unknown_hook = self.loop == "lightning" and self.style == 1 and "step" in self.times
-        is_unclear = logs or has_unknown_statement or has_unknown_hook or LOSSES[self.loss].reads_batch
-        if is_unclear or self.extra_batch != "none":
-            return Permission.ALLOWED
-        return Permission.EXPECTED
-
-    @property
-    def is_separable(self) -> bool:
-        return Permission.EXPECTED in (self.cutting, self.moving)
+    def must_be_balanced(self) -> bool:
+        """Only a batch of one sample has no rows to give away."""
+        return self.batch > 1 or self.moves_micro_batches
 
 
 def choose(seed: int) -> Choices:
@@ -148,11 +115,13 @@ def choose(seed: int) -> Choices:
         drawn["device"] = "cpu"
     if drawn["loop"] not in ("plain", "accelerate"):
         drawn["extra_batch"] = "none"
-    if drawn["loop"] == "micro_batches":
+    if drawn["loop"] == "micro_batches":  # it declares that a micro-batch leaves only its gradient behind
         drawn["accumulation"] = max(2, drawn["accumulation"])
+        drawn |= {name: "step" for name, value in drawn.items() if value == "iteration"}
+        drawn["outputs"] = "printed" if drawn["outputs"] == "printed" else "dropped"
     if drawn["device"] == "mock" and drawn["kernels"] == "math":  # it has no other kernel
         drawn["kernels"] = "eager"
-    if LOSSES[drawn["loss"]].is_coupled:  # one sample has no other to depend on
+    if drawn["loss"] in COUPLED_LOSSES:  # one sample has no other to depend on
         drawn["batch"] = max(2, drawn["batch"])
     drawn["has_short_batch"] &= drawn["batch"] > 1
     drawn["has_little_memory"] &= drawn["device"] == "mock" and drawn["batch"] >= 8

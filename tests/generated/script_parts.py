@@ -38,13 +38,8 @@ def indented(head: str, *parts: str | bool) -> str:
     return body and f"{block(head)}\n{textwrap.indent(body, '    ')}"
 
 
-def definitions(choices: Choices, pooled_from: int | None = None) -> list[str]:
-    """Return the constants, the data, the model and the loss.
-
-    Args:
-        choices: the script.
-        pooled_from: for an oracle, the micro-batch from which a mean over a count is that of the global batch.
-    """
+def definitions(choices: Choices) -> list[str]:
+    """Return the constants, the data, the model and the loss."""
     constants = f"""
         RANK = int(os.environ["RANK"])
         EPOCHS = {NUM_EPOCHS}
@@ -74,7 +69,16 @@ def definitions(choices: Choices, pooled_from: int | None = None) -> list[str]:
             return torch.cat([each.detach().flatten() for each in tensors]).cpu()
         """
     optimizer = indented("def make_optimizer(net):", optimizers[choices.optimizer])
-    return [block(constants), block(data), _model(choices), *_criterion(choices, pooled_from), optimizer, block(flat)]
+    loss = LOSSES[choices.loss]
+    criterion = indented(
+        "def criterion(out, y, labels, mask):", "logits" in loss and "logits = out.mean(1)", loss, "return loss"
+    )
+    counting = """
+        def count_rows(module, args, output):  # hpcps's admission test runs in a dispatch mode
+            if torch.is_grad_enabled() and not torch._C._len_torch_dispatch_stack():
+                computed.append(len(output))
+        """
+    return [block(constants), block(data), _model(choices), criterion, optimizer, block(flat), block(counting)]
 
 
 def state(choices: Choices) -> str:
@@ -83,10 +87,12 @@ def state(choices: Choices) -> str:
         "torch.manual_seed(0)",
         "net = Net().to(device)",
         "initial = flat(net.parameters())",
+        "metrics = collections.defaultdict(list)",
+        "computed = []",
+        "net.qkv.register_forward_hook(count_rows)",
         choices.average != "never" and "average = [each.detach().clone() for each in net.parameters()]",
         choices.teacher != "never" and "teacher = copy.deepcopy(net).requires_grad_(False)",
         choices.callback != "never" and "observed = []",
-        choices.collective != "never" and "logged = []",
         _sums_outputs(choices) and "totals = torch.zeros(2, device=device)",
         choices.outputs in ("kept", "gathered") and "kept = []",
         choices.outputs == "gathered" and "gathered = []",
@@ -125,7 +131,7 @@ def after_step(choices: Choices, counter: str) -> str:
         if {counter} % 5 == 0:
             norm = net.head.weight.detach().norm()
             dist.all_reduce(norm)
-            logged.append(norm.item())
+            metrics["norm"].append(norm.item())
             dist.barrier()
         """
     return block(_updates(choices, "step", counter), choices.collective == "step" and collective)
@@ -137,7 +143,7 @@ def after_iteration(choices: Choices, counter: str) -> str:
         if {counter} % 7 == 0:
             pooled = totals.clone()
             dist.all_reduce(pooled)
-            logged.append((pooled[0] / pooled[1]).item())
+            metrics["energy"].append((pooled[0] / pooled[1]).item())
         """
     return block(_updates(choices, "iteration", counter), _sums_outputs(choices) and collective)
 
@@ -157,10 +163,10 @@ def results(choices: Choices) -> str:
     pairs = "[[each.cpu() for each in pair] for pair in {}]"
     return block(
         'result = {"initial": initial, "parameters": flat(net.parameters())}',
+        'result |= {"metrics": dict(metrics), "num_rows": sum(computed)}',
         choices.average != "never" and 'result["average"] = flat(average)',
         choices.teacher != "never" and 'result["teacher"] = flat(teacher.parameters())',
         choices.callback != "never" and 'result["observed"] = observed',
-        choices.collective != "never" and 'result["logged"] = logged',
         choices.outputs in ("kept", "gathered") and f'result["{choices.outputs}"] = {pairs.format(choices.outputs)}',
         choices.precision == "fp16" and 'result["scale"] = scaler.get_scale()',
         'torch.save(result, f"result-{RANK}.pt")',
@@ -229,20 +235,3 @@ def _model(choices: Choices) -> str:
         "return self.head(x)",
     )
     return indented("class Net(nn.Module):", f"{block(constructor)}\n\n{method}")
-
-
-def _criterion(choices: Choices, pooled_from: int | None) -> list[str]:
-    loss = LOSSES[choices.loss]
-    head = "def criterion(out, y, labels, mask):"
-    # Among these lines, hpcps's warning shows the batch from which it weights by the count.
-    progress = 'if RANK == 0:\n    print(f"batch of {len(y)}", file=sys.stderr)'
-    body = block(loss.count and progress, "logits" in loss.code and "logits = out.mean(1)", loss.code)
-    if pooled_from is None:
-        return [indented(head, body, "return loss")]
-    weight = f"""
-        def pooled_weight(count, calls=itertools.count()):
-            total = count.clone()
-            dist.all_reduce(total)
-            return count * dist.get_world_size() / total if next(calls) >= {pooled_from} else 1.0
-        """
-    return [block(weight), indented(head, body, f"return loss * pooled_weight({loss.count})")]

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 import os
-import re
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -21,10 +19,7 @@ import torch
 from launching import REFERENCE_RUN, ROOT, STARTUP, RunMpi, clean_environment
 from preloaded_torchrun import torchrun
 from script_choices import Choices
-from script_losses import LOSSES
 from script_source import source
-
-from hpcps.core.events import BY_COUNT
 
 __all__ = ["SCRIPT", "Result", "Run", "run_both"]
 
@@ -39,52 +34,16 @@ _VARIABLES = {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A job of hpcps: the result of each rank of the script, and the events and the output of all ranks."""
+    """A job of hpcps: the result of each rank of the script, and the output of all ranks."""
 
     results: list[Result]
-    events: list[dict[str, Any]]
     output: str
-
-    def of_event(self, name: str) -> list[dict[str, Any]]:
-        return [each for each in self.events if each.get("event") == name]
-
-    @property
-    def notices(self) -> list[str]:
-        return list(dict.fromkeys(each["text"] for each in self.of_event("script")))
-
-    @property
-    def sizes(self) -> list[tuple[int, ...]]:
-        """The samples that each worker has trained on, by step."""
-        steps = self.of_event("step")
-        ranks = sorted({each["rank"] for each in steps})
-        return list(zip(*([each["num_samples"] for each in steps if each["rank"] == r] for r in ranks), strict=True))
-
-    @property
-    def count_warning(self) -> str:
-        """The warning that a mean is weighted by its count, if there is one."""
-        return next((each["text"] for each in self.of_event("script") if each.get("warning") == BY_COUNT), "")
-
-    def pooled_from(self, batch: int) -> int | None:
-        """Return the micro-batch at which that warning was given, or an earlier one that was cut; None without it."""
-        if not self.count_warning:
-            return None
-        before = re.split(rf" r001/.*{re.escape(self.count_warning)}", self.output)[0]
-        sizes = [int(size) for size in re.findall(r"batch of (\d+)\b", before)]
-        return next((number for number, size in enumerate(sizes) if size != batch), len(sizes) - 1)
 
 
 def run_both(choices: Choices, folder: Path) -> tuple[Run, list[Result]]:
-    """Return the job of hpcps, and the oracle's result on each rank. A crash or a hang is an `AssertionError`.
-
-    The oracle is the same script under torchrun. From a warning that a mean is weighted by its count, it divides by
-    the count of the global batch, as one process would.
-    """
-    if not LOSSES[choices.loss].count:
-        with _oracle(choices, None, folder / "torchrun") as oracle:
-            return _under_hpcps(choices, folder / "hpcps"), oracle()
-    run = _under_hpcps(choices, folder / "hpcps")
-    with _oracle(choices, run.pooled_from(choices.batch), folder / "torchrun") as oracle:
-        return run, oracle()
+    """Return the job of hpcps, and torchrun's result on each rank. A crash or a hang is an `AssertionError`."""
+    with _oracle(choices, folder / "torchrun") as oracle:
+        return _under_hpcps(choices, folder / "hpcps"), oracle()
 
 
 def _under_hpcps(choices: Choices, folder: Path) -> Run:
@@ -93,14 +52,12 @@ def _under_hpcps(choices: Choices, folder: Path) -> Run:
     words += [f"--capacity-prior={':'.join(map(str, choices.speeds))}"]
     words += ["--set=capacity.rebalance=off", "--set=capacity.warmup_steps=1000"]
     with _started(words, choices, source(choices), folder) as finish:
-        results = finish()
-    lines = [line for path in sorted(folder.rglob("*.jsonl")) for line in path.read_text().splitlines()]
-    return Run(results, [json.loads(line) for line in lines], (folder / "output.txt").read_text())
+        return Run(finish(), (folder / "output.txt").read_text())
 
 
 @contextlib.contextmanager
-def _oracle(choices: Choices, pooled_from: int | None, folder: Path) -> Iterator[Callable[[], list[Result]]]:
-    text = source(choices, pooled_from)
+def _oracle(choices: Choices, folder: Path) -> Iterator[Callable[[], list[Result]]]:
+    text = source(choices)
     key = hashlib.sha256(f"{torch.__version__} {choices.num_workers} {text}".encode()).hexdigest()[:16]
     kept = Path(cache, key) if (cache := os.environ.get("HPCPS_TEST_ORACLES")) else None
     if kept is not None and kept.exists():

@@ -12,13 +12,19 @@ __all__ = ["source", "with_imports"]
 _FIELDS = "x, y, labels, mask, ids"
 _SCHEDULE = "schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)"
 _MAX_NORM = 0.5
+_SUMS = """
+    sums[0] += loss.detach() * len(x)
+    sums[1] += out.detach().mean(1).softmax(1).gather(1, y[:, None]).sum()
+    """
+"""The second is an accuracy that rounding cannot flip."""
+_GATHERED_LOSS = 'metrics["gathered loss"].append({}(loss.detach().repeat(BATCH)).mean().item())'
 _IMPORTS = {
+    "collections": "import collections",
     "contextlib": "import contextlib",
     "copy": "import copy",
     "functools": "import functools",
     "itertools": "import itertools",
     "os": "import os",
-    "sys": "import sys",
     "torch": "import torch",
     "dist": "import torch.distributed as dist",
     "F": "import torch.nn.functional as F",
@@ -33,11 +39,11 @@ _IMPORTS = {
 }
 
 
-def source(choices: Choices, pooled_from: int | None = None) -> str:
-    """Return the script; with ``pooled_from``, the oracle that `definitions` describes."""
+def source(choices: Choices) -> str:
+    """Return the script."""
     loops = {"accelerate": _accelerate, "lightning": _lightning, "trainer": _trainer}
     loop = loops.get(choices.loop, _by_hand)
-    return with_imports([*definitions(choices, pooled_from), *loop(choices)])
+    return with_imports([*definitions(choices), *loop(choices)])
 
 
 def with_imports(parts: list[str]) -> str:
@@ -62,13 +68,22 @@ def _epoch(choices: Choices, *body: str | bool, backward: str, update: str, auto
         backward.format("model(torch.zeros(BATCH, TOKENS, 10, device=device)).float().mean()"),
         "net.zero_grad()",
     )
+    gather = "accelerator.gather({})" if choices.loop == "accelerate" else "gather({})"
+    size = "len(sampler)" if choices.loop == "plain" else "(len(loader.dataset) / accelerator.num_processes)"
+    own_means = f"""
+        metrics["own loss"].append(sums[0].item() / {size})
+        metrics["own confidence"].append(sums[1].item() / {size})
+        """
     replay = block(forward(choices, "model", autocasts=autocasts), backward.format("loss"), update)
     return indented(
         "for epoch in range(EPOCHS):",
         choices.extra_batch == "dummy" and dummy,
+        "sums = torch.zeros(2, device=device)",
         *body,
+        choices.loop != "micro_batches" and own_means,
+        f'metrics["pooled loss"].append({gather.format("sums[:1]")}.sum().item() / SAMPLES)',
         choices.extra_batch == "replayed" and replay,
-        gathering(choices, "accelerator.gather(own)" if choices.loop == "accelerate" else "gather(own)"),
+        gathering(choices, gather.format("own")),
     )
 
 
@@ -108,11 +123,13 @@ def _by_hand(choices: Choices) -> list[str]:
         f"{_FIELDS} = (each.to(device) for each in batch)",
         forward(choices, "model", autocasts=True),
         backward.format("loss / ACCUMULATION"),
+        _SUMS,
+        choices.loop == "plain" and _GATHERED_LOSS.format("gather"),
     )
     step = block(update, _counted(after_step(choices, "step"), "step"))
     iteration = _counted(after_iteration(choices, "iteration"), "iteration")
     if choices.loop == "micro_batches":
-        inner = indented("for batch in micro_batches(drawn, model):", passes, iteration)
+        inner = indented("for batch in micro_batches(drawn, model):", passes)
         head = "while drawn := list(itertools.islice(batches, ACCUMULATION)):"
         loop = block("batches = iter(loader)", indented(head, inner, step))
     elif choices.accumulation == 1:
@@ -128,7 +145,7 @@ def _by_hand(choices: Choices) -> list[str]:
         )
     epochs = _epoch(choices, "sampler.set_epoch(epoch)", loop, backward=backward, update=update, autocasts=True)
     main = block(setup, epochs, results(choices), "dist.destroy_process_group()")
-    return [block(choices.outputs == "gathered" and gather), main]
+    return [block(gather), main]
 
 
 def _with_scaler(choices: Choices, accelerator: str) -> str:
@@ -165,6 +182,8 @@ def _accelerate(choices: Choices) -> list[str]:
     loop = indented(
         f"for {_FIELDS} in loader:",
         indented("with accelerator.accumulate(model):", passes),
+        _SUMS,
+        _GATHERED_LOSS.format("accelerator.gather"),
         indented("if accelerator.sync_gradients:", _counted(after_step(choices, "step"), "step")),
         _counted(after_iteration(choices, "iteration"), "iteration"),
     )
@@ -188,6 +207,8 @@ def _lightning(choices: Choices) -> list[str]:
             "def training_step(self, batch, batch_idx):",
             f"{_FIELDS} = batch",
             forward(choices, "self.net", autocasts=False),
+            'self.log("own loss", loss, on_step=True, on_epoch=True)',
+            'self.log("pooled loss", loss, on_step=False, on_epoch=True, sync_dist=True)',
             logs and logging,
             "return loss",
         ),
@@ -196,7 +217,7 @@ def _lightning(choices: Choices) -> list[str]:
         else indented("def optimizer_step(self, *args, **kwargs):", after_update),
         indented(
             "def on_train_epoch_end(self):",
-            logs and 'logged.append(self.trainer.callback_metrics["energy"].item())',
+            indented("for name, value in self.trainer.callback_metrics.items():", "metrics[name].append(value.item())"),
             gathering(choices, "self.all_gather(own).flatten(0, 1)"),
         ),
         indented(
@@ -271,6 +292,12 @@ def _trainer(choices: Choices) -> list[str]:
         "optimizers=(optimizer, None),",
         callback and "callbacks=[Monitor()],",
     )
+    history = """
+        for entry in trainer.state.log_history:
+            for name, value in entry.items():
+                if not name.endswith(("_runtime", "_per_second")):
+                    metrics[name].append(float(value))
+        """
     main = block(
         f"NAMES = {tuple(_FIELDS.split(', '))}",
         'device = torch.device("cpu")',
@@ -279,6 +306,7 @@ def _trainer(choices: Choices) -> list[str]:
         f"{arguments}\n)\n{trainer}\n)",
         _with_scaler(choices, "trainer.accelerator"),
         "trainer.train()",
+        history,
         results(choices),
     )
     return [objective, callback, main]

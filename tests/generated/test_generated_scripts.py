@@ -1,4 +1,4 @@
-"""Generated scripts under ``hpcps launch --ddp``: nothing differs from torchrun, and what is separable is balanced."""
+"""Generated scripts under ``hpcps launch --ddp``: nothing differs from torchrun, and they are balanced."""
 
 from __future__ import annotations
 
