@@ -39,7 +39,7 @@ class Patch:
         owner: ``module`` or ``module:Class``.
         names: the attributes.
         use: what needs them.
-        why: the purpose, for the manual.
+        why: the purpose. The manual lists the patches of one purpose in one row.
         optional: those of the names that some supported versions lack.
         is_family: the names are prefixes, after leading underscores, of however many methods this version has.
         since: the first version of the package that has the module.
@@ -61,7 +61,6 @@ class Patch:
 
 
 _TIMING = Use.BALANCING | Use.HYBRID
-_LOADER = "torch.utils.data.dataloader"
 _FSDP = "torch.distributed.fsdp._fully_shard"
 _FABRICS = ("lightning.fabric", "lightning_fabric")
 _LIGHTNINGS = ("lightning.pytorch", "pytorch_lightning")
@@ -69,20 +68,24 @@ _PEAKS = (
     "_cuda_memoryStats", "_cuda_resetPeakMemoryStats", "_accelerator_getDeviceStats", "_accelerator_resetPeakStats",
 )  # fmt: skip
 _WAITS = "Excludes waits for other ranks from a worker's measured speed"
-_SHARD_WAITS = "Excludes the transfer of shards from the measured speed and from the initial check of the loss"
+_SHARD_WAITS = "Excludes the transfer of shards from the measured speed and from the test of a module"
 _LAUNCHERS = "Runs a launcher that the script starts, such as torchrun, on hpcps's workers"
 _NEW_GROUP = ("rendezvous", "_new_process_group_helper")
-_RANKS = "Runs the ranks that the script starts on hpcps's workers"
+_RANKS = "Runs the ranks that the script starts on hpcps's workers, unless it has become a rank itself"
+_PROCESSES = "Refuses a loop that starts one process per rank, which every worker would run"
+_MODELS = "Finds the model and times its steps; for DDP, also takes over the reduction of its gradients"
+_MERGES = "Merges the groups before the script saves or evaluates its model, or ends its process group"
+_UNEQUAL_HOSTS = "Lets Lightning run on hosts with unequal numbers of workers; only on such hosts"
 
 # fmt: off
 PATCHES = (
     Patch("os", ("_exit",), Use.DDP, "Lets the other workers finish before a script's immediate exit ends the job"),
     Patch("os", ("system", "execv", "execve"), Use.DDP, _LAUNCHERS),
     Patch("subprocess:Popen", ("__init__",), Use.DDP, _LAUNCHERS),
-    Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP,
-          "Refuses a loop that starts one process per rank, which every worker would run"),
-    Patch("torch.distributed.distributed_c10d", _NEW_GROUP, Use.DDP,
-          "Only in such a child process: ends the job if it makes a process group", optional=_NEW_GROUP),
+    Patch("subprocess", ("run", "call"), Use.DDP, _LAUNCHERS),
+    Patch("accelerate.commands.launch", ("simple_launcher",), Use.DDP, _LAUNCHERS),
+    Patch("multiprocessing.process:BaseProcess", ("start",), Use.DDP, _PROCESSES),
+    Patch("torch.distributed.distributed_c10d", _NEW_GROUP, Use.DDP, _PROCESSES, optional=_NEW_GROUP),
     Patch("mpi4py.MPI", ("COMM_WORLD",), Use.DDP | Use.NATIVE,
           "Has only the workers, so that no collective of the script waits for a server", is_importable=False),
     Patch("mpi4py.MPI", ("Init", "Init_thread", "Finalize", "Is_finalized"), Use.DDP | Use.NATIVE,
@@ -92,29 +95,21 @@ PATCHES = (
     Patch("torch.distributed.launcher.api", ("launch_agent",), Use.DDP, _RANKS),
     Patch("torch.distributed.rendezvous", ("_create_c10d_store",), Use.DDP,
           "Makes the store of a job on one host listen on loopback only"),
-    Patch("torch.distributed.distributed_c10d", ("_update_default_pg",), Use.DDP,
-          "Notices that the script has become a rank, whose child processes are left alone"),
-    Patch("torch.nn.parallel.distributed:DistributedDataParallel", ("__init__", "forward"), Use.DDP,
-          "Finds the model, times its steps and takes over the reduction of its gradients"),
+    Patch("torch.distributed.distributed_c10d", ("_update_default_pg",), Use.DDP, _RANKS),
+    Patch("torch.nn.parallel.distributed:DistributedDataParallel", ("__init__", "forward"), Use.DDP, _MODELS),
     Patch("torch.autograd", ("backward",), Use.DDP | Use.NATIVE,
-          "Weights the loss by the local batch size, and notices a loss scale"),
-    Patch("torch:Tensor", ("tolist", "numpy"), Use.BALANCING | Use.NATIVE,
-          "Notices when Python reads values of the local batch (for the initial check of the loss), and when numpy"
-          " shares the memory of a parameter or a gradient (to move it out of hpcps's buffer)"),
+          "Notices a loss scale; weights a native loss, and includes the rows that a DDP worker has taken over"),
+    Patch("torch.autograd", ("grad",), Use.BALANCING,
+          "Keeps the rows of a module in place if the script asks for the local gradient of its parameters"),
+    Patch("torch:Tensor", ("numpy",), Use.NATIVE,
+          "Notices when numpy shares the memory of a parameter or a gradient, to move it out of hpcps's buffer"),
     Patch("torch.optim.swa_utils:AveragedModel", ("update_parameters",), Use.NATIVE,
           "Averages the rows of embedding tables; only in a job with tables"),
-    Patch(f"{_LOADER}:DataLoader", ("_index_sampler",), Use.BALANCING,
-          "Gives each worker its part of the global batch"),
-    Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__init__", "_reset"), Use.BALANCING,
-          "Notices a new pass over an iterable dataset"),
-    Patch(f"{_LOADER}:_BaseDataLoaderIter", ("__next__",), _TIMING | Use.NATIVE,
-          "Notices each batch and the end of an epoch, and reassigns the samples of an iterable dataset"),
-    Patch("torch.distributed", ("all_gather", "all_gather_into_tensor", "all_gather_single", "gather"), Use.BALANCING,
-          "Gathers tensors whose lengths follow the local batch size", optional=("all_gather_single",)),
+    Patch("torch.utils.data.dataloader:_BaseDataLoaderIter", ("__next__",), Use.DDP,
+          "Notices the length of an epoch, for the progress line, and its end, for a merge"),
     Patch("torch.distributed:ProcessGroup", COLLECTIVES, _TIMING,
-          f"{_WAITS}, and handles collectives between micro-batches", is_family=True),
-    Patch("torch.distributed:ProcessGroup", ("shutdown",), Use.HYBRID,
-          "Merges the groups before the process group ends", optional=("shutdown",)),
+          f"{_WAITS}, and notices collectives between micro-batches", is_family=True),
+    Patch("torch.distributed:ProcessGroup", ("shutdown",), Use.HYBRID, _MERGES, optional=("shutdown",)),
     Patch("torch.distributed:Work", ("wait", "synchronize", "block_current_stream"), _TIMING, _WAITS,
           optional=("block_current_stream",)),
     Patch("torch.distributed:Reducer", ("_rebuild_buckets", "_delay_all_reduce"), _TIMING, _WAITS),
@@ -126,30 +121,24 @@ PATCHES = (
           "Reduces a gradient from `no_sync` first, so that all workers find the same overflow"),
     Patch("torch.amp:GradScaler", ("step",), Use.HYBRID, "Finds the loss scale, which the members of a group share"),
     Patch("torch.nn:Module", ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__"),
-          Use.HYBRID, "Merges the groups before the script saves or evaluates its model"),
+          Use.HYBRID, _MERGES),
     Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_pre_forward", "_post_forward", "_pre_backward"), Use.DDP,
-          "Finds a sharded model and times its steps", since=(2, 6)),
+          _MODELS, since=(2, 6)),
     Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_root_post_backward_final_callback",), Use.BALANCING, _SHARD_WAITS,
           since=(2, 6)),
     Patch(f"{_FSDP}._fsdp_param_group:FSDPParamGroup", ("unshard", "wait_for_unshard", "post_backward", "reshard"),
           Use.BALANCING, _SHARD_WAITS, since=(2, 6)),
-    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("forward",), Use.DDP, "Finds the engine and times its steps"),
-    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("allreduce_gradients", "step"), Use.BALANCING, _SHARD_WAITS),
+    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("forward",), Use.DDP, _MODELS),
+    Patch("deepspeed.runtime.engine:DeepSpeedEngine", ("allreduce_gradients",), Use.BALANCING, _SHARD_WAITS),
     Patch("deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer", ("average_tensor",), Use.BALANCING,
           _SHARD_WAITS),
     Patch("torchmetrics.metric:Metric", ("__setattr__", "sync"), Use.NATIVE,
           "Combines the workers' states of a metric that was updated in a loop over a `DistributedLoader`"),
     Patch("transformers.trainer:Trainer", ("train",), Use.BALANCING, "Assigns micro-batches to other workers"),
-    *(Patch(f"accelerate.data_loader:{kind}", ("__iter__",), Use.BALANCING, "Assigns micro-batches to other workers")
-      for kind in ("DataLoaderShard", "DataLoaderDispatcher")),
-    *(Patch(f"{package}.loops.optimization.automatic:_AutomaticOptimization", ("__init__",), Use.BALANCING,
-            "Assigns micro-batches to other workers")
-      for package in _LIGHTNINGS),
     *(Patch(f"{package}.plugins.environments.torchelastic:TorchElasticEnvironment", ("validate_settings",), Use.DDP,
-            "Accepts hosts with unequal numbers of workers; only on such hosts")
+            _UNEQUAL_HOSTS)
       for package in _FABRICS),
-    *(Patch(f"{package}.strategies.{strategy}", ("distributed_sampler_kwargs",), Use.DDP,
-            "Divides a dataset by the real world size; only on hosts with unequal numbers of workers")
+    *(Patch(f"{package}.strategies.{strategy}", ("distributed_sampler_kwargs",), Use.DDP, _UNEQUAL_HOSTS)
       for package in (*_FABRICS, *_LIGHTNINGS) for strategy in ("ddp:DDPStrategy", "fsdp:FSDPStrategy")),
 )
 # fmt: on

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import sys
 import warnings
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar, cast
@@ -13,12 +12,11 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from hpcps.ddp.loss.gathers import gather_parts
 from hpcps.ddp.micro.own_loop import run_step
 from hpcps.ddp.micro.steps import ddp_of
 from hpcps.ddp.session import Session
 from hpcps.ddp.startup.join import join
-from hpcps.ddp.startup.unchanged import watch_training
+from hpcps.ddp.startup.unchanged import install
 from hpcps.errors import ConfigError
 from hpcps.launch.environment import launcher_hint
 from hpcps.runtime.process import PROCESS
@@ -28,6 +26,8 @@ __all__ = ["balance", "gather", "micro_batches", "weighted"]
 
 _Loader = TypeVar("_Loader", bound=DataLoader[Any])
 _Batch = TypeVar("_Batch")
+_SHARDED = ("unshard", "zero_optimization_stage")
+"""Methods of the modules of FSDP2 and of DeepSpeed's engine."""
 
 
 def _join() -> Session | None:
@@ -44,23 +44,23 @@ def _join() -> Session | None:
 
 SESSION = _join()
 if SESSION is not None:
-    watch_training(SESSION)
+    install(SESSION)
 
 
 def balance(loader: _Loader, model: torch.nn.Module) -> _Loader:
-    """Return a loader whose local batch sizes follow the workers' throughput.
+    """Let faster workers compute rows of a model for slower ones, and return the loader as it is.
 
-    Each global batch has the samples that it would have under torchrun. See ``examples/with_ddp.py``.
+    Importing this module does that for every model that is wrapped afterwards. See ``examples/with_ddp.py``.
 
     Args:
-        loader: a training loader with a ``DistributedSampler``; it is not changed.
+        loader: the training loader.
         model: the ``DistributedDataParallel`` model, compiled or not.
 
     Raises:
         ConfigError: the model is not wrapped in ``DistributedDataParallel``.
     """
     register_model(model)
-    return balance_loader(loader)
+    return loader
 
 
 def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator[_Batch]:
@@ -85,12 +85,11 @@ def micro_batches(batches: Iterable[_Batch], model: torch.nn.Module) -> Iterator
     found = ddp_of(model)
     if found is None:
         return iter(batches)
-    caller = sys._getframe(1)
-    return run_step(batches, found, session=any_session(), site=f"{caller.f_code.co_filename}:{caller.f_lineno}")
+    return run_step(batches, found, session=any_session())
 
 
 def weighted(loss: torch.Tensor) -> torch.Tensor:
-    """Return the loss. The call is optional: ``backward`` weights every loss by this worker's part of the batch."""
+    """Return the loss. The call is optional: a loss sees torchrun's batch, and needs no weight."""
     return loss
 
 
@@ -98,26 +97,18 @@ def weighted(loss: torch.Tensor) -> torch.Tensor:
 def gather(tensor: torch.Tensor) -> torch.Tensor:
     """Concatenate a tensor of every worker along the first dimension, the only one that may differ. Collective.
 
-    Use it after backward: the result has no gradient, and must not feed the loss. Compiled code gets a graph break.
+    The result has no gradient. Compiled code gets a graph break.
     """
     tensor = torch.atleast_1d(tensor.detach()).contiguous()  # type: ignore[no-untyped-call]
-    session = any_session()
-    parts = session.gather(tensor, name="gather") if session else None  # it handles only unequal batch sizes
-    if parts is None:
-        lengths = gather_parts(torch.tensor([len(tensor)], device=tensor.device), [1] * dist.get_world_size())
-        parts = gather_parts(tensor, torch.cat(lengths).tolist())
-    return torch.cat(parts)
+    lengths = torch.cat(_all_gather(torch.tensor([len(tensor)], device=tensor.device))).tolist()
+    padded = torch.cat([tensor, tensor.new_zeros(max(lengths) - len(tensor), *tensor.shape[1:])])
+    return torch.cat([part[:length] for part, length in zip(_all_gather(padded), lengths, strict=True)])
 
 
-def balance_loader(loader: _Loader) -> _Loader:
-    """Return a balanced copy of a torch or accelerate loader, or the loader itself if its sampler is unknown."""
-    if SESSION is None or not isinstance(loader, DataLoader):
-        return loader
-    base = vars(loader).get("base_dataloader")
-    if base is None:
-        return SESSION.balance(loader)
-    vars(loader)["base_dataloader"] = SESSION.balance(base)  # accelerate has made this wrapper for the call
-    return loader
+def _all_gather(tensor: torch.Tensor) -> list[torch.Tensor]:
+    parts = [torch.empty_like(tensor) for _ in range(dist.get_world_size())]
+    dist.all_gather(parts, tensor)
+    return parts
 
 
 def any_session() -> Session | None:
@@ -131,8 +122,8 @@ def register_model(model: torch.nn.Module) -> None:
         return
     if (found := ddp_of(model)) is not None:
         SESSION.add_model(found)  # it may be older than the patches
-    elif SESSION.job.num_workers > 1:
+    elif SESSION.job.num_workers > 1 and not any(hasattr(each, name) for each in model.modules() for name in _SHARDED):
         raise ConfigError(
-            f"cannot balance a {type(model).__name__}: need a DistributedDataParallel model; wrap the model first, and"
-            " start a script with FSDP2 or DeepSpeed by hpcps launch --ddp"
+            f"cannot balance a {type(model).__name__}: need a DistributedDataParallel, FSDP2 or DeepSpeed model; wrap"
+            " the model first"
         )
