@@ -49,7 +49,7 @@ net.train()
 for layer in net.modules():
     if isinstance(layer, torch.nn.BatchNorm2d):
         layer.eval()
-record = Record(net, net.model[3])
+record = Record(net, net.model[3].cv1)
 model = DistributedDataParallel(net, find_unused_parameters=True)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9, nesterov=True)
 for epoch in range(3):
