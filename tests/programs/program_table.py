@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-MIN_BALANCED = 17
+MIN_BALANCED = 25
 TOLERANCE_FRAC = 1e-4
 """Of the distance that training moves the parameters, and of a metric's largest value."""
 
@@ -15,7 +15,7 @@ class Program(NamedTuple):
     title: str
     library: str
     how: str
-    """What moves: ``micro-batches``, ``rows`` or ``nothing``."""
+    """What moves: ``micro-batches``, ``rows``, or ``nothing`` if the work of the model's trunk stays in place."""
     logs: str
     """What the log must say; the modules whose rows move, or the reason why nothing does."""
     tolerance_frac: float = TOLERANCE_FRAC
@@ -23,36 +23,38 @@ class Program(NamedTuple):
 
 
 MOVED = ("micro-batches", "balancing whole micro-batches")
-ROWS = ("rows", "balancing behind forward")
+
+
+def rows_of(modules: str) -> tuple[str, str]:
+    return "rows", f"faster workers compute rows of {modules}"
+
 
 PROGRAMS = [
     Program("trl_sft", "TRL SFT", "trl", *MOVED),
     Program("trl_bf16", "TRL SFT, bf16", "trl", *MOVED, tolerance_frac=1e-2),
     Program("trl_dpo", "TRL DPO", "trl", *MOVED),
     Program("trl_reward", "TRL Reward", "trl", *MOVED),
-    Program("trl_grpo", "TRL GRPO", "trl", "nothing", "feeds the gradient, so all workers need the same number"),
+    Program("trl_grpo", "TRL GRPO", "trl", *rows_of("model (LlamaModel)")),
     Program("trainer_streaming", "Trainer, streaming", "transformers", *MOVED),
-    Program("trainer_compiled", "Trainer, compiled", "transformers", *ROWS),
+    Program("trainer_compiled", "Trainer, compiled", "transformers", *rows_of("model (LlamaModel), lm_head")),
     Program("sentence_transformers", "Sentence Transformers", "sentence-transformers", *MOVED),
-    Program("timm", "timm", "timm", *ROWS),
-    Program("resnet_scaler", "ResNet, fp16", "timm", *ROWS, tolerance_frac=4e-3),
-    Program("diffusers", "Diffusers", "diffusers", *ROWS),
-    Program(
-        "ultralytics", "Ultralytics", "ultralytics", "nothing", "cannot tell how the loss is reduced over the batch"
-    ),
-    Program("geometric", "PyTorch Geometric", "torch-geometric", *ROWS),
-    Program("monai", "MONAI", "monai", *ROWS),
-    Program("speechbrain", "SpeechBrain", "speechbrain", *ROWS),
-    Program("mace", "MACE", "mace-torch", "nothing", "cannot tell how the loss is reduced over the batch"),
-    Program("torchdata", "torchdata", "torchdata", *ROWS),
-    Program("webdataset", "WebDataset", "webdataset", *ROWS),
-    Program("lightning", "Lightning", "lightning", *ROWS),
-    Program("fabric", "Fabric", "lightning", *ROWS),
-    Program("fsdp2", "FSDP2", "torch", *ROWS),
-    Program("clip", "CLIP", "transformers", *ROWS),
-    Program("dino", "DINO", "torch", *ROWS),
-    Program("translation", "Translation", "transformers", *ROWS),
-    Program("ner", "Named entities", "transformers", *ROWS),
-    Program("multiple_choice", "Multiple choice", "accelerate", *ROWS),
-    Program("question_answering", "Question answering", "accelerate", *ROWS),
+    Program("timm", "timm", "timm", *rows_of("VisionTransformer")),
+    Program("resnet_scaler", "ResNet, fp16", "timm", *rows_of("ResNet"), tolerance_frac=4e-3),
+    Program("diffusers", "Diffusers", "diffusers", *rows_of("UNet2DModel")),
+    Program("ultralytics", "Ultralytics", "ultralytics", *rows_of("model.0 (Conv), model.1 (Conv)")),
+    Program("geometric", "PyTorch Geometric", "torch-geometric", "nothing", "(GCNConv) fails for a part of its batch"),
+    Program("monai", "MONAI", "monai", *rows_of("UNet")),
+    Program("speechbrain", "SpeechBrain", "speechbrain", *rows_of("Sequential, Linear")),
+    Program("mace", "MACE", "mace-torch", "nothing", "InteractionBlock) fails for a part of its batch"),
+    Program("torchdata", "torchdata", "torchdata", *rows_of("Sequential")),
+    Program("webdataset", "WebDataset", "webdataset", *rows_of("Sequential")),
+    Program("lightning", "Lightning", "lightning", *rows_of("net (Sequential)")),
+    Program("fabric", "Fabric", "lightning", *rows_of("Sequential")),
+    Program("fsdp2", "FSDP2", "torch", *rows_of("FSDPSequential")),
+    Program("clip", "CLIP", "transformers", *rows_of("vision_model (CLIPVisionModel)")),
+    Program("dino", "DINO", "torch", *rows_of("backbone (Sequential), head")),
+    Program("translation", "Translation", "transformers", *rows_of("encoder (T5Stack), decoder (T5Stack), lm_head")),
+    Program("ner", "Named entities", "transformers", *rows_of("bert (BertModel)")),
+    Program("multiple_choice", "Multiple choice", "accelerate", *rows_of("bert (BertModel)")),
+    Program("question_answering", "Question answering", "accelerate", *rows_of("bert (BertModel)")),
 ]
