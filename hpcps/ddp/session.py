@@ -158,6 +158,8 @@ class Session(LoopHooks):
         if not self._has_open_batch:
             self._begin_batch(size, inputs)
         self._timing.add_pass(size, inputs)
+        if self._place is not None and self._place.shape is None:
+            self._place.inputs = inputs
         state.is_running = state.awaits_backward = True
         state.syncs |= syncs
         state.is_exchanged = state.reduction is not None and not reason
@@ -283,7 +285,7 @@ class Session(LoopHooks):
 
     def _check_partial_gradient(self, state: ModelState) -> None:
         """Until its reduction a gradient is that of the rows which this worker has computed, and not of its batch."""
-        if state.take_gradient_change() and self._place is None:
+        if state.take_gradient_change():
             self._balancer.stop(
                 f"the script changes its gradient before it is reduced (before {script_site()}); clip, scale or use it"
                 " only after the last backward pass of a step"
@@ -324,7 +326,9 @@ class Session(LoopHooks):
         """Run at the end of backward, before DDP waits for its own all-reduce."""
         synced = [state for state in self._in_backward if state.syncs]
         for state in self._in_backward:
-            state.note_gradient(is_partial=self._switch.is_on and not (state.syncs or self._models.has_sharded))
+            is_partial = self._switch.is_on and self._place is None and not (state.syncs or self._models.has_sharded)
+            # Reading the values waits for the device, so it is left out once it is clear that no rows move.
+            state.note_gradient(is_partial=is_partial, by_value=self._balancer.may_move)
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph
             state.awaits_backward = state.syncs = False
         self._in_backward = []

@@ -84,6 +84,11 @@ class Balancer:
         self._num_vain = 0
         self._stop_reason = ""
 
+    @property
+    def may_move(self) -> bool:
+        """Whether rows move, or may soon."""
+        return bool(self.offload.plan.edges) or self._num_steps < _EAGER_STEPS
+
     def stop(self, reason: str) -> None:
         """Move no more rows: to or from this worker at once, and between the others from the next agreement on."""
         self.offload.is_stopped = True
@@ -140,8 +145,8 @@ class Balancer:
         sizes = self.fixed_partition or rows["proposal"].tolist()
         is_unequal = min(sizes) > 0 and max(sizes) > min(sizes)
         self._use(self._plan(sizes, rows) if is_unequal else Plan())
-        seems_unequal = rows["sample_s"].max() > (1 + _UNEQUAL_FRAC) * rows["sample_s"].min() > 0
-        if is_unequal or (seems_unequal and not self._worker.config.capacity.prior):
+        paces = self._worker.config.capacity.prior or rows["sample_s"].tolist()
+        if is_unequal or max(paces) > (1 + _UNEQUAL_FRAC) * min(paces) > 0:
             self._examine_if_due(has_new_kind=bool(rows["has_new_kind"].any()))
         # Sharded layers need the same calls on all workers, so neither may give up.
         is_sharded = any(model.is_lasting for model in self._models())

@@ -61,7 +61,7 @@ class ModelState:
         self.syncs = False
         self.is_exchanged = False
         self.bypasses = False
-        self._versions: list[int] | None = None
+        self._partial: tuple[bool, list[float]] | None = None
 
     @property
     def rows(self) -> ModelRows | None:
@@ -76,19 +76,25 @@ class ModelState:
         else:
             self._rows = lambda: rows
 
-    def note_gradient(self, *, is_partial: bool) -> None:
-        """Run after a backward pass, whose gradient ``is_partial`` if it is to be reduced in a later one."""
-        self._versions = self._gradient_versions() if is_partial else None
+    def note_gradient(self, *, is_partial: bool, by_value: bool) -> None:
+        """Run after a backward pass, whose gradient ``is_partial`` if it is to be reduced in a later one.
+
+        A version shows a clipping before it has any effect. A write through ``.data`` shows only ``by_value``.
+        """
+        self._partial = (by_value, self._gradient_state(by_value=by_value)) if is_partial else None
 
     def take_gradient_change(self) -> bool:
         """Return whether the script has changed or cleared the gradient since then."""
-        if self._versions is None or self._versions == self._gradient_versions():
+        if self._partial is None or self._partial[1] == self._gradient_state(by_value=self._partial[0]):
             return False
-        self._versions = None
+        self._partial = None
         return True
 
-    def _gradient_versions(self) -> list[int]:
-        return [-1 if each.grad is None else each.grad._version for each in self.params.values()]
+    def _gradient_state(self, *, by_value: bool) -> list[float]:
+        gradients = [each.grad for each in self.params.values() if each.grad is not None]
+        dense = [each for each in gradients if by_value and not each.is_sparse]
+        norms = [each.to(dense[0].device, torch.float32) for each in torch._foreach_norm(dense)] if dense else []
+        return [each._version for each in gradients] + (torch.stack(norms).nan_to_num().tolist() if norms else [])
 
 
 class Models:

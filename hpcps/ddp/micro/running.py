@@ -30,6 +30,7 @@ class MicroBatch:
         shape: the loader size of the step of all workers; None in the first step.
         work: the timed spans up to the end of each of its backward passes.
         has_synced: one of them has reduced a gradient.
+        inputs: in the first step, the arguments of its latest forward pass.
     """
 
     step: object
@@ -40,6 +41,7 @@ class MicroBatch:
     shape: LoaderSize | None
     work: list[Span] = field(default_factory=list)
     has_synced: bool = False
+    inputs: Any = None
 
     def end_backward(self, work: Span, *, synced: bool) -> None:
         """Run at the end of a backward pass, with the work since the end of the previous one."""

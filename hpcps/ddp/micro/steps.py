@@ -56,11 +56,13 @@ class WholeSteps:
     Attributes:
         is_active: False once the loop is left to the session.
         is_uneven: a batch of the current step is reassigned.
+        places: the micro-batches of the latest step that have begun.
     """
 
     def __init__(self, session: Session, *, num_steps: int = 0, is_declared: bool = True) -> None:
         self.is_active = True
         self.is_uneven = False
+        self.places: list[MicroBatch] = []
         self._session = session
         self._worker = session.job.loop.worker
         self._num_steps = num_steps
@@ -186,7 +188,7 @@ class WholeSteps:
         num_samples: Callable[[int], int],
     ) -> Generator[tuple[_Batch, bool], None, None]:
         step = object()
-        places: list[MicroBatch] = []
+        places = self.places = []
         features = []
         try:
             for batch, is_last in placed:

@@ -22,6 +22,7 @@ from hpcps.ddp.micro import known
 from hpcps.ddp.micro.accelerate_loop import needs_equal_counts
 from hpcps.ddp.micro.steps import WholeSteps, ddp_of, with_last
 from hpcps.ddp.micro.trl_metrics import GatheredMetrics, replaced
+from hpcps.ddp.rows.admission import leaves_values
 from hpcps.ddp.session import Session
 
 __all__ = ["patch"]
@@ -134,6 +135,7 @@ class _DeferredStep:
                 # Not before the first one, whose forward pass brings DDP's buffers and hybrid mode's merges.
                 if len(results) == 1 and not is_last:
                     before = self._tensor_states(ddp)
+                    self._check_leftovers(ddp)
         self._check(ddp, before)
         self._is_first_step = False
         return results
@@ -155,6 +157,12 @@ class _DeferredStep:
             return {}
         with self._session.job.loop.worker.metrics.waiting():  # it is no part of a micro-batch's time
             return known.tensor_states(ddp.module, reads_parameters=self._is_first_step)
+
+    def _check_leftovers(self, ddp: DistributedDataParallel) -> None:
+        inputs = self._steps.places[0].inputs
+        with self._session.job.loop.worker.metrics.waiting():
+            if inputs is not None and not self._is_declared and leaves_values(ddp.module, inputs):
+                self._steps.add_objection(f"the model keeps values of its batches, as for metrics; {_OPT_IN}")
 
     def _check(self, ddp: DistributedDataParallel, before: dict[str, object]) -> None:
         """Object to a step that has done more than add to the reduced gradient."""

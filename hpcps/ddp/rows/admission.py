@@ -11,17 +11,18 @@ statistics here; its rows are never split below `MIN_NORMALIZED_ROWS`. Whatever 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from hpcps.ddp.rows.calls import Call, Leaves, Refusal, has_rows, leaves_of, rows_of, with_leaves
+from hpcps.ddp.rows.calls import Arguments, Call, Leaves, Refusal, has_rows, leaves_of, rows_of, with_leaves
 from hpcps.ddp.rows.rehearsal import Rehearsal
 from hpcps.torch.intercept.autograd import graph_nodes
 from hpcps.torch.intercept.wait_patches import num_collectives
 
-__all__ = ["MIN_NORMALIZED_ROWS", "RETURNS_LOSS", "Admission", "admit", "are_close"]
+__all__ = ["MIN_NORMALIZED_ROWS", "RETURNS_LOSS", "Admission", "admit", "are_close", "leaves_values"]
 
 MIN_NORMALIZED_ROWS = 16
 """With fewer rows in a call, BatchNorm's statistics are noisy enough to give a worse model."""
@@ -104,6 +105,15 @@ def admit(
     test.require(not reason, reason)
     assert admission is not None
     return admission
+
+
+def leaves_values(module: torch.nn.Module, arguments: Arguments) -> bool:
+    """Return whether a call leaves values of its batch outside the module: the part of the test for whole batches."""
+    rehearsal = Rehearsal(module, module)
+    with suppress(Exception), torch.no_grad(), rehearsal.staged():  # the code is the script's, and may need gradients
+        copies = (rehearsal.copy(each) if torch.is_tensor(each) else each for each in leaves_of(arguments))
+        rehearsal.call(with_leaves(arguments, copies))
+    return rehearsal.take_leftovers()
 
 
 def are_close(ours: Leaves, theirs: Leaves, tolerance: float) -> bool:

@@ -27,4 +27,6 @@ trainer = SFTTrainer(
 record = Record(trainer.model, model.model.layers[0].mlp)
 with sdpa_kernel(SDPBackend.MATH if args.process_index else SDPBackend.FLASH_ATTENTION):
     trainer.train()
-record.save(trainer.state.log_history)
+# The kernels round differently, so a tie between two logits may fall either way. train_trl_sft.py checks the accuracy.
+history = [{name: each[name] for name in each.keys() - {"mean_token_accuracy"}} for each in trainer.state.log_history]
+record.save(history)

@@ -217,11 +217,7 @@ def test_a_pass_of_the_unwrapped_module_keeps_its_rows():
     ("between", "moves"),
     [
         (lambda model: torch.nn.utils.clip_grad_norm_(model.parameters(), 1e6), False),
-        pytest.param(
-            lambda model: [each.grad.data.clamp_(-0.01, 0.01) for each in model.parameters()],
-            False,
-            marks=pytest.mark.xfail(reason="a write through .data changes no version, so rows move", strict=True),
-        ),
+        (lambda model: [each.grad.data.clamp_(-0.01, 0.01) for each in model.parameters()], False),
         (lambda model: model.zero_grad(set_to_none=False), False),
         (lambda model: [each.grad.norm() for each in model.parameters()], True),
     ],

@@ -210,13 +210,14 @@ def test_no_rows_move_if_balancing_is_off():
     assert not like_torchrun(training(8), moves=False, heterogeneous=False).warnings
 
 
-def test_batches_of_one_sample_stay_and_one_line_says_why(monkeypatch):
+@pytest.mark.parametrize("speeds", [{}, {"emulate": {"speeds": [3, 1], "sample_s": 0.1}}], ids=["given", "measured"])
+def test_batches_of_one_sample_stay_and_one_line_says_why(monkeypatch, speeds):
     simulate_time(monkeypatch)
 
     def script(rank):
         return fit(rank, rank.wrap(make_model()), itertools.islice(rank.loader(batch=1), 12))
 
-    (line,) = like_torchrun(script, moves=False, emulate={"speeds": [3, 1], "sample_s": 0.1}).warnings.splitlines()
+    (line,) = like_torchrun(script, moves=False, **speeds).warnings.splitlines()
     assert "hpcps does not speed this up" in line and "only one row" in line
 
 
