@@ -89,5 +89,5 @@ def test_parameters_buffers_gradients_and_generators_are_unchanged(name, has_gra
     before = state_of(model, x)
     with pytest.raises(Refusal, match=reason) if reason else contextlib.nullcontext():
         admission = admit(model, model.forward, Call(model, ((x,), {})), group=group)
-        admission.replay(admission.probe)
+        admission.replay(admission.rows)
     assert state_of(model, x) == before
