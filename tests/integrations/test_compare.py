@@ -64,7 +64,7 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches(run_mpi):
     )
     # the warm-up would balance unequal workers within these steps
     output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=32", run_mpi.script(text))
-    assert "gradient: agrees" in output and "raise --batches" in output, output
+    assert "2 with unequal work" in output and output.endswith("\nverdict: agrees\n"), output
 
 
 TOKEN_MEAN = """
@@ -134,7 +134,9 @@ def test_rounding_does_not_grow_over_the_compared_steps(run_mpi, casts, verdict)
 def test_compare_finds_replicas_that_differ(run_mpi):
     """They begin to differ after the compared steps, because the test of the module would keep the rows in place."""
     line = "layers[1].weight.data.add_(0.01 * dist.get_rank() * (next(steps) > 10))"
-    output = compare(run_mpi, "--batches=16", run_mpi.script(HEAD + "steps = iter(range(999))" + STEP.format(line=line, casts=False)))
+    output = compare(
+        run_mpi, "--batches=16", run_mpi.script(HEAD + "steps = iter(range(999))" + STEP.format(line=line, casts=False))
+    )
     assert "replicas: DIFFER" in output and output.endswith("NOT confirmed: the replicas differ\n"), output
 
 
