@@ -158,6 +158,8 @@ class Session(LoopHooks):
         if not self._has_open_batch:
             self._begin_batch(size, inputs)
         self._timing.add_pass(size, inputs)
+        if self._place is not None and self._place.shape is None:
+            self._place.inputs = inputs
         state.is_running = state.awaits_backward = True
         state.syncs |= syncs
         state.is_exchanged = state.reduction is not None and not reason
@@ -188,7 +190,9 @@ class Session(LoopHooks):
             self._check_partial_gradient(state)
         if not self._worker.metrics.num_steps and self._models.exchange is not None and is_scaled(losses):
             self._models.exchange.note_scaled()
-        return self._offload.before_backward(losses, [each.rows for each in waiting if each.syncs and each.rows])
+        # With sharded parameters all workers run the same passes, and a later one may reach an earlier call.
+        closing = [each.rows for each in waiting if each.syncs and each.rows and not each.rows.is_lasting]
+        return self._offload.before_backward(losses, closing)
 
     def before_grad(self, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -> None:
         """Run before ``torch.autograd.grad``, whose result for a parameter must be that of the rank's own rows.
@@ -281,7 +285,7 @@ class Session(LoopHooks):
 
     def _check_partial_gradient(self, state: ModelState) -> None:
         """Until its reduction a gradient is that of the rows which this worker has computed, and not of its batch."""
-        if state.take_gradient_change() and self._place is None:
+        if state.take_gradient_change():
             self._balancer.stop(
                 f"the script changes its gradient before it is reduced (before {script_site()}); clip, scale or use it"
                 " only after the last backward pass of a step"
@@ -322,7 +326,9 @@ class Session(LoopHooks):
         """Run at the end of backward, before DDP waits for its own all-reduce."""
         synced = [state for state in self._in_backward if state.syncs]
         for state in self._in_backward:
-            state.note_gradient(is_partial=self._switch.is_on and not (state.syncs or self._models.has_sharded))
+            is_partial = self._switch.is_on and self._place is None and not (state.syncs or self._models.has_sharded)
+            # Reading the values waits for the device, so it is left out once it is clear that no rows move.
+            state.note_gradient(is_partial=is_partial, by_value=self._balancer.may_move)
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph
             state.awaits_backward = state.syncs = False
         self._in_backward = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import weakref
+from collections.abc import Callable
 from typing import TypeAlias
 
 import torch
@@ -39,7 +40,6 @@ class ModelState:
     Attributes:
         params: the parameters that are reduced, by name.
         reduction: None while the library's own is used.
-        rows: its modules, once it has had a training forward pass.
         is_started: it has had a training forward pass.
         is_running: one is running now.
         awaits_backward: one has run since its last gradients.
@@ -54,28 +54,47 @@ class ModelState:
         for name in getattr(model, "parameters_to_ignore", ()):
             self.params.pop(name, None)
         self.reduction: Reduction | None = None
-        self.rows: ModelRows | None = None
+        self._rows: Callable[[], ModelRows | None] = lambda: None
         self.is_started = False
         self.is_running = False
         self.awaits_backward = False
         self.syncs = False
         self.is_exchanged = False
         self.bypasses = False
-        self._versions: list[int] | None = None
+        self._partial: tuple[bool, list[float]] | None = None
 
-    def note_gradient(self, *, is_partial: bool) -> None:
-        """Run after a backward pass, whose gradient ``is_partial`` if it is to be reduced in a later one."""
-        self._versions = self._gradient_versions() if is_partial else None
+    @property
+    def rows(self) -> ModelRows | None:
+        """Its modules, once it has had a training forward pass."""
+        return self._rows()
+
+    def set_rows(self, model: Model, rows: ModelRows) -> None:
+        """A sharded model is held by its modules, so it would never be freed if its state held those."""
+        if isinstance(model, ShardedModel):
+            model.rows = rows
+            self._rows = weakref.ref(rows)
+        else:
+            self._rows = lambda: rows
+
+    def note_gradient(self, *, is_partial: bool, by_value: bool) -> None:
+        """Run after a backward pass, whose gradient ``is_partial`` if it is to be reduced in a later one.
+
+        A version shows a clipping before it has any effect. A write through ``.data`` shows only ``by_value``.
+        """
+        self._partial = (by_value, self._gradient_state(by_value=by_value)) if is_partial else None
 
     def take_gradient_change(self) -> bool:
         """Return whether the script has changed or cleared the gradient since then."""
-        if self._versions is None or self._versions == self._gradient_versions():
+        if self._partial is None or self._partial[1] == self._gradient_state(by_value=self._partial[0]):
             return False
-        self._versions = None
+        self._partial = None
         return True
 
-    def _gradient_versions(self) -> list[int]:
-        return [-1 if each.grad is None else each.grad._version for each in self.params.values()]
+    def _gradient_state(self, *, by_value: bool) -> list[float]:
+        gradients = [each.grad for each in self.params.values() if each.grad is not None]
+        dense = [each for each in gradients if by_value and not each.is_sparse]
+        norms = [each.to(dense[0].device, torch.float32) for each in torch._foreach_norm(dense)] if dense else []
+        return [each._version for each in gradients] + (torch.stack(norms).nan_to_num().tolist() if norms else [])
 
 
 class Models:
@@ -131,7 +150,7 @@ class Models:
         reduced = None if shards_params else frozenset(map(id, state.params.values()))
         group = getattr(model, "process_group", torch.distributed.group.WORLD)
         root = Candidate(self._num_started, "", model.module, model.device, group, reduced)
-        state.rows = ModelRows(root, is_lasting=shards_params)
+        state.set_rows(model, ModelRows(root, is_lasting=shards_params))
         self._num_started += 1
         self._choose_reduction(model, needs_torch)
         hooks = [getattr(hook, "func", hook) for hook, _ in getattr(model, "_comm_hooks", ())]

@@ -1,7 +1,7 @@
 """The test that admits a module: a batch gives the outputs and gradients of its parts, and leaves nothing behind.
 
     the whole batch, without gradients    every output must have its rows
-    on a GPU, its rows in another order   so must the outputs; an index into the rows would fault once they are split
+    on a GPU, its rows in other places    so must the outputs; an index into the rows would fault once they are split
     a few of its rows, and their halves   the same outputs as in the whole batch, and the same gradients as each other
 
 The gradients are taken for a few rows only, because a test of all would cost two steps. BatchNorm uses its running
@@ -11,17 +11,18 @@ statistics here; its rows are never split below `MIN_NORMALIZED_ROWS`. Whatever 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
-from hpcps.ddp.rows.calls import Call, Leaves, Refusal, has_rows, leaves_of, rows_of, with_leaves
+from hpcps.ddp.rows.calls import Arguments, Call, Leaves, Refusal, has_rows, leaves_of, rows_of, with_leaves
 from hpcps.ddp.rows.rehearsal import Rehearsal
 from hpcps.torch.intercept.autograd import graph_nodes
 from hpcps.torch.intercept.wait_patches import num_collectives
 
-__all__ = ["MIN_NORMALIZED_ROWS", "RETURNS_LOSS", "Admission", "admit", "are_close"]
+__all__ = ["MIN_NORMALIZED_ROWS", "RETURNS_LOSS", "Admission", "admit", "are_close", "leaves_values"]
 
 MIN_NORMALIZED_ROWS = 16
 """With fewer rows in a call, BatchNorm's statistics are noisy enough to give a worse model."""
@@ -106,6 +107,15 @@ def admit(
     return admission
 
 
+def leaves_values(module: torch.nn.Module, arguments: Arguments) -> bool:
+    """Return whether a call leaves values of its batch outside the module: the part of the test for whole batches."""
+    rehearsal = Rehearsal(module, module)
+    with suppress(Exception), torch.no_grad(), rehearsal.staged():  # the code is the script's, and may need gradients
+        copies = (rehearsal.copy(each) if torch.is_tensor(each) else each for each in leaves_of(arguments))
+        rehearsal.call(with_leaves(arguments, copies))
+    return rehearsal.take_leftovers()
+
+
 def are_close(ours: Leaves, theirs: Leaves, tolerance: float) -> bool:
     """Return whether two results are equal up to a relative error. Infinite values, as of a mask, must be the same."""
     for one, other in zip(ours, theirs, strict=True):
@@ -176,10 +186,10 @@ class _Test:
             state = self.rehearsal.state()
             tolerance = self._tolerance()
             if self._device.type != "cpu":
-                rolled = call.join([call.part(call.leaves, 1, call.num_rows - 1), call.part(call.leaves, 0, 1)])
-                found = self._outputs(self._given(rolled), call.num_rows)
-                unrolled = [each.roll(1, 0) if torch.is_tensor(each) else each for each in found]
-                self.require(are_close(whole, unrolled, tolerance), _MIXES)
+                places = (1, call.num_rows - 1), (1, 1)  # no permutation, under which a graph may be symmetric
+                moved = call.join([call.part(call.leaves, *each) for each in places])
+                found = self._outputs(self._given(moved), call.num_rows)
+                self.require(are_close(_joined([rows_of(whole, *each) for each in places]), found, tolerance), _MIXES)
             expected = _joined([rows_of(whole, *each) for each in self._halves])
             probe = self._probe(call.leaves)
         (_, num_first), (_, num_second) = self._halves
@@ -238,15 +248,16 @@ class _Test:
             outputs = _joined(results)
         roots = [each for each in outputs if torch.is_tensor(each) and each.requires_grad]
         nodes = graph_nodes(torch.autograd.graph.get_gradient_edge(each).node for each in roots)
-        reached = {id(node.variable) for node in nodes if hasattr(node, "variable")}
-        if not reached <= set(map(id, (*params, *inputs))):
+        reached = {id(node.variable): node.variable for node in nodes if hasattr(node, "variable")}
+        known = set(map(id, (*params, *inputs)))
+        if not all(key in known or self.rehearsal.is_derived(leaf) for key, leaf in reached.items()):
             raise Refusal("computes with a trained tensor that is neither its parameter nor its argument")
         if roots:
             torch.autograd.backward(roots, [self._cotangent(each) for each in roots])
         for hook in hooks:
             hook.remove()
         # Reentrant checkpointing accumulates once per call, and DDP takes a second time for an error.
-        self._has_hidden_graph |= not sums.keys() <= reached
+        self._has_hidden_graph |= not sums.keys() <= reached.keys()
         zero = torch.zeros(1)
         by_kind = [[zero, *(sums[id(each)].cpu() for each in kind if id(each) in sums)] for kind in (params, inputs)]
         return outputs, [torch.cat(each) for each in by_kind]

@@ -24,7 +24,9 @@ trainer = SFTTrainer(
     processing_class=make_tokenizer(),
     peft_config=LoraConfig(task_type="CAUSAL_LM", r=4),
 )
-record = Record(trainer.model, model.get_input_embeddings())
+record = Record(trainer.model, model.model.layers[0].mlp)
 with sdpa_kernel(SDPBackend.MATH if args.process_index else SDPBackend.FLASH_ATTENTION):
     trainer.train()
-record.save()
+# The kernels round differently, so a tie between two logits may fall either way. train_trl_sft.py checks the accuracy.
+history = [{name: each[name] for name in each.keys() - {"mean_token_accuracy"}} for each in trainer.state.log_history]
+record.save(history)
