@@ -64,7 +64,7 @@ def test_compare_stops_an_accumulating_script_after_the_same_batches(run_mpi):
     )
     # the warm-up would balance unequal workers within these steps
     output = compare(run_mpi, "--emulate-speeds=1:1", "--batches=32", run_mpi.script(text))
-    assert "gradient: agrees" in output and "raise --batches" in output, output
+    assert "2 with unequal work" in output and output.endswith("\nverdict: agrees\n"), output
 
 
 TOKEN_MEAN = """
