@@ -7,6 +7,7 @@ import copy
 import dataclasses
 import gc
 import pickle
+import threading
 import weakref
 
 import pytest
@@ -395,6 +396,8 @@ def test_a_worker_that_waits_for_the_other_in_a_collective_only_costs_it_its_pat
 
 
 def test_a_later_model_is_served_and_the_earlier_one_is_freed():
+    collecting = threading.Lock()
+
     def script(rank):
         references = []
         for _ in range(2):
@@ -402,8 +405,9 @@ def test_a_later_model_is_served_and_the_earlier_one_is_freed():
             references.append(weakref.ref(model.module))
             for batch in batches(rank):
                 squared(rank, model, *batch)
-        gc.collect()  # frees the wrapper, and so releases what the session knows of it
-        gc.collect()
+        with collecting:  # a collection returns at once while another thread's is running
+            gc.collect()  # frees the wrapper, and so releases what the session knows of it
+            gc.collect()
         return references[0]() is None
 
     run = with_hpcps(script, comm={"reduce": "torch"})
