@@ -17,9 +17,9 @@ import numpy as np
 from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.rows.admission import RETURNS_LOSS
+from hpcps.ddp.rows.moves import HOP_S, pair_up
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
 from hpcps.exchange.planner import find_topology
-from hpcps.policy.row_moves import HOP_S, pair_up
 from hpcps.worker.columns import Rows
 from hpcps.worker.context import WorkerContext
 

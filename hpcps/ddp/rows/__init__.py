@@ -4,6 +4,7 @@ The loader, the loss and the metrics see torchrun's batch, so no gradient needs 
 
     offload.py     start here: stands in for the modules' methods during a forward pass
     served.py      finds the modules whose rows may move
+    moves.py       who sends to whom, and how many rows pay
     calls.py       takes a call's arguments and results apart into rows
     admission.py   the test that admits a module
     rehearsal.py   calls a module for that test without leaving a trace

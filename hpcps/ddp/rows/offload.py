@@ -19,10 +19,10 @@ import torch
 from hpcps.ddp.rows.admission import Admission
 from hpcps.ddp.rows.calls import Arguments, Call, Refusal, has_rows, leaves_of
 from hpcps.ddp.rows.mail import Mail
+from hpcps.ddp.rows.moves import Edge, RowCosts, balanced_rows, choose_rows
 from hpcps.ddp.rows.rehearsal import eagerly
 from hpcps.ddp.rows.served import Candidate, Name, Served, ServedModules
 from hpcps.ddp.rows.trips import Calls, Offer, Share, Trips
-from hpcps.policy.row_moves import Edge, RowCosts, balanced_rows, choose_rows
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.nested import leading_length, tensors_in
 from hpcps.worker.context import WorkerContext

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from hpcps.policy.row_moves import Edge, RowCosts, balanced_rows, choose_rows, pair_up
+from hpcps.ddp.rows.moves import Edge, RowCosts, balanced_rows, choose_rows, pair_up
 
 THREE_TO_ONE = Edge(sender=1, receiver=0, sender_frac=1.0, receiver_frac=1.0, speed_ratio=3.0)
 
