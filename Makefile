@@ -173,7 +173,7 @@ test-integrations: build $(if $(filter no,$(SLOW)),,$(call libraries,deepspeed))
 	HPCPS_TEST_PROGRAMS=$(PROGRAMS_DIR) $(PYTEST) $(SIDE_BY_SIDE) $(BY_PRIOR) --junitxml=$(REPORTS)/integrations-by-prior.xml; \
 	    code=$$?; $(PYTEST) tests/integrations $(BY_PRIOR:%=--ignore=%) --junitxml=$(REPORTS)/integrations.xml && exit $$code
 
-test-generated: build .mock-device ## 60 generated scripts beside torchrun (ARGS='-k covering' for the first 20)
+test-generated: build .mock-device ## 60 generated scripts beside torchrun (ARGS='-k covering' for the first 22)
 	@mkdir -p $(REPORTS)
 	$(ONE_THREAD) $(PYTEST) $(SIDE_BY_SIDE) tests/generated --junitxml=$(REPORTS)/generated.xml
 
@@ -181,7 +181,7 @@ test-package: build # the wheel and the sdist, installed outside the checkout, r
 	@mkdir -p $(REPORTS)
 	$(PYTEST) tests/package --junitxml=$(REPORTS)/package.xml
 
-test-programs: build $(call libraries,$(LISTS) torchrec) ## 21 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
+test-programs: build $(call libraries,$(LISTS) torchrec) ## 27 programs on TRL, timm and other libraries, beside torchrun (ARGS='-k trl')
 	@mkdir -p $(REPORTS)
 ifeq ($(ARGS),)
 	PYTHONPATH=$(abspath $(PROGRAMS_DIR))/libraries/site-packages $(ONE_THREAD) $(PYTEST) \

@@ -17,9 +17,9 @@ def flat_parameters(model):
 class Record:
     """Counts the rows that `layer` puts out with gradients on: what this worker computed, whatever its loader yielded.
 
-    The layer belongs to the model's trunk, so that balancing only an embedding or a head does not count. It is a part of
-    a served module, because that module's own hooks see their rank's whole batch. The count is kept outside the model,
-    because hpcps does not balance a module whose call changes its own state.
+    The layer belongs to the model's trunk, so that balancing only an embedding or a head does not count. It is a part
+    of a served module, because that module's own hooks see their rank's whole batch. The count is kept outside the
+    model, because hpcps does not balance a module whose call changes its own state.
     """
 
     def __init__(self, model, layer, output_key=None):
