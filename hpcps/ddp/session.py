@@ -152,8 +152,8 @@ class Session(LoopHooks):
             self._stop(reason, remedy="give all ranks the same number of batches, and leave Join out")
         if not state.is_started:
             self._start(model, state, reason)
-        self._local.begin_forward(model, state)
         self._check_partial_gradient(state)
+        self._local.begin_forward(model, state)
         size = leading_length(inputs) or 1
         if not self._has_open_batch:
             self._begin_batch(size, inputs)
@@ -186,8 +186,6 @@ class Session(LoopHooks):
         self._switch.note_backward()
         waiting = self._models.awaiting()
         self._in_backward.clear()
-        for state in waiting:
-            self._check_partial_gradient(state)
         if not self._worker.metrics.num_steps and self._models.exchange is not None and is_scaled(losses):
             self._models.exchange.note_scaled()
         # With sharded parameters all workers run the same passes, and a later one may reach an earlier call.
@@ -241,6 +239,8 @@ class Session(LoopHooks):
         return self._is_closed or self._offload.modules.is_testing
 
     def _stop(self, reason: str, *, remedy: str) -> None:
+        if self._switch.is_on:
+            self._offload.close()
         self._switch.stop(reason, remedy=remedy)
         self._local.stop(reason)
 
@@ -281,7 +281,7 @@ class Session(LoopHooks):
                 " comm.reduce=torch --sync-mode sync"
             )
         state.awaits_backward = False
-        self._stop(reason, remedy="use torch.compile, which makes a graph for each batch size")
+        self._stop(reason, remedy="capture only parts of the model, or use torch.compile")
 
     def _check_partial_gradient(self, state: ModelState) -> None:
         """Until its reduction a gradient is that of the rows which this worker has computed, and not of its batch."""

@@ -17,7 +17,7 @@ import numpy as np
 from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.rows.admission import RETURNS_LOSS
-from hpcps.ddp.rows.moves import HOP_S, pair_up
+from hpcps.ddp.rows.moves import NUM_HOPS, pair_up
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
 from hpcps.exchange.planner import find_topology
 from hpcps.worker.columns import Rows
@@ -28,21 +28,20 @@ __all__ = ["Balancer"]
 _EAGER_STEPS = 8
 """The first steps all end with an agreement, and so do a few after the workers have decided to examine."""
 _INTERVAL_S = 0.5
-_MAX_INTERVAL_STEPS = 16
+_MAX_INTERVAL_STEPS = 32
 """Later agreements are about so far apart, so that they cost short steps nothing."""
 _GROUPS_INTERVAL_STEPS = 32
 """Several groups wait for each other in an agreement."""
 _EXAMINATION_STEPS = 512
 _UNEQUAL_FRAC = 0.25
 """Workers whose first steps differ by so much examine their modules before the coordinator has a proposal."""
-_MIN_CALL_S = 8 * HOP_S
-"""A shorter call, with its backward pass, cannot win back the time of its messages."""
 _PATIENCE_S = 1.0
 _PATIENCE_STEPS = 3
 """A worker waits so long, and so many steps in addition, for another one to make the same call."""
 _MAX_VAIN_STEPS = 4
 """Consecutive steps in which it may do that in vain."""
 _HOST_BYTES_PER_S = 2e9
+_NUM_TIMED_HOPS = 7
 _NUM_UNMOVED = 4
 """After so many agreements without a moved row, the user is told, and the workers try only after one in so many."""
 _ACCUMULATE = "a script that accumulates gradients can pass them through hpcps.integrations.ddp.micro_batches"
@@ -80,6 +79,7 @@ class Balancer:
         self._agreed = 0, time.monotonic()
         self._sample_s: deque[float] = deque(maxlen=5)
         self._s_per_byte: Sequence[float] = ()
+        self._hop_s = 0.0
         self._num_unmoved = 0
         self._num_vain = 0
         self._stop_reason = ""
@@ -105,8 +105,7 @@ class Balancer:
         self._num_vain = self._num_vain + 1 if offload.trips.has_waited_in_vain else 0
         offload.end_step()
         self._num_steps += 1
-        if self._num_steps > 1:  # the first one loads kernels
-            self._sample_s.append(sample_s)
+        self._sample_s.append(sample_s)
         if self._num_vain == _MAX_VAIN_STEPS:
             self.stop("the ranks make different numbers of forward passes; run the further ones under torch.no_grad()")
         if is_balanced:
@@ -148,9 +147,8 @@ class Balancer:
         paces = self._worker.config.capacity.prior or rows["sample_s"].tolist()
         if is_unequal or max(paces) > (1 + _UNEQUAL_FRAC) * min(paces) > 0:
             self._examine_if_due(has_new_kind=bool(rows["has_new_kind"].any()))
-        # Sharded layers need the same calls on all workers, so neither may give up.
-        is_sharded = any(model.is_lasting for model in self._models())
-        offload.trips.patience_s = math.inf if is_sharded else _PATIENCE_S + _PATIENCE_STEPS * step_s
+        is_in_step = any(each.admission.is_in_step for each in offload.modules.served.values())
+        offload.trips.patience_s = math.inf if is_in_step else _PATIENCE_S + _PATIENCE_STEPS * step_s
         offload.has_moved = False
         self._next_step = self._num_steps + self._interval(step_s)
 
@@ -177,6 +175,7 @@ class Balancer:
         for reason in modules.agree():
             self._notices.warn(f"rows no longer move, because {reason}; the latest steps may differ from torchrun's")
         self._s_per_byte = self._s_per_byte or self._measure_links()
+        self._hop_s = self._measure_hop()
         self.has_refused = False
         if not modules.served:
             cause = next(iter(modules.refused.values()), "the model computes its loss in one module")
@@ -192,26 +191,31 @@ class Balancer:
         capacity = worker.config.capacity
         is_given = bool(self.fixed_partition) or (bool(capacity.prior) and self._num_steps < capacity.settle_steps)
         batch_s = math.inf if is_given else float(rows["sample_s"].max()) * statistics.fmean(sizes)
-        active = {name: each for name, each in served.items() if each.total_frac * batch_s >= _MIN_CALL_S}
+        # A call saves at most this part of its time, and even one that moves nothing waits for two messages.
+        least_s = NUM_HOPS * self._hop_s / (1 - min(sizes) / statistics.fmean(sizes))
+        active = {name: each for name, each in served.items() if each.total_frac * batch_s >= least_s}
         self._num_unmoved = 0 if rows["has_moved"].any() or not served else self._num_unmoved + 1
         if rows["has_moved"].any():
             self._say_served([each.title for each in active.values()])
         elif self._num_unmoved >= _NUM_UNMOVED and max(sizes) > (1 + _UNEQUAL_FRAC) * min(sizes):
             self._notices.warn_unbalanced(
-                f"hpcps does not speed this up: no rows can be sent in less time than that would save{self._outer}; use"
-                f" larger batches, or rows of one shape; or {_ACCUMULATE}"
+                f"hpcps does not speed this up: no rows can be sent in less time than that would save, or the ranks'"
+                f" calls do not match{self._outer}; use larger batches of one shape; or {_ACCUMULATE}"
             )
         if not active or (self._num_unmoved > _NUM_UNMOVED and self._num_unmoved % _NUM_UNMOVED):
             return Plan()
         totals = {name[0]: sum(each.total_frac for own, each in active.items() if own[0] == name[0]) for name in active}
         hosts = list(map(worker.client.channel.transport.memory_of, worker.roles.workers))
         edges = [each for each in pair_up(sizes, hosts) if worker.worker_index in each[:2]]
+        if len(groups := worker.client.grouping.groups) > 1 and rows["has_moved"].any():
+            self._notices.say(f"rows move between the {len(groups)} groups, whose paired workers wait for each other")
         self.size_ratio = sizes[worker.worker_index] / statistics.fmean(sizes)
         return Plan(
             edges=edges,
             active={name: each.time_frac / totals[name[0]] for name, each in active.items()},
             sample_s=0.0 if is_given else float(rows["sample_s"][worker.worker_index]),
             s_per_byte=self._s_per_byte,
+            hop_s=self._hop_s,
         )
 
     def _use(self, plan: Plan) -> None:
@@ -234,6 +238,15 @@ class Balancer:
     def _refuse(self, reason: str) -> None:
         self.has_refused = True
         self._notices.warn_unbalanced(f"hpcps does not speed this up: {reason}")
+
+    def _measure_hop(self) -> float:
+        """Return the latency of a small message, as that of a small collective. Collective over the workers."""
+        times_s = [0.0]
+        for _ in range(_NUM_TIMED_HOPS):
+            began_s = time.monotonic()
+            rows = self._worker.client.gather([statistics.median(times_s)], "the other workers' latency")
+            times_s.append(time.monotonic() - began_s)
+        return float(rows.mean())
 
     def _measure_links(self) -> list[float]:
         """Return the time per byte to each worker. Collective over the workers."""

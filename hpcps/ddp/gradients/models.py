@@ -27,7 +27,7 @@ _SUMMING_HOOKS = ("default_hooks", "powerSGD_hook")
 
 
 def objection(model: Model, num_workers: int) -> str:
-    """Return why a model needs equal batches, or ""."""
+    """Return why a model cannot be balanced, or ""."""
     if isinstance(model, ShardedModel):
         return model.objection(num_workers)
     has_all = model.process_group.size() == num_workers
@@ -61,7 +61,7 @@ class ModelState:
         self.syncs = False
         self.is_exchanged = False
         self.bypasses = False
-        self._partial: tuple[bool, list[float]] | None = None
+        self._partial: tuple[bool, list[float], list[int]] | None = None
 
     @property
     def rows(self) -> ModelRows | None:
@@ -81,14 +81,19 @@ class ModelState:
 
         A version shows a clipping before it has any effect. A write through ``.data`` shows only ``by_value``.
         """
-        self._partial = (by_value, self._gradient_state(by_value=by_value)) if is_partial else None
+        self._partial = (by_value, self._gradient_state(by_value=by_value), self._versions()) if is_partial else None
 
     def take_gradient_change(self) -> bool:
-        """Return whether the script has changed or cleared the gradient since then."""
-        if self._partial is None or self._partial[1] == self._gradient_state(by_value=self._partial[0]):
+        """Return whether the script has changed or used the gradient since then. It may discard it."""
+        if self._partial is None:
             return False
+        by_value, before, versions = self._partial
+        now = self._gradient_state(by_value=by_value)
         self._partial = None
-        return True
+        return bool(now and now != before) or versions != self._versions()
+
+    def _versions(self) -> list[int]:
+        return [each._version for each in self.params.values()]
 
     def _gradient_state(self, *, by_value: bool) -> list[float]:
         gradients = [each.grad for each in self.params.values() if each.grad is not None]

@@ -1,7 +1,7 @@
 """The test that admits a module: a batch gives the outputs and gradients of its parts, and leaves nothing behind.
 
     the whole batch, without gradients    every output must have its rows
-    on a GPU, its rows in other places    so must the outputs; an index into the rows would fault once they are split
+    in 16 bits or on a GPU, other rows    the kept half must not change; an index into the rows would fault if split
     a few of its rows, and their halves   the same outputs as in the whole batch, and the same gradients as each other
 
 The gradients are taken for a few rows only, because a test of all would cost two steps. BatchNorm uses its running
@@ -37,6 +37,8 @@ _TOLERANCES = {torch.float64: 1e-9, torch.float32: 1e-4, torch.float16: 1e-2, to
 """Of the relative error of the outputs. Kernels differ with the number of rows, and so does their rounding."""
 _GRADIENT_FACTOR = 4
 """Gradients have passed the layers twice, and a rounded value may switch a ReLU."""
+_SAME_SHAPE_FRAC = 0.01
+"""The part of the tolerance that is left where the kernels are the same. It shows a weak mixing in 16 bits."""
 _MIXES = "combines the rows of a batch"
 
 
@@ -46,6 +48,7 @@ class Admission:
 
     Attributes:
         least: the fewest rows of a call.
+        is_in_step: its layers run collectives, so all workers must make the same calls.
         must_join: a worker may call it only once, so it can only take rows that join its own.
         in_bytes: the size of the inputs over that of their rows' elements, and likewise ``out_bytes`` of the outputs.
         tolerance: the relative error that rounding explains.
@@ -55,6 +58,7 @@ class Admission:
     """
 
     least: int
+    is_in_step: bool
     must_join: bool
     in_bytes: float
     out_bytes: float
@@ -102,6 +106,8 @@ def admit(
         reason = "writes to its input or to a tensor that outlives the call"
     if agree is None and num_collectives(group) != num_before:
         reason = "runs a collective"
+    if test.has_agreed_to_refuse:
+        raise Refusal(reason)
     test.require(not reason, reason)
     assert admission is not None
     return admission
@@ -146,11 +152,13 @@ class _Test:
         self._agree = agree
         self._norms = [each for each in module.modules() if isinstance(each, _BatchNorm) and each.training]
         self._device = next((each.device for each in module.parameters()), torch.device("cpu"))
+        self.has_agreed_to_refuse = False
         self._has_hidden_graph = False
         self._num_elems = max(1, call.num_elems)
 
     def require(self, holds: bool, reason: str) -> None:
         if not (holds if self._agree is None else self._agree(holds)):
+            self.has_agreed_to_refuse = True
             raise Refusal(reason if not holds else "is refused on another worker")
 
     def run(self) -> Admission:
@@ -170,6 +178,7 @@ class _Test:
             probe = [each.detach().clone() if torch.is_tensor(each) else each for each in self._probe(call.leaves)]
         return Admission(
             least=least,
+            is_in_step=self._agree is not None or any(isinstance(each, torch.nn.SyncBatchNorm) for each in self._norms),
             must_join=bool(self._norms) or self._has_hidden_graph or self._agree is not None,
             in_bytes=in_bytes / self._num_elems,
             out_bytes=out_bytes / self._num_elems,
@@ -185,11 +194,11 @@ class _Test:
             whole = self._outputs(self._given(call.leaves), call.num_rows)
             state = self.rehearsal.state()
             tolerance = self._tolerance()
-            if self._device.type != "cpu":
-                places = (1, call.num_rows - 1), (1, 1)  # no permutation, under which a graph may be symmetric
-                moved = call.join([call.part(call.leaves, *each) for each in places])
-                found = self._outputs(self._given(moved), call.num_rows)
-                self.require(are_close(_joined([rows_of(whole, *each) for each in places]), found, tolerance), _MIXES)
+            if self._device.type != "cpu" or tolerance > _TOLERANCES[torch.float32]:
+                half = call.num_rows // 2
+                other = call.join([call.part(call.leaves, 0, each) for each in (half, call.num_rows - half)])
+                found = rows_of(self._outputs(self._given(other), call.num_rows), 0, half)
+                self.require(are_close(rows_of(whole, 0, half), found, _SAME_SHAPE_FRAC * tolerance), _MIXES)
             expected = _joined([rows_of(whole, *each) for each in self._halves])
             probe = self._probe(call.leaves)
         (_, num_first), (_, num_second) = self._halves
@@ -225,7 +234,7 @@ class _Test:
         is_unchanged = len(after) == len(leaves) and all(one is other for one, other in zip(after, leaves, strict=True))
         self.require(is_unchanged, "changes its arguments")
         outputs = leaves_of(result)
-        self.require(has_rows(outputs, num_rows), RETURNS_LOSS)
+        self.require(has_rows(outputs, num_rows) and float not in map(type, outputs), RETURNS_LOSS)
         return outputs
 
     def _differentiate(self, probe: Leaves, parts: Sequence[tuple[int, int]]) -> tuple[Leaves, Leaves]:

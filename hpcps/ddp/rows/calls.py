@@ -12,17 +12,31 @@ import zlib
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 
 from hpcps.torch.nested import leading_length
 
-__all__ = ["Arguments", "Call", "Leaves", "Refusal", "has_rows", "leaves_of", "rows_of", "with_leaves"]
+__all__ = [
+    "Arguments",
+    "Call",
+    "Leaves",
+    "Refusal",
+    "Settings",
+    "as_bytes",
+    "has_rows",
+    "leaves_of",
+    "rows_of",
+    "with_leaves",
+]
 
 Leaves: TypeAlias = list[Any]
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
 _MAX_DEPTH = 8
+_MAX_ITEMS = 16
 _CONSTANTS = (type(None), bool, str, enum.Enum, type)
+_PLAIN = (bool, int, float, str)
 _OF_DEVICE = (torch.device, torch.dtype)
 """Constants that may differ between workers whose calls match."""
 
@@ -64,6 +78,39 @@ def rows_of(leaves: Leaves, start: int, count: int) -> Leaves:
     return [leaf.narrow(0, start, count) if torch.is_tensor(leaf) else leaf for leaf in leaves]
 
 
+def as_bytes(tensor: torch.Tensor) -> np.ndarray[Any, Any]:
+    """Return the elements of a tensor in order, on the host."""
+    dense = torch.empty(tensor.numel(), dtype=tensor.dtype, device="cpu")
+    dense.view(tensor.shape).copy_(tensor.detach().as_subclass(torch.Tensor))
+    return dense.view(torch.uint8).numpy()
+
+
+class Settings:
+    """What a script has set on a module when it is tested: hooks, and plain attributes such as the active adapter."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        self._hooks, self._values = self._read(module)
+
+    def changes(self, module: torch.nn.Module) -> int | None:
+        """Return a digest of the attributes that have changed since; None if the module has a new hook."""
+        hooks, values = self._read(module)
+        return zlib.crc32(repr(sorted(values - self._values)).encode()) if hooks <= self._hooks else None
+
+    @staticmethod
+    def _read(module: torch.nn.Module) -> tuple[set[int], set[tuple[int, str, str]]]:
+        layers = list(module.modules())
+        hooks = {key for layer in layers[1:] for key in (*layer._forward_hooks, *layer._forward_pre_hooks)}
+        attributes = (
+            (number, name, value) for number, layer in enumerate(layers) for name, value in vars(layer).items()
+        )
+        return hooks, {(number, name, repr(value)) for number, name, value in attributes if _is_plain(value)}
+
+
+def _is_plain(value: Any) -> bool:
+    is_short_list = type(value) is list and len(value) <= _MAX_ITEMS
+    return type(value) in _PLAIN or (is_short_list and all(type(each) in _PLAIN for each in value))
+
+
 class Call:
     """The arguments of one call. The first tensor gives the number of rows, and those of another length are shared.
 
@@ -100,7 +147,7 @@ class Call:
             elif leaf.requires_grad:
                 return 0
             else:
-                data = repr(leaf.shape).encode() + leaf.cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+                data = repr(leaf.shape).encode() + as_bytes(leaf).tobytes()
             digest = zlib.crc32(data, digest)
         return 1 + digest
 

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 
 from hpcps.comm.channel import BulkMessage
-from hpcps.ddp.rows.calls import Leaves
+from hpcps.ddp.rows.calls import Leaves, as_bytes
 from hpcps.errors import ChannelError
 from hpcps.worker.context import WorkerContext
 
@@ -56,8 +56,7 @@ class Mail:
         for leaf in leaves:
             if isinstance(leaf, torch.Tensor):
                 head.leaves.append(_Tensor(str(leaf.dtype).removeprefix("torch."), list(leaf.shape)))
-                plain = leaf.detach().as_subclass(torch.Tensor).cpu().resolve_conj().resolve_neg()
-                data = plain.contiguous().view(-1).view(torch.uint8).numpy() if leaf.numel() else np.zeros(0, np.uint8)
+                data = as_bytes(leaf)
                 parts += [data, np.zeros(-len(data) % _ALIGN_BYTES, np.uint8)]
             else:
                 head.leaves.append(leaf)  # type: ignore[arg-type]

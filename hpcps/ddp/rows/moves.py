@@ -6,12 +6,11 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-__all__ = ["HOP_S", "Edge", "RowCosts", "balanced_rows", "choose_rows", "pair_up"]
+__all__ = ["NUM_HOPS", "Edge", "RowCosts", "balanced_rows", "choose_rows", "pair_up"]
 
-HOP_S = 3e-4
-"""The time from sending a small message until the other worker's script acts on it."""
+NUM_HOPS = 5
+"""Messages of a call that one of the workers waits for."""
 
-_NUM_HOPS = 5
 _NUM_CANDIDATES = 8
 _SECOND_CALL_FRAC = 0.05
 """What a second call adds to the receiver's time: smaller kernels, and the sum of two gradients."""
@@ -40,12 +39,14 @@ class RowCosts:
     Args:
         compute_s: its forward and backward pass on the sender, of which the first is taken to be a third.
         in_s: sending its inputs, and ``out_s`` its outputs or their gradient.
+        hop_s: the latency of a message, which a call pays whatever its rows.
         has_input_gradient: the gradient of its inputs travels too.
     """
 
     compute_s: float
     in_s: float
     out_s: float
+    hop_s: float
     has_input_gradient: bool
 
 
@@ -107,7 +108,9 @@ def choose_rows(
         forward_s = max((kept - count) * own_s, begin_s + count * (their_s + out_s))
         travel_s = count * (out_s + in_s * costs.has_input_gradient)
         backward_s = max(2 * (kept - count) * own_s, travel_s + 2 * (theirs + count) * their_s)
-        return forward_s + backward_s + _NUM_HOPS * HOP_S + (not is_joined) * _SECOND_CALL_FRAC * 3 * theirs * their_s
+        return (
+            forward_s + backward_s + NUM_HOPS * costs.hop_s + (not is_joined) * _SECOND_CALL_FRAC * 3 * theirs * their_s
+        )
 
     counts = {-(-most * each // _NUM_CANDIDATES) for each in range(1, _NUM_CANDIDATES + 1)} | {most - 1}
     choices = [(seconds(count, True), count, True) for count in counts if may_join and count > 0]

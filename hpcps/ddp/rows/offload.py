@@ -39,12 +39,14 @@ class Plan:
         active: the calls whose rows may move, each with its weight among those of its model.
         sample_s: this worker's time per sample; 0 to move rows whatever that costs.
         s_per_byte: by the worker at the other end.
+        hop_s: the time from sending a small message until the other worker acts on it.
     """
 
     edges: Sequence[Edge] = ()
     active: dict[Name, float] = field(default_factory=dict)
     sample_s: float = 0.0
     s_per_byte: Sequence[float] = ()
+    hop_s: float = 0.0
 
 
 class ModelRows:
@@ -181,6 +183,11 @@ class Offload:
             model.uninstall()
         self._eager.close()
 
+    def close(self) -> None:
+        """Run on all workers when they stop balancing for good."""
+        self.plan = Plan()
+        self._eager.close()
+
     def _begin(self, candidate: Candidate, forward: Callable[..., Any], arguments: Arguments) -> Calls:
         model = self._running
         is_plain = model is None or self._is_inside or self.modules.is_testing
@@ -209,28 +216,31 @@ class Offload:
         with contextlib.suppress(Refusal):
             call = Call(candidate.module, arguments)
             name = candidate.model, candidate.path, call.kind
-        if self.is_stopped or self.trips.has_waited_in_vain or name not in self.plan.active:
-            self.has_new_kind |= not self.modules.is_known(name)
+        served = self.modules.served[name] if name in self.plan.active else None
+        changes = None if served is None else served.settings.changes(candidate.module)
+        if served is None or changes is None or self.is_stopped or self.trips.has_waited_in_vain:
+            self.has_new_kind |= changes is None and (served is not None or not self.modules.is_known(name))
             self.trips.skip(senders=senders, receivers=receivers)
             return (yield arguments)
-        served = self.modules.served[name]
+        own = Offer(served.digest ^ changes, call.shape, call.num_elems)
         if senders:
-            calls = self.trips.take(call, candidate.model, senders, Offer(served.digest, call.shape, call.num_elems))
+            calls = self.trips.take(call, candidate.model, senders, own)
         else:
-            choose = functools.partial(self._choose, call, served, self.plan.active[name])
+            choose = functools.partial(self._choose, call, own, served, self.plan.active[name])
             calls = self.trips.give(call, candidate.model, receivers, choose)
         return (yield from self._outermost(calls))
 
-    def _choose(self, call: Call, served: Served, weight: float, offers: dict[int, Offer]) -> dict[int, Share]:
+    def _choose(
+        self, call: Call, own: Offer, served: Served, weight: float, offers: dict[int, Offer]
+    ) -> dict[int, Share]:
         """Return the rows for each receiver. Their own calls may be longer or shorter than this one."""
         shares = {}
         row_elems = max(1, call.num_elems) / max(1, call.num_rows)
         spare = call.num_rows - served.admission.least
-        shape = call.shape
         carried = 0.0
         for edge in self.plan.edges:
             offer = offers.get(edge.receiver)
-            if offer is None or offer.name != served.digest:
+            if offer is None or offer.name != own.name:
                 continue
             their_rows = offer.num_elems / row_elems
             wanted = balanced_rows(edge, call.num_rows, their_rows) + carried
@@ -243,7 +253,7 @@ class Offload:
                 their_rows=their_rows,
                 most=most,
                 least_apart=math.inf if served.admission.must_join else served.admission.least,
-                may_join=shape == offer.shape != 0,
+                may_join=own.shape == offer.shape != 0,
             )
             if count:
                 spare -= count
@@ -260,6 +270,7 @@ class Offload:
             compute_s=compute_s or 1e3,
             in_s=admission.in_bytes * s_per_elem,
             out_s=admission.out_bytes * s_per_elem,
+            hop_s=self.plan.hop_s,
             has_input_gradient=any(each.requires_grad for each in tensors_in(call.leaves)),
         )
 
@@ -282,7 +293,20 @@ class _StandIn:
                 _close(calls)
             return value
 
-        self._function = torch.compiler.disable(forward, recursive=False)  # type: ignore[no-untyped-call]
+        from torch._dynamo.eval_frame import skip_code
+        from torch._dynamo.symbolic_convert import InstructionTranslator
+
+        eager = torch.compiler.disable(forward, recursive=False)  # type: ignore[no-untyped-call]
+        is_one_graph = torch.compiler.assume_constant_result(lambda: InstructionTranslator.current_tx().one_graph)  # type: ignore[no-untyped-call]
+
+        def traced(*args: Any, **kwargs: Any) -> Any:
+            """With ``fullgraph=True``, leaving the graph would be an error, so the rows stay."""
+            if torch.compiler.is_compiling() and is_one_graph():
+                return self._forward(*args, **kwargs)
+            return eager(*args, **kwargs)
+
+        skip_code(traced.__code__)  # it is traced only as a part of its caller
+        self._function: Any = traced
 
     def install(self, module: torch.nn.Module) -> None:
         self._own = vars(module).get("forward")

@@ -17,7 +17,7 @@ import msgspec
 import torch
 
 from hpcps.ddp.rows.admission import Admission, admit, are_close
-from hpcps.ddp.rows.calls import Arguments, Call, Refusal
+from hpcps.ddp.rows.calls import Arguments, Call, Refusal, Settings
 from hpcps.ddp.rows.mail import Mail
 from hpcps.ddp.rows.trips import Calls
 from hpcps.torch.device.devices import accelerator
@@ -65,6 +65,7 @@ class Served:
     Args:
         title: its module, for the user.
         admission: this worker's.
+        settings: those with which the workers have compared it.
         params: the ids of its module's parameters.
         digest: of its `Name`.
         time_frac: the part of a forward pass of its model that one call takes, and ``total_frac`` that of all calls.
@@ -72,6 +73,7 @@ class Served:
 
     title: str
     admission: Admission
+    settings: Settings
     params: frozenset[int]
     digest: int
     time_frac: float
@@ -115,8 +117,13 @@ class ServedModules:
             self._refuse((candidate.model, candidate.path, 0), candidate, str(refusal))
             return None
         name = candidate.model, candidate.path, call.kind
-        if name not in self._tested and (name in self.served or self._num_kinds(name) < _MAX_KINDS):
-            self._tested.add(name)
+        is_sharded = candidate.reduced is None
+        if name in self.served and call.num_rows <= self.served[name].admission.least and not is_sharded:
+            return self.served[name].admission  # the short last batch of an epoch shows nothing
+        # The kinds may differ between the workers, and those of a sharded model must make the same tests.
+        tested = (*name[:2], 0) if is_sharded else name
+        if tested not in self._tested and (is_sharded or name in self.served or self._num_kinds(name) < _MAX_KINDS):
+            self._tested.add(tested)
             self.has_news = self.is_testing = True
             began_s = self.now_s(candidate.device)
             try:
@@ -160,7 +167,9 @@ class ServedModules:
                 params = frozenset(map(id, candidate.module.parameters()))
                 call_frac = frac * len(self._pass_s[name[0]]) / max(1, admission.num_calls)
                 facts = replace(admission, rows=[], replay=list)  # the script may free its model
-                self.served[name] = Served(str(candidate), facts, params, digest, call_frac, frac)
+                self.served[name] = Served(
+                    str(candidate), facts, Settings(candidate.module), params, digest, call_frac, frac
+                )
                 self.refused.pop(name, None)
             elif name in common:
                 self._refuse(name, candidate, "gives other outputs on other workers for the same rows")

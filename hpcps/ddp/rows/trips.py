@@ -38,7 +38,7 @@ _NOTHING: Leaves = []
 
 
 class Offer(NamedTuple):
-    """A receiver's call: a digest of its module and kind, `Call.shape` and `Call.num_elems`."""
+    """A receiver's call: a digest of its module, kind and settings, `Call.shape` and `Call.num_elems`."""
 
     name: int
     shape: int
@@ -155,6 +155,9 @@ class Trips:
                 return with_leaves(
                     result, [torch.cat(each) if torch.is_tensor(each[0]) else each[0] for each in columns]
                 )
+            for route in (each.about("outputs") for each in routes):  # the others must not wait for these gradients
+                if self._given.pop(route, None):
+                    route.back.send(_NOTHING)
         return (yield call.arguments(call.leaves))
 
     def take(self, call: Call, model: object, senders: Sequence[int], offer: Offer) -> Calls:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import dataclasses
 import gc
 import pickle
 import threading
 import weakref
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -356,7 +356,7 @@ def test_autocast_with_a_loss_scale():
         scaler = torch.amp.GradScaler("cpu")
         for _, x, y in batches(rank):
             optimizer.zero_grad()
-            with torch.autocast("cpu", torch.bfloat16) if rank.index else contextlib.nullcontext():
+            with torch.autocast("cpu", torch.bfloat16) if rank.index else nullcontext():
                 found = model(x.float())
             assert found.dtype == (torch.bfloat16 if rank.index else torch.float32)
             rank.backward(scaler.scale((found - y).square().mean()))
@@ -412,3 +412,44 @@ def test_a_later_model_is_served_and_the_earlier_one_is_freed():
 
     run = with_hpcps(script, comm={"reduce": "torch"})
     assert last_sizes(run) == [12, 4] and run.results == [True, True]
+
+
+def test_one_row_of_an_expanded_tensor_travels():
+    def step(rank, model, _, x, y):
+        rank.backward(model(x[:, :1].expand(-1, NUM_FEATURES))[:, 0].sum() / 10)
+
+    assert last_sizes(check(training(lambda: nn.Sequential(nn.Linear(NUM_FEATURES, 1)), step, size=2))) == [3, 1]
+
+
+def test_rows_stay_in_the_steps_in_which_the_ranks_have_chosen_other_tasks():
+    def step(rank, model, number, x, y):
+        model.module.task = 1 + (number > 4) * (number + rank.index * number % 2) / 8
+        squared(rank, model, number, x, y)
+
+    run = check(training(lambda: Inner(lambda model, values: values * model.task), step))
+    assert run.ranks[0].sizes[4:] == [12, 8, 12, 8, 12, 8]
+
+
+def test_a_hook_that_is_added_later_sees_the_ranks_own_rows():
+    def step(rank, model, number, x, y):
+        seen = []
+        with model.module[1].register_forward_hook(lambda *args: seen.append(args[2])) if number > 4 else nullcontext():
+            loss = (model(x) - y).square().mean()
+        rank.backward(loss + sum(each.std(0).mean() for each in seen))
+
+    assert check(training(step=step)).ranks[0].sizes[4] == 12
+
+
+def test_a_partial_gradient_may_be_discarded():
+    assert last_sizes(check(training(step=accumulating(lambda model: model.zero_grad())))) == [12, 4]
+
+
+def test_weights_that_follow_the_local_gradient_keep_all_rows_in_place():
+    def ascend(model):
+        with torch.no_grad():
+            for param in model.parameters():
+                param.add_(param.grad, alpha=1e-6)
+        model.zero_grad()
+
+    run = check(training(step=accumulating(ascend)))
+    assert not run.is_uneven and "before it is reduced" in run.warnings
