@@ -27,7 +27,7 @@ __all__ = ["Balancer"]
 
 _EAGER_STEPS = 8
 """The first steps all end with an agreement, and so do a few after the workers have decided to examine."""
-_INTERVAL_S = 0.5
+_INTERVAL_S = 1.0
 _MAX_INTERVAL_STEPS = 32
 """Later agreements are about so far apart, so that they cost short steps nothing."""
 _GROUPS_INTERVAL_STEPS = 32
