@@ -31,7 +31,7 @@ __all__ = ["Rehearsal", "eagerly"]
 
 _DRAWS = {"bernoulli": 1, "exponential": 1, "rand": 0.25, "randn": 0.5, "normal": 0.5, "uniform": 0.25}
 _SEED = 39608
-"""The first two draws of Python and of numpy are below 0.1, so the test takes a branch like ``if random() < p: mix``."""
+"""The first two draws of Python and of numpy are below 0.1, so the test enters ``if random() < p: mix``."""
 _RATES = ("dropout", "dropout_p")
 """The arguments by which fused attention and recurrent kernels drop values."""
 _OF_TORCH = vars(torch.nn.Module()).keys() - {"_buffers"}
