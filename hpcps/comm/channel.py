@@ -243,6 +243,8 @@ class Channel(Inbox):
 
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
+        if rank == self.rank:
+            self._check_receiver(rank, "bulk")
         done = None if then is None else lambda _: then()
         self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
 

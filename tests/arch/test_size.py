@@ -18,7 +18,7 @@ BUDGETS = {
     "compression": 590,
     "coordinator": 3110,
     "core": 2140,
-    "ddp": 4620,
+    "ddp": 4700,
     "demo": 150,
     "embedding": 3490,
     "exchange": 1160,

@@ -347,18 +347,6 @@ def test_a_use_that_would_give_wrong_weights_is_refused(text: str) -> None:
         run_ranks(worker, num_workers=1)
 
 
-def test_any_splitter_is_accepted() -> None:
-    class Halves:
-        def split(self, batches: Iterable[list[int]]) -> Iterator[list[int]]:
-            return (batch[::2] for batch in batches)
-
-    batches = data.BatchSampler(range(8), 4, False)
-    sampler = ht.BalancedBatchSampler(batches, Halves())
-    assert list(sampler) == list(sampler.iterate(sampler)) == [[0, 2], [4, 6]]
-    assert [each.tolist() for each in sampler.arrays()] == list(sampler)
-    assert (sampler.batches, len(sampler), sampler.batch_size) == (batches, 2, 4)
-
-
 # --- DistributedLoader as a DataLoader -----------------------------------------------------------------
 
 

@@ -58,7 +58,7 @@ def test_race(bench: Bench, tmp_path: Path) -> None:
 
 def test_real(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(_: str, name: str, **__: object) -> dict:
-        return {"steps_s": [4, 1, 1] if name == "hpcps" else [4, 4, 4], "parameters": []}
+        return {"steps_s": [4, 1, 1] if name == "hpcps" else [4, 4, 4], "parameters": [], "s_star": 2}
 
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1})
     texts = bench("real --pairs 3 --store", run=run, DATA=mock.MagicMock())
