@@ -8,6 +8,7 @@ compute parts of them.
     balancing/   measures speeds, and agrees on how many samples each worker computes
     rows/        moves rows of a batch to faster workers, behind ``forward``
     micro/       the alternative for gradient accumulation: reassigns whole micro-batches
+    mail.py      the messages between two workers, for both
     gradients/   averages the gradients
     hybrid/      local steps and merges for sync groups
 """

@@ -25,6 +25,7 @@ from hpcps.ddp.balancing.timing import Timing
 from hpcps.ddp.gradients.models import Model, Models, ModelState, objection
 from hpcps.ddp.gradients.reduction import Reduction, is_scaled, needs_torch
 from hpcps.ddp.hybrid.local_steps import LocalSteps
+from hpcps.ddp.mail import Mail
 from hpcps.ddp.micro.running import MicroBatch
 from hpcps.ddp.notices import Notices
 from hpcps.errors import DataError
@@ -46,6 +47,7 @@ class Session(LoopHooks):
     Attributes:
         job: the worker's job.
         notices: what the user is told.
+        mail: carries rows and micro-batches to other workers.
         loader_length: the batches per epoch of the latest training loader; 0 if unknown.
     """
 
@@ -55,11 +57,14 @@ class Session(LoopHooks):
         self._worker = worker = job.loop.worker
         self.notices = Notices(worker)
         self.notices.say_unused_settings()
+        self.mail = Mail(worker)
         self._timing = Timing(worker)
         self._assignments = AssignmentClient(job.loop)
         self._switch = BalancingSwitch(worker, self.notices)
         self._models = Models(worker, self.notices)
-        self._balancer = Balancer(worker, self.notices, assignments=self._assignments, models=self._models.rows)
+        self._balancer = Balancer(
+            worker, self.notices, mail=self.mail, assignments=self._assignments, models=self._models.rows
+        )
         self._offload = self._balancer.offload
         self._local = LocalSteps(job.loop, self.notices)
         self._first_gradient: FirstGradient | None = None

@@ -18,7 +18,7 @@ BUDGETS = {
     "compression": 590,
     "coordinator": 3110,
     "core": 2140,
-    "ddp": 4700,
+    "ddp": 4620,
     "demo": 150,
     "embedding": 3490,
     "exchange": 1160,
@@ -32,7 +32,7 @@ BUDGETS = {
     "runtime": 2050,
     "server": 2030,
     "telemetry": 2090,
-    "torch": 13030,
+    "torch": 13040,
     "transport": 2440,
     "worker": 4650,
 }

@@ -12,14 +12,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
-import numpy as np
-
 from hpcps.ddp.balancing.assignment_client import AssignmentClient
+from hpcps.ddp.mail import Mail
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.rows.admission import RETURNS_LOSS
 from hpcps.ddp.rows.moves import NUM_HOPS, pair_up
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
-from hpcps.exchange.planner import find_topology
 from hpcps.worker.columns import Rows
 from hpcps.worker.context import WorkerContext
 
@@ -40,7 +38,6 @@ _PATIENCE_STEPS = 3
 """A worker waits so long, and so many steps in addition, for another one to make the same call."""
 _MAX_VAIN_STEPS = 4
 """Consecutive steps in which it may do that in vain."""
-_HOST_BYTES_PER_S = 2e9
 _NUM_TIMED_HOPS = 7
 _NUM_UNMOVED = 4
 """After so many agreements without a moved row, the user is told, and the workers try only after one in so many."""
@@ -62,10 +59,11 @@ class Balancer:
         worker: WorkerContext,
         notices: Notices,
         *,
+        mail: Mail,
         assignments: AssignmentClient,
         models: Callable[[], Iterable[ModelRows]],
     ) -> None:
-        self.offload = Offload(worker)
+        self.offload = Offload(worker, mail)
         self.fixed_partition: tuple[int, ...] = ()
         self.size_ratio = 1.0
         self.has_refused = False
@@ -78,6 +76,7 @@ class Balancer:
         self._examined_step = 0
         self._agreed = 0, time.monotonic()
         self._sample_s: deque[float] = deque(maxlen=5)
+        self._mail = mail
         self._s_per_byte: Sequence[float] = ()
         self._hop_s = 0.0
         self._num_unmoved = 0
@@ -174,7 +173,7 @@ class Balancer:
         modules = self.offload.modules
         for reason in modules.agree():
             self._notices.warn(f"rows no longer move, because {reason}; the latest steps may differ from torchrun's")
-        self._s_per_byte = self._s_per_byte or self._measure_links()
+        self._s_per_byte = self._mail.s_per_byte()
         self._hop_s = self._measure_hop()
         self.has_refused = False
         if not modules.served:
@@ -247,23 +246,3 @@ class Balancer:
             rows = self._worker.client.gather([statistics.median(times_s)], "the other workers' latency")
             times_s.append(time.monotonic() - began_s)
         return float(rows.mean())
-
-    def _measure_links(self) -> list[float]:
-        """Return the time per byte to each worker. Collective over the workers."""
-        client = self._worker.client
-        ranks = client.roles.workers
-        topology = find_topology(ranks, client.roles.servers, client.channel.transport.memory_of)
-        hosts = [next(number for number, host in enumerate(topology.nodes) if rank in host) for rank in ranks]
-        table = np.zeros((len(topology.hosts), 3))
-        if len(topology.nodes) > 1:
-            if client.rank == ranks[0]:
-                rates = client.links.rates(topology)
-                table[:] = [(each.link_bytes_per_s, each.rack, each.uplink_bytes_per_s) for each in rates]
-            client.broadcast(table)
-        own = hosts[self._worker.worker_index]
-
-        def rate(host: int) -> float:
-            links, racks, uplinks = table[[own, host]].T
-            return _HOST_BYTES_PER_S if host == own else min(*links, *(uplinks if np.ptp(racks) else ()))
-
-        return [1 / float(rate(host)) for host in hosts]

@@ -15,11 +15,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.core.layout import TensorSpec
-from hpcps.ddp.micro.running import on_collectives
 from hpcps.errors import DataError
 from hpcps.torch.device.devices import accelerator, available_memory
 from hpcps.torch.device.stage import copy_trial
 from hpcps.torch.intercept.autograd import add_weighted_
+from hpcps.torch.intercept.wait_patches import on_collectives
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.reducer import Reducer

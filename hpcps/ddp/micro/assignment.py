@@ -12,18 +12,18 @@ A worker's last batch is never reassigned, and runs last: the script's variables
 from __future__ import annotations
 
 import math
-import time
+import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import torch
-from torch.nn.parallel import DistributedDataParallel
 
-from hpcps.ddp.micro.packing import Packed, Packer, Unsendable, transfer
+from hpcps.ddp.mail import Mail
+from hpcps.ddp.micro.packing import Packed, Packer, Unsendable
 from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
-from hpcps.torch.device.devices import accelerator, activation_headroom
+from hpcps.torch.device.devices import activation_headroom
 from hpcps.torch.nested import leading_length, tensors_in
 from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.context import WorkerContext
@@ -34,10 +34,8 @@ _HEAD = RowFormat("count", "classes", "s_per_byte", "num_steps", coefficients=NU
 """The start of a worker's row. A `_BATCH` follows for each batch."""
 _BATCH = RowFormat("bytes", "samples", features=NUM_FEATURES)
 _UNLIMITED = 1e30
-_TIMED_BYTES = 1 << 18
-"""A smaller transfer shows the latency, and not the bandwidth."""
-_OPTIMISM = 0.95
-"""Decay of the time per byte in each step without such a transfer, so that one slow transfer does not end all."""
+_KEY = sys.maxsize, 0, "micro-batch"
+"""Of no step, so these messages never become stale."""
 
 
 def features_of(batch: object) -> Floats:
@@ -94,7 +92,7 @@ class Assigner:
         unsendable: what keeps a batch of the latest offer from being sent, or "".
     """
 
-    def __init__(self, worker: WorkerContext) -> None:
+    def __init__(self, worker: WorkerContext, mail: Mail) -> None:
         self.unsendable = ""
         self._worker = worker
         self._packer = Packer()
@@ -102,8 +100,7 @@ class Assigner:
         self._largest = np.zeros(NUM_FEATURES)
         """The features of the largest batches that have run beside the optimizer's state."""
         self._limits = np.zeros(NUM_FEATURES)
-        self._s_per_byte = 0.0
-        self._is_connected = False
+        self._mail = mail
         self._num_slots = 0
         self._num_steps = 0
 
@@ -122,21 +119,18 @@ class Assigner:
             headroom = 1.0
         self._limits = np.maximum(self._largest, largest * min(headroom, _UNLIMITED))
 
-    def offer(self, batches: Sequence[Any], *, num_steps: int, device: torch.device) -> Offers:
+    def offer(self, batches: Sequence[Any], *, num_steps: int) -> Offers:
         """Tell the others about this worker's batches and steps per epoch. Collective over the workers."""
-        if device.type != "cpu":  # or a transfer would wait for the slowest optimizer step, and be timed with it
-            with self._worker.metrics.waiting():
-                accelerator(device).current_stream(device).synchronize()
         self.unsendable = ""
         packed = [self._pack(batch) for batch in batches]
         entries: list[float] = []
         for batch, each in zip(batches, packed, strict=True):
-            num_bytes = each.num_bytes if each else 0
+            num_bytes = sum(part.nbytes for part in each or ())
             entries += _BATCH.pack(bytes=num_bytes, samples=leading_length(batch) or 1, features=features_of(batch))
         head = _HEAD.pack(
             count=len(batches),
             classes=self._packer.digest,
-            s_per_byte=self._s_per_byte,
+            s_per_byte=max(self._mail.s_per_byte()),
             num_steps=num_steps,
             coefficients=self._fit.coefficients,
             limits=self._limits,
@@ -152,12 +146,12 @@ class Assigner:
         owners = np.repeat(np.arange(len(rows)), counts)
         return Offers(batches, packed, heads, table, owners)
 
-    def assign(self, offers: Offers, model: DistributedDataParallel, *, speeds: Sequence[float] = ()) -> Assignment:
+    def assign(self, offers: Offers, device: torch.device, *, speeds: Sequence[float] = ()) -> Assignment:
         """Assign the batches, and send reassigned ones. Collective over the workers.
 
         Args:
             offers: the result of `offer`.
-            model: its process group carries the batches.
+            device: the model's.
             speeds: relative speeds that replace the measured ones.
         """
         index = self._worker.worker_index
@@ -166,12 +160,14 @@ class Assigner:
         is_own = offers.owners == index
         kept = [batch for batch, runner in zip(offers.own, runners[is_own], strict=True) if runner == index]
         is_received = (runners == index) & ~is_own
-        parts = self._transfer(offers, runners, model) if has_reassigned else ()
-        self._s_per_byte *= _OPTIMISM
+        for packed, runner in zip(offers.packed, runners[is_own].tolist(), strict=True):
+            if packed and runner != index:
+                self._mail.send(runner, _KEY, packed)
 
         def batches() -> Iterator[Any]:
             yield from kept[:-1]
-            yield from (self._packer.unpack(part, model.device) for part in parts)
+            for owner in offers.owners[is_received].tolist():  # these have travelled meanwhile
+                yield self._packer.unpack(self._mail.receive(owner, _KEY), device)
             yield kept[-1]
 
         own_rows = np.flatnonzero((runners == index) & is_own)
@@ -218,20 +214,3 @@ class Assigner:
             *(np.where(each, each, offers.num_samples) for each in (caps, config.partition.max_batch_size))
         )
         return deal(seconds, offers.owners, max_counts=caps * len(features) // offers.num_samples)
-
-    def _transfer(self, offers: Offers, runners: Ints, model: DistributedDataParallel) -> Sequence[torch.Tensor]:
-        """Return the bytes of the batches that this worker receives, in the order of the table."""
-        index = self._worker.worker_index
-        workers = range(len(offers.heads))
-        num_bytes = np.where(runners != offers.owners, offers.table["bytes"], 0).astype(np.int64)
-        is_own = offers.owners == index
-        own = [(runner, packed) for runner, packed in zip(runners[is_own], offers.packed, strict=True) if packed]
-        outgoing = [[packed for runner, packed in own if runner == each != index] for each in workers]
-        in_bytes = [int(num_bytes[(offers.owners == each) & (runners == index)].sum()) for each in workers]
-        began_s = time.monotonic()
-        with self._worker.metrics.waiting():
-            received = transfer(outgoing, in_bytes, group=model.process_group, device=model.device)
-        if sum(in_bytes) >= _TIMED_BYTES and self._is_connected:
-            self._s_per_byte = (time.monotonic() - began_s) / sum(in_bytes)
-        self._is_connected = True  # NCCL opens its connections in the first all-to-all
-        return torch.split(received, num_bytes[(runners == index) & ~is_own].tolist())

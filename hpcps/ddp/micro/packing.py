@@ -1,4 +1,4 @@
-"""Turns a batch into bytes and back, without pickle: a MessagePack tree, then the raw memory of its tensors.
+"""Turns a batch into tensors and back, without pickle: the first holds a MessagePack tree, and the rest are its own.
 
 A receiver builds only containers of classes that its own batches have.
 """
@@ -8,20 +8,18 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
-import math
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 import numpy as np
 import torch
 
-__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents", "snapshot", "transfer"]
+__all__ = ["Packed", "Packer", "Unsendable", "assemble", "contents", "snapshot"]
 
 _Batch = TypeVar("_Batch")
-_ALIGN_BYTES = 16
-"""Every part starts at a multiple of the largest element."""
+Packed: TypeAlias = list[torch.Tensor]
 _MAX_DEPTH = 32
 _TOKENIZER_STATE = ("_encodings", "_n_sequences")
 """Attributes of transformers' ``BatchEncoding`` that do not travel. The methods that need them raise without them."""
@@ -29,39 +27,6 @@ _TOKENIZER_STATE = ("_encodings", "_n_sequences")
 
 class Unsendable(Exception):
     """A batch holds something that is not plain data. The message names it."""
-
-
-class Packed:
-    """A batch that is ready to be written. It refers to the batch's tensors, and copies nothing yet.
-
-    Attributes:
-        num_bytes: its size on the wire.
-    """
-
-    def __init__(self, tree: bytes, tensors: list[torch.Tensor]) -> None:
-        length = torch.tensor([len(tree)])
-        self._parts = [length, torch.frombuffer(bytearray(tree), dtype=torch.uint8), *tensors]
-        self.num_bytes = sum(_aligned(part.nbytes) for part in self._parts)
-
-    def write(self, out: torch.Tensor) -> None:
-        """Fill ``num_bytes`` bytes."""
-        reader = _Reader(out)
-        for part in self._parts:
-            reader.take(part.dtype, part.shape).copy_(part)
-
-
-class _Reader:
-    """Hands out consecutive parts of a buffer."""
-
-    def __init__(self, data: torch.Tensor) -> None:
-        self._data = data
-        self._start = 0
-
-    def take(self, dtype: torch.dtype, shape: Any) -> torch.Tensor:
-        num_bytes = math.prod(shape) * dtype.itemsize
-        part = self._data[self._start : self._start + num_bytes]
-        self._start += _aligned(num_bytes)
-        return part.view(dtype).view(shape) if num_bytes else torch.empty(shape, dtype=dtype)
 
 
 class Packer:
@@ -84,16 +49,13 @@ class Packer:
         tensors: list[torch.Tensor] = []
         tree = self._describe(batch, tensors, depth=0)
         try:
-            return Packed(msgspec.msgpack.encode(tree), tensors)
+            return [torch.frombuffer(bytearray(msgspec.msgpack.encode(tree)), dtype=torch.uint8), *tensors]
         except (OverflowError, UnicodeError) as error:
             raise Unsendable(f"a value that cannot be encoded ({error})") from error
 
-    def unpack(self, data: torch.Tensor, device: torch.device) -> Any:
-        """Rebuild a batch from bytes on the host. Tensors that were on the sender's GPU go to ``device``."""
-        reader = _Reader(data)
-        length = int(reader.take(torch.int64, [1]))
-        tree = msgspec.msgpack.decode(reader.take(torch.uint8, [length]).numpy().data)
-        return self._build(tree, reader, device)
+    def unpack(self, packed: Packed, device: torch.device) -> Any:
+        """Rebuild a batch from tensors on the host. Tensors that were on the sender's GPU go to ``device``."""
+        return self._build(msgspec.msgpack.decode(packed[0].numpy().data), iter(packed[1:]), device)
 
     def _describe(self, value: Any, tensors: list[torch.Tensor], *, depth: int) -> Any:
         """Return a plain value as it is, and anything else as a list that starts with its kind."""
@@ -105,7 +67,7 @@ class Packer:
             place = "scalar" if isinstance(value, np.generic) else "array"
             if isinstance(value, torch.Tensor):
                 place = "host" if value.is_cpu else "device"
-            return [place, str(tensors[-1].dtype).removeprefix("torch."), list(tensors[-1].shape)]
+            return [place, None, None]
         if depth > _MAX_DEPTH:
             raise Unsendable("a container that holds itself")
         form, items = contents(value)
@@ -115,42 +77,14 @@ class Packer:
             self._classes[name] = kind
         return [form, name, [self._describe(each, tensors, depth=depth + 1) for each in items]]
 
-    def _build(self, tree: Any, reader: _Reader, device: torch.device) -> Any:
+    def _build(self, tree: Any, tensors: Iterator[torch.Tensor], device: torch.device) -> Any:
         if not isinstance(tree, list):
             return tree
         form, name, rest = tree
         if form in ("host", "device", "array", "scalar"):
-            tensor = reader.take(getattr(torch, name), rest).to(device if form == "device" else "cpu", copy=True)
+            tensor = next(tensors).to(device if form == "device" else "cpu")
             return tensor if form in ("host", "device") else tensor.numpy()[... if form == "array" else ()]
-        return assemble(self._classes[name], form, [self._build(each, reader, device) for each in rest])
-
-
-def transfer(
-    outgoing: Sequence[Sequence[Packed]], in_bytes: Sequence[int], *, group: Any, device: torch.device
-) -> torch.Tensor:
-    """Return the bytes that the workers send to this one, on the host. Collective: one all-to-all.
-
-    Args:
-        outgoing: the batches for each worker.
-        in_bytes: what each worker sends to this one.
-        group: the process group of all workers.
-        device: holds the buffers if the group cannot send host memory.
-    """
-    if torch.device("cpu") in group._device_types:
-        device = torch.device("cpu")
-    out_bytes = [sum(each.num_bytes for each in batches) for batches in outgoing]
-    sent = torch.zeros(sum(out_bytes), dtype=torch.uint8, device=device)
-    start = 0
-    for packed in (each for batches in outgoing for each in batches):
-        packed.write(sent[start : start + packed.num_bytes])
-        start += packed.num_bytes
-    received = torch.empty(sum(in_bytes), dtype=torch.uint8, device=device)
-    group.alltoall_base(received, sent, list(in_bytes), out_bytes).wait()
-    return received.cpu()
-
-
-def _aligned(num_bytes: int) -> int:
-    return -(-num_bytes // _ALIGN_BYTES) * _ALIGN_BYTES
+        return assemble(self._classes[name], form, [self._build(each, tensors, device) for each in rest])
 
 
 def _plain_tensor(value: Any) -> torch.Tensor:

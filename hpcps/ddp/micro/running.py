@@ -1,20 +1,14 @@
-"""The micro-batch that a worker is running: what the session knows about it, and the collectives that it calls."""
+"""The micro-batch that a worker is running, as the session knows it."""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 from hpcps.ddp.balancing.assignment_client import LoaderSize
-from hpcps.torch.intercept.wait_patches import route_collectives
 from hpcps.worker.stopwatch import Span
 
-__all__ = ["MicroBatch", "on_collectives"]
-
-_thread = threading.local()
+__all__ = ["MicroBatch"]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -47,21 +41,3 @@ class MicroBatch:
         """Run at the end of a backward pass, with the work since the end of the previous one."""
         self.work.append(work)
         self.has_synced |= synced
-
-
-@contextmanager
-def on_collectives(watcher: Callable[[str], None] | None) -> Iterator[None]:
-    """Call ``watcher(name)`` before each collective of this thread. None hides hpcps's own from an outer watcher."""
-    route_collectives(_route)
-    outer = getattr(_thread, "watcher", None)
-    _thread.watcher = watcher
-    try:
-        yield
-    finally:
-        _thread.watcher = outer
-
-
-def _route(name: str, method: Callable[..., Any], group: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    if (watcher := getattr(_thread, "watcher", None)) is not None and group.size() > 1:
-        watcher(name)
-    return method(group, *args, **kwargs)

@@ -22,11 +22,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpcps.ddp.balancing.assignment_client import LoaderSize
 from hpcps.ddp.micro.assignment import Assigner, Assignment, features_of
-from hpcps.ddp.micro.running import MicroBatch, on_collectives
+from hpcps.ddp.micro.running import MicroBatch
 from hpcps.ddp.session import Session
 from hpcps.errors import DataError
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.intercept.sites import script_site
+from hpcps.torch.intercept.wait_patches import on_collectives
 from hpcps.torch.nested import leading_length
 
 __all__ = ["WholeSteps", "ddp_of", "with_last"]
@@ -67,7 +68,7 @@ class WholeSteps:
         self._worker = session.job.loop.worker
         self._num_steps = num_steps
         self._is_declared = is_declared
-        self._assigner = Assigner(self._worker)
+        self._assigner = Assigner(self._worker, session.mail)
         self._origins: list[tuple[int, int]] = []
         self._shape: LoaderSize | None = None
         self._objection = ""
@@ -161,7 +162,7 @@ class WholeSteps:
     def _assign(self, batches: list[Any], model: DistributedDataParallel) -> Assignment:
         session = self._session
         num_steps = self._num_steps or -(-session.loader_length // len(batches))
-        offers = self._assigner.offer(batches, num_steps=num_steps, device=model.device)
+        offers = self._assigner.offer(batches, num_steps=num_steps)
         if reason := self._assigner.unsendable:
             reason = f"a batch holds {reason}; collate only tensors, arrays, numbers and text in plain containers"
             if offers.can_be_sent:
@@ -174,7 +175,7 @@ class WholeSteps:
                 f"balancing whole micro-batches: {len(offers.owners)} per step; a faster worker runs more micro-batches"
                 " per step"
             )
-        assignment = self._assigner.assign(offers, model, speeds=session.fixed_partition)
+        assignment = self._assigner.assign(offers, model.device, speeds=session.fixed_partition)
         self._origins = assignment.origins
         self.is_uneven = assignment.has_reassigned
         self._has_reassigned |= self.is_uneven

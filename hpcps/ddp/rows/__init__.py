@@ -9,5 +9,4 @@ The loader, the loss and the metrics see torchrun's batch, so no gradient needs 
     admission.py   the test that admits a module
     rehearsal.py   calls a module for that test without leaving a trace
     trips.py       the rows' way to the other worker and back, in forward and in backward
-    mail.py        the messages between two workers
 """

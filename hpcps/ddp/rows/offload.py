@@ -16,9 +16,9 @@ from typing import Any
 
 import torch
 
+from hpcps.ddp.mail import Mail
 from hpcps.ddp.rows.admission import Admission
 from hpcps.ddp.rows.calls import Arguments, Call, Refusal, has_rows, leaves_of
-from hpcps.ddp.rows.mail import Mail
 from hpcps.ddp.rows.moves import Edge, RowCosts, balanced_rows, choose_rows
 from hpcps.ddp.rows.rehearsal import eagerly
 from hpcps.ddp.rows.served import Candidate, Name, Served, ServedModules
@@ -110,8 +110,7 @@ class Offload:
         has_moved: it has given rows away since this was last reset.
     """
 
-    def __init__(self, worker: WorkerContext) -> None:
-        mail = Mail(worker)
+    def __init__(self, worker: WorkerContext, mail: Mail) -> None:
         self.modules = ServedModules(worker, mail)
         self.trips = Trips(mail)
         self.plan = Plan()

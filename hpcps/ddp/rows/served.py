@@ -16,9 +16,9 @@ from typing import Any, TypeAlias
 import msgspec
 import torch
 
+from hpcps.ddp.mail import Mail
 from hpcps.ddp.rows.admission import Admission, admit, are_close
 from hpcps.ddp.rows.calls import Arguments, Call, Refusal, Settings
-from hpcps.ddp.rows.mail import Mail
 from hpcps.ddp.rows.trips import Calls
 from hpcps.torch.device.devices import accelerator
 from hpcps.worker.context import WorkerContext

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -22,13 +23,11 @@ __all__ = [
     "WaitWatcher",
     "as_wait",
     "num_collectives",
-    "route_collectives",
+    "on_collectives",
     "unwatch_waits",
     "watch_collectives",
     "watch_waits",
 ]
-
-Router: TypeAlias = Callable[[str, Callable[..., Any], Any, tuple[Any, ...], dict[str, Any]], Any]
 
 
 class WaitWatcher(Protocol):
@@ -42,12 +41,12 @@ class WaitWatcher(Protocol):
 
 
 class _Watchers(threading.local):
-    """A thread's own watcher, and the router and the watcher of autograd's threads, which are set on the class."""
+    """A thread's own watchers, and that of autograd's threads, which is set on the class."""
 
     own: WaitWatcher | None = None
     in_backward: WaitWatcher | None = None
     before_collective: Callable[[str, Any, Any], None] | None = None
-    router: Router | None = None
+    inside_batch: Callable[[str], None] | None = None
 
 
 _watchers = _Watchers()
@@ -75,10 +74,16 @@ def unwatch_waits(watcher: WaitWatcher) -> None:
         _Watchers.in_backward = None
 
 
-def route_collectives(router: Router) -> None:
-    """Let ``router(name, method, group, args, kwargs)`` make each call of a process group's collectives."""
-    _Watchers.router = staticmethod(router)
+@contextmanager
+def on_collectives(watcher: Callable[[str], None] | None) -> Iterator[None]:
+    """Call ``watcher(name)`` before each collective of this thread. None hides hpcps's own from an outer watcher."""
     _install()
+    outer = _watchers.inside_batch
+    _watchers.inside_batch = watcher
+    try:
+        yield
+    finally:
+        _watchers.inside_batch = outer
 
 
 def num_collectives(group: Any) -> int:
@@ -93,7 +98,7 @@ def num_collectives(group: Any) -> int:
 def _install() -> None:
     for name in list(vars(dist.ProcessGroup)):
         if name.lstrip("_").startswith(COLLECTIVES):
-            patch(dist.ProcessGroup, name, functools.partial(_routed, name=name))
+            patch(dist.ProcessGroup, name, functools.partial(as_wait, name=name))
     places: list[tuple[Any, list[str]]] = [
         (dist.ProcessGroup, ["shutdown"]),
         (dist.Work, ["wait", "synchronize", "block_current_stream"]),
@@ -112,20 +117,12 @@ def as_wait(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     return uncompiled(functools.wraps(original)(_watched(original, name)))
 
 
-def _routed(original: Callable[..., Any], name: str) -> Callable[..., Any]:
-    watched = _watched(original, name)
-
-    def call(group: Any, *args: Any, **kwargs: Any) -> Any:
-        router = _watchers.router
-        return watched(group, *args, **kwargs) if router is None else router(name, watched, group, args, kwargs)
-
-    return uncompiled(functools.wraps(original)(call))
-
-
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     def call(process_group: Any, *args: Any, **kwargs: Any) -> Any:  # the functions take it by this keyword too
         if _watchers.before_collective is not None and isinstance(process_group, dist.ProcessGroup):
             _watchers.before_collective(name, process_group, (args, kwargs))
+        if _watchers.inside_batch and isinstance(process_group, dist.ProcessGroup) and process_group.size() > 1:
+            _watchers.inside_batch(name)
         watcher = _watchers.own
         if watcher is None and torch._C._current_graph_task_id() != -1:
             watcher = _watchers.in_backward

@@ -34,8 +34,7 @@ def transferred(batch):
     receiver = Packer()
     receiver.pack(batch)
     packed = Packer().pack(batch)
-    data = torch.zeros(packed.num_bytes, dtype=torch.uint8)
-    packed.write(data)
+    data = [each.clone() for each in packed]
     return receiver.unpack(data, torch.device("cpu"))
 
 

@@ -17,6 +17,7 @@ import torch
 from hpcps.comm.channel import BulkMessage
 from hpcps.ddp.rows.calls import Leaves, as_bytes
 from hpcps.errors import ChannelError
+from hpcps.exchange.planner import find_topology
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Key", "Mail"]
@@ -24,7 +25,7 @@ __all__ = ["Key", "Mail"]
 Key: TypeAlias = tuple[int, int, str]
 """The step, the number of the call in it, and what a message is. Those with one sender and key keep their order."""
 
-_ALIGN_BYTES = 16
+_HOST_BYTES_PER_S = 2e9
 
 
 class _Tensor(msgspec.Struct, array_like=True):
@@ -47,6 +48,7 @@ class Mail:
         self._worker = worker
         self._ranks = worker.roles.workers
         self._boxes: defaultdict[tuple[int, Key], deque[Leaves]] = defaultdict(deque)
+        self._s_per_byte: list[float] = []
         worker.client.control.on_bulk = self._on_message
 
     def send(self, peer: int, key: Key, leaves: Sequence[object]) -> None:
@@ -56,8 +58,7 @@ class Mail:
         for leaf in leaves:
             if isinstance(leaf, torch.Tensor):
                 head.leaves.append(_Tensor(str(leaf.dtype).removeprefix("torch."), list(leaf.shape)))
-                data = as_bytes(leaf)
-                parts += [data, np.zeros(-len(data) % _ALIGN_BYTES, np.uint8)]
+                parts.append(as_bytes(leaf))
             else:
                 head.leaves.append(leaf)  # type: ignore[arg-type]
         self._worker.client.channel.bulk_parts(self._ranks[peer], msgspec.msgpack.encode(head), parts)
@@ -91,6 +92,31 @@ class Mail:
         for peer, key in [each for each in self._boxes if is_stale(each[1])]:
             del self._boxes[peer, key]
 
+    def s_per_byte(self) -> list[float]:
+        """Return the time per byte to each worker. The first call is collective over the workers."""
+        self._s_per_byte = self._s_per_byte or self._measure_links()
+        return self._s_per_byte
+
+    def _measure_links(self) -> list[float]:
+        """Return the time per byte to each worker. Collective over the workers."""
+        client = self._worker.client
+        ranks = client.roles.workers
+        topology = find_topology(ranks, client.roles.servers, client.channel.transport.memory_of)
+        hosts = [next(number for number, host in enumerate(topology.nodes) if rank in host) for rank in ranks]
+        table = np.zeros((len(topology.hosts), 3))
+        if len(topology.nodes) > 1:
+            if client.rank == ranks[0]:
+                rates = client.links.rates(topology)
+                table[:] = [(each.link_bytes_per_s, each.rack, each.uplink_bytes_per_s) for each in rates]
+            client.broadcast(table)
+        own = hosts[self._worker.worker_index]
+
+        def rate(host: int) -> float:
+            links, racks, uplinks = table[[own, host]].T
+            return _HOST_BYTES_PER_S if host == own else min(*links, *(uplinks if np.ptp(racks) else ()))
+
+        return [1 / float(rate(host)) for host in hosts]
+
     def _on_message(self, message: BulkMessage) -> None:
         head = _DECODER.decode(message.head)
         leaves: Leaves = []
@@ -104,7 +130,7 @@ class Mail:
                 tensor = torch.empty(leaf.shape, dtype=dtype, device="cpu")
                 if stop > start:
                     tensor.view(-1).view(torch.uint8).numpy()[:] = message.body[start:stop]
-                start = stop + -stop % _ALIGN_BYTES
+                start = stop
                 leaves.append(tensor)
             else:
                 leaves.append(leaf)
