@@ -157,7 +157,7 @@ class Session(LoopHooks):
             self._stop(reason, remedy="give all ranks the same number of batches, and leave Join out")
         if not state.is_started:
             self._start(model, state, reason)
-        self._check_partial_gradient(state)
+        state.compare_gradient()
         self._local.begin_forward(model, state)
         size = leading_length(inputs) or 1
         if not self._has_open_batch:
@@ -288,12 +288,13 @@ class Session(LoopHooks):
         state.awaits_backward = False
         self._stop(reason, remedy="capture only parts of the model, or use torch.compile")
 
-    def _check_partial_gradient(self, state: ModelState) -> None:
+    def _check_partial_gradients(self) -> None:
         """Until its reduction a gradient is that of the rows which this worker has computed, and not of its batch."""
-        if state.take_gradient_change():
+        flags = [state.has_touched_gradient for state in self._models.states.values()]
+        if any(flags if self._balancer.agrees_next else (each is True for each in flags)):
             self._balancer.stop(
-                f"the script changes its gradient before it is reduced (before {script_site()}); clip, scale or use it"
-                " only after the last backward pass of a step"
+                "the script changes its gradient before it is reduced; clip, scale or use it only after the last"
+                " backward pass of a step"
             )
 
     def _begin_batch(self, size: int, inputs: object) -> None:
@@ -332,7 +333,6 @@ class Session(LoopHooks):
         synced = [state for state in self._in_backward if state.syncs]
         for state in self._in_backward:
             is_partial = self._switch.is_on and self._place is None and not (state.syncs or self._models.has_sharded)
-            # Reading the values waits for the device, so it is left out once it is clear that no rows move.
             state.note_gradient(is_partial=is_partial, by_value=self._balancer.may_move)
         for state in synced:  # without a reduction, the script may run another backward pass on the same graph
             state.awaits_backward = state.syncs = False
@@ -371,5 +371,6 @@ class Session(LoopHooks):
             self._first_gradient.save()
             self._balancer.fixed_partition = self._first_gradient.partition
         if self._switch.is_on:
+            self._check_partial_gradients()
             self._balancer.end_step(sample_s=step.sample_s, is_balanced=self._place is not None)
         self._local.end_step()

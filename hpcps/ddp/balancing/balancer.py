@@ -88,6 +88,11 @@ class Balancer:
         """Whether rows move, or may soon."""
         return bool(self.offload.plan.edges) or self._num_steps < _EAGER_STEPS
 
+    @property
+    def agrees_next(self) -> bool:
+        """Whether the current step ends with an agreement."""
+        return self._num_steps + 1 >= self._next_step
+
     def stop(self, reason: str) -> None:
         """Move no more rows: to or from this worker at once, and between the others from the next agreement on."""
         self.offload.is_stopped = True

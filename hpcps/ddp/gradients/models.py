@@ -45,6 +45,7 @@ class ModelState:
         awaits_backward: one has run since its last gradients.
         syncs: that backward pass ends with a reduction.
         is_exchanged: that reduction is the hpcps exchange.
+        has_touched_gradient: the script has changed or used one before its reduction; reading it may wait for a GPU.
         bypasses: the running forward pass was told not to prepare DDP's all-reduce.
     """
 
@@ -61,7 +62,8 @@ class ModelState:
         self.syncs = False
         self.is_exchanged = False
         self.bypasses = False
-        self._partial: tuple[bool, list[float], list[int]] | None = None
+        self.has_touched_gradient: bool | torch.Tensor = False
+        self._partial: tuple[tuple[list[int], list[int]], torch.Tensor | None] | None = None
 
     @property
     def rows(self) -> ModelRows | None:
@@ -81,25 +83,28 @@ class ModelState:
 
         A version shows a clipping before it has any effect. A write through ``.data`` shows only ``by_value``.
         """
-        self._partial = (by_value, self._gradient_state(by_value=by_value), self._versions()) if is_partial else None
+        self._partial = (self._versions(), self._norms() if by_value else None) if is_partial else None
 
-    def take_gradient_change(self) -> bool:
-        """Return whether the script has changed or used the gradient since then. It may discard it."""
+    def compare_gradient(self) -> None:
+        """Run before the next forward pass. The script may have discarded the gradient, but not changed or used it."""
         if self._partial is None:
-            return False
-        by_value, before, versions = self._partial
-        now = self._gradient_state(by_value=by_value)
+            return
+        (of_params, of_gradients), norms = self._partial
         self._partial = None
-        return bool(now and now != before) or versions != self._versions()
+        now = self._versions()
+        if now[0] != of_params or now[1] not in (of_gradients, []):
+            self.has_touched_gradient = True
+        elif norms is not None and now[1]:
+            self.has_touched_gradient = (self._norms() != norms).any() | self.has_touched_gradient
 
-    def _versions(self) -> list[int]:
-        return [each._version for each in self.params.values()]
+    def _versions(self) -> tuple[list[int], list[int]]:
+        params = self.params.values()
+        return [each._version for each in params], [each.grad._version for each in params if each.grad is not None]
 
-    def _gradient_state(self, *, by_value: bool) -> list[float]:
-        gradients = [each.grad for each in self.params.values() if each.grad is not None]
-        dense = [each for each in gradients if by_value and not each.is_sparse]
-        norms = [each.to(dense[0].device, torch.float32) for each in torch._foreach_norm(dense)] if dense else []
-        return [each._version for each in gradients] + (torch.stack(norms).nan_to_num().tolist() if norms else [])
+    def _norms(self) -> torch.Tensor:
+        dense = [each.grad for each in self.params.values() if each.grad is not None and not each.grad.is_sparse]
+        norms = torch._foreach_norm(dense or [torch.zeros(1)])
+        return torch.stack([each.to(norms[0].device, torch.float32) for each in norms]).nan_to_num()
 
 
 class Models:

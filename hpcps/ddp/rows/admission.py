@@ -1,7 +1,8 @@
 """The test that admits a module: a batch gives the outputs and gradients of its parts, and leaves nothing behind.
 
     the whole batch, without gradients    every output must have its rows
-    in 16 bits or on a GPU, other rows    the kept half must not change; an index into the rows would fault if split
+    on a GPU, its rows in other places    so must the outputs; an index into the rows would fault once they are split
+    in low precision, another half        the outputs of the first half must stay almost exactly as they are
     a few of its rows, and their halves   the same outputs as in the whole batch, and the same gradients as each other
 
 The gradients are taken for a few rows only, because a test of all would cost two steps. BatchNorm uses its running
@@ -194,7 +195,12 @@ class _Test:
             whole = self._outputs(self._given(call.leaves), call.num_rows)
             state = self.rehearsal.state()
             tolerance = self._tolerance()
-            if self._device.type != "cpu" or tolerance > _TOLERANCES[torch.float32]:
+            if self._device.type != "cpu":
+                places = (1, call.num_rows - 1), (1, 1)  # no permutation, under which a graph may be symmetric
+                moved = call.join([call.part(call.leaves, *each) for each in places])
+                found = self._outputs(self._given(moved), call.num_rows)
+                self.require(are_close(_joined([rows_of(whole, *each) for each in places]), found, tolerance), _MIXES)
+            if tolerance > _TOLERANCES[torch.float32]:
                 half = call.num_rows // 2
                 other = call.join([call.part(call.leaves, 0, each) for each in (half, call.num_rows - half)])
                 found = rows_of(self._outputs(self._given(other), call.num_rows), 0, half)
