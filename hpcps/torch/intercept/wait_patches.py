@@ -121,7 +121,9 @@ def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     def call(process_group: Any, *args: Any, **kwargs: Any) -> Any:  # the functions take it by this keyword too
         if _watchers.before_collective is not None and isinstance(process_group, dist.ProcessGroup):
             _watchers.before_collective(name, process_group, (args, kwargs))
-        if _watchers.inside_batch and isinstance(process_group, dist.ProcessGroup) and process_group.size() > 1:
+        # DDP broadcasts its buffers in a step's first pass, which all workers make.
+        is_scripts = isinstance(process_group, dist.ProcessGroup) and name != "_broadcast_coalesced"
+        if _watchers.inside_batch is not None and is_scripts and process_group.size() > 1:
             _watchers.inside_batch(name)
         watcher = _watchers.own
         if watcher is None and torch._C._current_graph_task_id() != -1:
