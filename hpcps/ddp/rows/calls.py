@@ -97,9 +97,14 @@ class Settings:
         return zlib.crc32(repr(sorted(values - self._values)).encode()) if hooks <= self._hooks else None
 
     @staticmethod
-    def _read(module: torch.nn.Module) -> tuple[set[int], set[tuple[int, str, str]]]:
+    def _read(module: torch.nn.Module) -> tuple[set[object], set[tuple[int, str, str]]]:
         layers = list(module.modules())
-        hooks = {key for layer in layers[1:] for key in (*layer._forward_hooks, *layer._forward_pre_hooks)}
+        # By their code: transformers registers the same hook again whenever checkpointing is turned back on.
+        hooks: set[object] = {
+            (number, getattr(hook, "__code__", type(hook)))
+            for number, layer in enumerate(layers[1:])
+            for hook in (*layer._forward_hooks.values(), *layer._forward_pre_hooks.values())
+        }
         attributes = (
             (number, name, value) for number, layer in enumerate(layers) for name, value in vars(layer).items()
         )
