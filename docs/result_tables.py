@@ -89,6 +89,7 @@ def read_tables(folder: Path) -> dict[str, Table]:
         "lora": _lora(real),
         "convnet": _convnet(real),
         "race": _race(race),
+        "rows": _rows(race),
         "full_memory": _full_memory(race),
         "converge": _converge(Results(folder, "converge")),
         "article": _article(Results(folder, "article"), Results(folder, "target")),
@@ -157,6 +158,16 @@ def _race(race: Results) -> Table:
         for case, label in clusters.items()
     ]
     return Table("race", f"--courses {','.join(clusters)} --contestants {_PEERS}", ("Cluster", *pairs), rows)
+
+
+def _rows(race: Results) -> Table:
+    links = {"fast-net": "1 Gb/s", "mixed": "250 Mb/s"}
+    pairs = {"Rows of 50 KB, over tuned DDP": "ddp-tuned/script-50", "Rows of 200 KB, over DDP": "ddp/script-200"}
+    rows: list[Row] = [
+        [label, *(race.ratio(case, "step_s", pair) for pair in pairs.values())] for case, label in links.items()
+    ]
+    arguments = f"--courses {','.join(links)} --contestants ddp,ddp-tuned,script-50,script-200"
+    return Table("race", arguments, ("Links", *pairs), rows)
 
 
 def _full_memory(race: Results) -> Table:
