@@ -16,7 +16,7 @@ from hpcps.ddp.balancing.assignment_client import AssignmentClient
 from hpcps.ddp.mail import Mail
 from hpcps.ddp.notices import Notices
 from hpcps.ddp.rows.admission import RETURNS_LOSS
-from hpcps.ddp.rows.moves import NUM_HOPS, pair_up
+from hpcps.ddp.rows.moves import CALL_S, pair_up
 from hpcps.ddp.rows.offload import ModelRows, Offload, Plan
 from hpcps.worker.columns import Rows
 from hpcps.worker.context import WorkerContext
@@ -38,7 +38,6 @@ _PATIENCE_STEPS = 3
 """A worker waits so long, and so many steps in addition, for another one to make the same call."""
 _MAX_VAIN_STEPS = 4
 """Consecutive steps in which it may do that in vain."""
-_NUM_TIMED_HOPS = 7
 _NUM_UNMOVED = 4
 """After so many agreements without a moved row, the user is told, and the workers try only after one in so many."""
 _ACCUMULATE = "a script that accumulates gradients can pass them through hpcps.integrations.ddp.micro_batches"
@@ -78,7 +77,6 @@ class Balancer:
         self._sample_s: deque[float] = deque(maxlen=5)
         self._mail = mail
         self._s_per_byte: Sequence[float] = ()
-        self._hop_s = 0.0
         self._num_unmoved = 0
         self._num_vain = 0
         self._stop_reason = ""
@@ -179,7 +177,6 @@ class Balancer:
         for reason in modules.agree():
             self._notices.warn(f"rows no longer move, because {reason}; the latest steps may differ from torchrun's")
         self._s_per_byte = self._mail.s_per_byte()
-        self._hop_s = self._measure_hop()
         self.has_refused = False
         if not modules.served:
             cause = next(iter(modules.refused.values()), "the model computes its loss in one module")
@@ -196,7 +193,7 @@ class Balancer:
         is_given = bool(self.fixed_partition) or (bool(capacity.prior) and self._num_steps < capacity.settle_steps)
         batch_s = math.inf if is_given else float(rows["sample_s"].max()) * statistics.fmean(sizes)
         # A call saves at most this part of its time, and even one that moves nothing waits for two messages.
-        least_s = NUM_HOPS * self._hop_s / (1 - min(sizes) / statistics.fmean(sizes))
+        least_s = CALL_S / (1 - min(sizes) / statistics.fmean(sizes))
         active = {name: each for name, each in served.items() if each.total_frac * batch_s >= least_s}
         self._num_unmoved = 0 if rows["has_moved"].any() or not served else self._num_unmoved + 1
         if rows["has_moved"].any():
@@ -219,7 +216,6 @@ class Balancer:
             active={name: each.time_frac / totals[name[0]] for name, each in active.items()},
             sample_s=0.0 if is_given else float(rows["sample_s"][worker.worker_index]),
             s_per_byte=self._s_per_byte,
-            hop_s=self._hop_s,
         )
 
     def _use(self, plan: Plan) -> None:
@@ -242,12 +238,3 @@ class Balancer:
     def _refuse(self, reason: str) -> None:
         self.has_refused = True
         self._notices.warn_unbalanced(f"hpcps does not speed this up: {reason}")
-
-    def _measure_hop(self) -> float:
-        """Return the latency of a small message, as that of a small collective. Collective over the workers."""
-        times_s = [0.0]
-        for _ in range(_NUM_TIMED_HOPS):
-            began_s = time.monotonic()
-            rows = self._worker.client.gather([statistics.median(times_s)], "the other workers' latency")
-            times_s.append(time.monotonic() - began_s)
-        return float(rows.mean())

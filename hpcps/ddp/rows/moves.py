@@ -6,10 +6,12 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-__all__ = ["NUM_HOPS", "Edge", "RowCosts", "balanced_rows", "choose_rows", "pair_up"]
+__all__ = ["CALL_S", "Edge", "RowCosts", "balanced_rows", "choose_rows", "pair_up"]
 
-NUM_HOPS = 5
-"""Messages of a call that one of the workers waits for."""
+CALL_S = 7e-3
+"""What the messages of a call cost, whatever its rows. Measured with real_convnet.py: a worker waits for up to
+four, each of which wakes three threads on busy cores.
+"""
 
 _NUM_CANDIDATES = 8
 _SECOND_CALL_FRAC = 0.05
@@ -39,14 +41,12 @@ class RowCosts:
     Args:
         compute_s: its forward and backward pass on the sender, of which the first is taken to be a third.
         in_s: sending its inputs, and ``out_s`` its outputs or their gradient.
-        hop_s: the latency of a message, which a call pays whatever its rows.
         has_input_gradient: the gradient of its inputs travels too.
     """
 
     compute_s: float
     in_s: float
     out_s: float
-    hop_s: float
     has_input_gradient: bool
 
 
@@ -108,9 +108,7 @@ def choose_rows(
         forward_s = max((kept - count) * own_s, begin_s + count * (their_s + out_s))
         travel_s = count * (out_s + in_s * costs.has_input_gradient)
         backward_s = max(2 * (kept - count) * own_s, travel_s + 2 * (theirs + count) * their_s)
-        return (
-            forward_s + backward_s + NUM_HOPS * costs.hop_s + (not is_joined) * _SECOND_CALL_FRAC * 3 * theirs * their_s
-        )
+        return forward_s + backward_s + CALL_S + (not is_joined) * _SECOND_CALL_FRAC * 3 * theirs * their_s
 
     counts = {-(-most * each // _NUM_CANDIDATES) for each in range(1, _NUM_CANDIDATES + 1)} | {most - 1}
     choices = [(seconds(count, True), count, True) for count in counts if may_join and count > 0]

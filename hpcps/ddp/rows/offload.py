@@ -39,14 +39,12 @@ class Plan:
         active: the calls whose rows may move, each with its weight among those of its model.
         sample_s: this worker's time per sample; 0 to move rows whatever that costs.
         s_per_byte: by the worker at the other end.
-        hop_s: the time from sending a small message until the other worker acts on it.
     """
 
     edges: Sequence[Edge] = ()
     active: dict[Name, float] = field(default_factory=dict)
     sample_s: float = 0.0
     s_per_byte: Sequence[float] = ()
-    hop_s: float = 0.0
 
 
 class ModelRows:
@@ -269,7 +267,6 @@ class Offload:
             compute_s=compute_s or 1e3,
             in_s=admission.in_bytes * s_per_elem,
             out_s=admission.out_bytes * s_per_elem,
-            hop_s=self.plan.hop_s,
             has_input_gradient=any(each.requires_grad for each in tensors_in(call.leaves)),
         )
 

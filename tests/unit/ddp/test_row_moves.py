@@ -52,13 +52,13 @@ def test_a_receiver_with_more_work_gets_fewer_rows(their_rows, expected):
     ],
 )
 def test_rows_move_only_where_that_pays(compute_s, link_s, changes, expected):
-    costs = RowCosts(compute_s=compute_s, in_s=link_s, out_s=link_s, hop_s=3e-4, has_input_gradient=False)
+    costs = RowCosts(compute_s=compute_s, in_s=link_s, out_s=link_s, has_input_gradient=False)
     options = {"own_rows": 32, "their_rows": 32, "most": 16, "least_apart": 2, "may_join": True} | changes
     assert choose_rows(THREE_TO_ONE, costs, **options) == expected
 
 
 def test_large_rows_travel_while_the_receiver_computes_its_own():
-    costs = RowCosts(compute_s=1e-2, in_s=2e-3, out_s=0, hop_s=3e-4, has_input_gradient=False)
+    costs = RowCosts(compute_s=1e-2, in_s=2e-3, out_s=0, has_input_gradient=False)
     assert choose_rows(THREE_TO_ONE, costs, own_rows=32, their_rows=32, most=16, least_apart=2, may_join=True) == (
         16,
         False,
