@@ -207,12 +207,14 @@ class Balancer:
             return Plan()
         totals = {name[0]: sum(each.total_frac for own, each in active.items() if own[0] == name[0]) for name in active}
         hosts = list(map(worker.client.channel.transport.memory_of, worker.roles.workers))
-        edges = [each for each in pair_up(sizes, hosts) if worker.worker_index in each[:2]]
-        if len(groups := worker.client.grouping.groups) > 1 and rows["has_moved"].any():
-            self._notices.say(f"rows move between the {len(groups)} groups, whose paired workers wait for each other")
+        group_of = {rank: group.index for group in worker.client.grouping.groups for rank in group.workers}
+        groups = [group_of[rank] for rank in worker.roles.workers]
+        edges = pair_up(sizes, groups if len(set(groups)) > 1 else hosts)
+        if rows["has_moved"].any() and any(groups[each.sender] != groups[each.receiver] for each in edges):
+            self._notices.say("rows move between groups, whose paired workers wait for each other")
         self.size_ratio = sizes[worker.worker_index] / statistics.fmean(sizes)
         return Plan(
-            edges=edges,
+            edges=[each for each in edges if worker.worker_index in each[:2]],
             active={name: each.time_frac / totals[name[0]] for name, each in active.items()},
             sample_s=0.0 if is_given else float(rows["sample_s"][worker.worker_index]),
             s_per_byte=self._s_per_byte,

@@ -328,9 +328,17 @@ def test_groups_do_not_wait_for_each_other_and_clipping_or_a_teacher_does_not_me
         if number == 25 and rank.index == 3:
             assert is_ahead.wait(25)
 
-    found = run(lambda rank: unwatched(train(rank, num_steps=30, after_step=after_step)), local_steps=16)
+    def script(rank):
+        return unwatched(train(rank, num_steps=30, after_step=after_step))
+
+    found = run(script, local_steps=16, capacity={"prior": [1] * 4, "rebalance": False, "warmup_steps": 1000})
     assert not torch.equal(found.results[0], found.results[3])
     assert "wait for each other" not in found.notes
+
+
+@pytest.mark.slow
+def test_the_log_says_that_rows_move_between_groups_of_unequal_speed():
+    assert "whose paired workers wait for each other" in run(train, local_steps=16).notes
 
 
 @pytest.mark.slow
