@@ -11,6 +11,8 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any
 
+import numpy as np
+
 from hpcps.comm.channel import Array, Bytes, Channel, PullResponse, RequestHandle
 from hpcps.comm.tracing import WorkerTraces
 from hpcps.compression.encoder import Encoded, plain
@@ -34,7 +36,7 @@ from hpcps.worker.frames import FrameSender, describe_layout
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.link_survey import LinkSurvey
 from hpcps.worker.placement import check_memory, check_servers, place_shards, rerouted, with_rules
-from hpcps.worker.pull_responses import PullResponses
+from hpcps.worker.pull_responses import Destination, PullResponses
 from hpcps.worker.state_machine import WorkerProtocol, owner_of
 from hpcps.worker.step_agreement import StepAgreement
 
@@ -161,31 +163,26 @@ class WorkerClient(WorkerCollectives):
         if self.grouping.generation > 0:
             self.channel.regroup([list(group.workers) for group in self.grouping.groups])
 
-    def overwrite(
-        self, keys: Iterable[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]
-    ) -> list[RequestHandle]:
+    def overwrite(self, values: Mapping[int, Array], options: Sequence[tuple[float, ...]]) -> list[RequestHandle]:
         """Overwrite some shards on the servers, ahead of later pushes. All earlier pushes must have their responses.
 
         Args:
-            keys: the shards to overwrite.
-            values: the values of all shards, by key.
+            values: their new values, by key.
             options: the numeric options of each optimizer.
         """
         handles = []
-        for key in keys:
+        for key in values:
             shard = self.route.shards[key]
             meta = self.frames.shapes[key].pack_meta(options[shard.part], bytes(len(shard.pieces)))
             handles.append(self.frames.send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
         return handles
 
-    def overwrite_and_wait(
-        self, keys: Collection[int], values: Sequence[Array], options: Sequence[tuple[float, ...]]
-    ) -> None:
+    def overwrite_and_wait(self, values: Mapping[int, Array], options: Sequence[tuple[float, ...]]) -> None:
         """Like ``overwrite``, but wait until the servers have the values."""
-        handles = self.overwrite(keys, values, options)
+        handles = self.overwrite(values, options)
         self.control.wait(
             "the servers to receive this worker's values",
-            until=lambda: self.protocol.has_responses(keys, Kind.INIT),
+            until=lambda: self.protocol.has_responses(values, Kind.INIT),
             handles=handles,
         )
 
@@ -272,7 +269,7 @@ class WorkerClient(WorkerCollectives):
                 self.encoded_pushes.append(handle)
         return handles
 
-    def take(self, out: Sequence[Array], *, slack: int, part: int = 0) -> None:
+    def take(self, out: Sequence[Destination], *, slack: int, part: int = 0) -> None:
         """Copy the pull responses to the group's pushes into the model as they arrive.
 
         A single group takes the response to exactly one step, so runs are reproducible. Several groups take the newest.
@@ -302,12 +299,12 @@ class WorkerClient(WorkerCollectives):
         keys = range(len(self.route.shards))
         self.control.wait("the pull responses to all steps", until=lambda: self.protocol.has_responses(keys))
 
-    def refresh(self, out: Sequence[Array]) -> None:
+    def refresh(self, out: Sequence[Destination]) -> None:
         """Pull the newest values. All pushes must have their responses. Collective over the workers."""
         self.protocol.num_refreshes += 1
         for shard in self.route.shards:
             if self.owns(shard.key):
-                self.frames.send(shard, Kind.ASK, encoded=plain(out[shard.key][:0]), meta=b"")
+                self.frames.send(shard, Kind.ASK, encoded=plain(np.empty(0, shard.dtype)), meta=b"")
         take = partial(self.responses.take_newest, kind=Kind.ASK, clock=self.protocol.num_refreshes)
         self._take(range(len(out)), out, "the newest values", take)
 
@@ -432,7 +429,9 @@ class WorkerClient(WorkerCollectives):
         self.channel.counters.response_bytes += response.body.size
         self.responses.add(response)
 
-    def _take(self, keys: Iterable[int], out: Sequence[Array], what: str, take: Callable[[int, Array], bool]) -> None:
+    def _take(
+        self, keys: Iterable[int], out: Sequence[Destination], what: str, take: Callable[[int, Destination], bool]
+    ) -> None:
         """Wait for some shards, and take each as soon as it is available."""
         left = list(keys)
 

@@ -8,15 +8,24 @@ migration or regrouping interrupts needs no terminator.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any, Protocol
 
 from hpcps.comm.channel import Array, PullResponse
 from hpcps.compression import dispatch
 from hpcps.core.codecs import Codec
-from hpcps.kernels.gpu.arrays import address_of
 from hpcps.protocol.messages import FULL, Kind, ResponseHeader
 from hpcps.worker.state_machine import WorkerProtocol
 
-__all__ = ["PullResponses"]
+__all__ = ["Destination", "PullResponses"]
+
+
+class Destination(Protocol):
+    """Takes all values of a shard, as an array does."""
+
+    @property
+    def dtype(self) -> Any: ...
+
+    def __setitem__(self, index: slice, values: Array, /) -> None: ...
 
 
 class PullResponses:
@@ -44,7 +53,7 @@ class PullResponses:
         else:
             self._queued[header.key].append((header, response))
 
-    def take(self, key: int, out: Array, *, clock: int) -> bool:
+    def take(self, key: int, out: Destination, *, clock: int) -> bool:
         """Take the response to exactly one step. Returns False if it has not arrived.
 
         Args:
@@ -58,7 +67,7 @@ class PullResponses:
             return not self._take_newest(key, out, lambda header: header.clock <= clock)
         return True
 
-    def take_newest(self, key: int, out: Array, *, kind: Kind, clock: int) -> bool:
+    def take_newest(self, key: int, out: Destination, *, kind: Kind, clock: int) -> bool:
         """Take a shard's newest response. Returns False until a frame of this kind and clock, or later, has one."""
         if self._protocol.response_clock(key, kind) < clock:
             return False
@@ -78,7 +87,7 @@ class PullResponses:
             while queue:
                 queue.pop()[1].release()
 
-    def _take_newest(self, key: int, out: Array, among: Callable[[ResponseHeader], bool]) -> list[ResponseHeader]:
+    def _take_newest(self, key: int, out: Destination, among: Callable[[ResponseHeader], bool]) -> list[ResponseHeader]:
         """Apply the selected responses in version order, since a migration can reorder them.
 
         Returns: the deltas that still wait for their base.
@@ -104,8 +113,7 @@ class PullResponses:
             else:
                 waiting.append((header, response))
         if values is not None:
-            if address_of(values) != address_of(out):
-                out[:] = values
+            out[:] = values
             self._protocol.on_taken(key, version=version)
         waiting = [pair for pair in waiting if pair[0].version > version]
         self._queued[key] += waiting

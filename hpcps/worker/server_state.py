@@ -25,7 +25,7 @@ def init_servers(
 ) -> None:
     """Send the first worker's initial values and optimizer state, by shard key. Collective over the workers."""
     if client.rank == client.roles.workers[0]:
-        client.overwrite_and_wait(range(len(values)), values, options)
+        client.overwrite_and_wait(dict(enumerate(values)), options)
         send_optimizer_state(client, states)
     client.wait_for_workers("the servers to take the first values")
 

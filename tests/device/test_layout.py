@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import itertools
 import warnings
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,6 @@ import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.errors import PlanError
 from hpcps.runtime.job import Job
-from hpcps.torch.device.host_bridge import Bridge
 
 pytestmark = pytest.mark.usefixtures("shared_device")
 only_cuda = pytest.mark.skipif(KIND != "cuda", reason="needs cuDNN or Triton")
@@ -56,26 +54,9 @@ def test_every_parameter_is_aligned(num_workers: int, dtype: torch.dtype) -> Non
     torch.testing.assert_close(got, trained(None, first, POINTS.to(dtype)), rtol=0, atol=ROUNDING or 1e-6)
 
 
-@pytest.mark.parametrize(
-    ("sizes", "offsets", "num_copies"),
-    [([8, 4, 10], [0, 8, 12], 1), ([10, 8, 4], [0, 12, 20], 2), ([1, 0, 2, 5], [0, 4, 4, 8], 3)],
-)
-def test_only_the_device_has_gaps(sizes: list[int], offsets: list[int], num_copies: int) -> None:
-    starts, values = [0, *itertools.accumulate(sizes)][:-1], torch.arange(1.0, sum(sizes) + 1)
-    bridge = Bridge(torch.device(KIND, 0), values, torch.zeros_like(values), starts=starts)
-    assert [start + bridge.shift_of(start) for start in starts] == offsets
-    assert len(bridge._runs) == num_copies
-    bridge.install()
-    on_device = bridge.values.cpu()
-    assert torch.equal(torch.cat([on_device[at : at + size] for at, size in zip(offsets, sizes, strict=True)]), values)
-    bridge.values.neg_()
-    bridge.fetch_values()
-    assert torch.equal(values, -torch.arange(1.0, sum(sizes) + 1))
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("saves_on", "resumes_on"), [("cpu", KIND), (KIND, "cpu")])
-def test_a_checkpoint_has_no_gaps(tmp_path: Path, saves_on: str, resumes_on: str) -> None:
+def test_a_checkpoint_resumes_on_another_device(tmp_path: Path, saves_on: str, resumes_on: str) -> None:
     def run(device: str, num_epochs: int, name: str) -> list[torch.Tensor]:
         def worker(job: Job) -> list[torch.Tensor]:
             model = copy.deepcopy(MODEL).to(device)

@@ -20,10 +20,11 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, MergeConfig, RunConfig
+from hpcps.core.layout import Piece, Shard
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
-from hpcps.torch.device.host_bridge import Bridge
 from hpcps.torch.device.stage import DeviceStage
+from hpcps.torch.model.shard_values import ShardValues
 from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
@@ -336,32 +337,28 @@ def crossed(
 @pytest.mark.parametrize(("num_workers", "num_layers", "overlap"), [(1, 6, 0), (1, 60, 1), (2, 6, 1), (2, 60, 0)])
 @pytest.mark.usefixtures("on_servers")
 def test_host_device_transfers_per_step(num_workers: int, num_layers: int, overlap: int) -> None:
-    """Gradients out, a group's means and the values in, each once; two waits for any number of tensors and shards."""
+    """A sum takes the gradients out and the means in. A step takes its own shards out and the values in.
+
+    The number of waits does not depend on that of tensors and shards.
+    """
     config = RunConfig(comm=CommConfig(shard_bytes=10_000), overlap=overlap)
     num_elems, found = crossed(config, width=40, num_layers=num_layers, num_workers=num_workers)
     bytes_in, bytes_out, num_waits = (each / num_workers for each in found)
     assert bytes_in == pytest.approx(num_workers * 4 * num_elems, rel=0.01)
-    assert bytes_out == pytest.approx(4 * num_elems, rel=0.01)
-    assert num_waits <= 2
+    assert bytes_out == pytest.approx(4 * num_elems * ((num_workers > 1) + 1 / num_workers), rel=0.01)
+    assert num_waits <= 2 + (num_workers > 1)
 
 
 @pytest.mark.usefixtures("late")
-@pytest.mark.parametrize("what", ["values", "grads"])
-def test_the_host_may_overwrite_data_that_has_been_sent(monkeypatch: pytest.MonkeyPatch, what: str) -> None:
-    # the mock device waits for what an operator reads
-    monkeypatch.setattr("hpcps.torch.device.host_bridge._checksums", lambda _: None)
-    given = {"values": torch.ones(5000), "grads": torch.ones(5000)}
-    bridge = Bridge(torch.device(KIND, 1), **given)
+def test_the_host_may_overwrite_values_that_have_been_sent() -> None:
+    param = torch.zeros(5000, device=torch.device(KIND, 1))
+    piece = Piece(tensor=0, start=0, stop=5000, offset=0)
+    values = ShardValues([param], [Shard(key=0, server=0, dtype="float32", begin=0, numel=5000, pieces=(piece,))])
     for number in range(3):
-        given[what].fill_(number)
-        if what == "values":
-            bridge.install()
-        else:
-            bridge.gradient.upload()
-            bridge.note_summed(is_host_current=True)
-        bridge.wait_uploads()
-        given[what].fill_(-1)
-        assert (bridge.values if what == "values" else bridge.gradient.local).unique().tolist() == [number]
+        values.destinations[0][:] = torch.full([5000], float(number)).numpy()
+        values.wait_uploads()
+        values._kept[0].fill_(-1)
+        assert param.unique().tolist() == [number]
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ def test_a_late_edit_of_one_element_through_data_takes_effect(devices, num_worke
 
     results = run_ranks(train, num_workers=num_workers, config=RunConfig(optimizer_on="servers")).results
     torch.testing.assert_close(results, [train(None)] * num_workers)
-    assert "changes weights differently" not in caplog.text
+    assert "differently on each" not in caplog.text
 
 
 def test_the_state_of_the_servers_may_move_to_the_device_but_not_change():

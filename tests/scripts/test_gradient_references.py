@@ -16,7 +16,6 @@ import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
 from hpcps.torch.gradient import aliases
-from hpcps.torch.model import flat
 
 pytestmark = pytest.mark.slow
 
@@ -200,7 +199,6 @@ def test_an_expanded_gradient_is_not_written():
     check(habit=average)
 
 
-@pytest.mark.skipif(not aliases.CAN_MOVE_STORAGE, reason="this version of torch cannot move a storage")
 @pytest.mark.parametrize("num_workers", [3, 1])
 def test_the_former_data_of_a_parameter_keeps_its_values(num_workers):
     def interpolate(script):
@@ -217,21 +215,17 @@ def test_the_former_data_of_a_parameter_keeps_its_values(num_workers):
 
 @pytest.mark.parametrize("num_workers", [3, 1])
 @pytest.mark.parametrize("reference", ["data", "array"])
-def test_former_data_that_cannot_move_is_refused_only_if_the_script_holds_it(num_workers, reference, monkeypatch):
-    def shrink(script, *, keeps):
+def test_a_script_may_keep_the_former_data_of_a_parameter(num_workers, reference):
+    def shrink(script):
         script.backward()
         script.step()
-        script.kept = [REFERENCES[reference](param.data) for param in script.params]
-        if not keeps:
-            script.kept.clear()
+        for kept, values in getattr(script, "former", ()):
+            assert torch.equal(torch.as_tensor(kept), values)
+        script.former = [(REFERENCES[reference](param.data), param.detach().clone()) for param in script.params]
         for param in script.params:
             param.data = param.data * 0.9
 
-    if reference == "data":
-        monkeypatch.setattr(flat, "CAN_MOVE_STORAGE", False)
-    check(habit=partial(shrink, keeps=False), num_workers=num_workers, optimizer_on="servers")
-    with pytest.raises(DataError, match="still holds its former data"):
-        check(habit=partial(shrink, keeps=True), num_workers=num_workers, optimizer_on="servers")
+    check(habit=shrink, num_workers=num_workers, optimizer_on="servers")
 
 
 def test_a_write_that_cannot_reach_a_sharded_gradient_is_refused():

@@ -127,15 +127,14 @@ def check(optimizer_on="servers", **options):
 
 @pytest.mark.parametrize("habit", READS)
 @pytest.mark.parametrize("on_inner", [False, True])
-def test_a_script_reads_the_state_of_the_servers(habit, on_inner, caplog):
+def test_a_script_reads_the_state_of_the_servers(habit, on_inner):
     check(habit=READS[habit], on_inner=on_inner)
-    assert "between backward and step" not in caplog.text
 
 
 @pytest.mark.parametrize("habit", [move, lambda optimizer: bool(optimizer.state_dict())], ids=["state", "state_dict"])
-def test_a_read_that_races_with_the_step_is_reported_once_per_worker(habit, caplog):
-    check(habit=habit, before_step=True)
-    assert caplog.text.count("between backward and step") == 2
+def test_a_read_that_races_with_the_step_is_refused(habit):
+    with pytest.raises(DataError, match="between backward and step.*read it before backward or after step"):
+        check(habit=habit, before_step=True)
 
 
 @pytest.mark.parametrize("habit", EDITS)

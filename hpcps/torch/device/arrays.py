@@ -1,7 +1,8 @@
-"""Array views of torch tensors, for the packages that do not import torch."""
+"""Array views of torch tensors, for the packages that do not import torch, and their values as Python numbers."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -10,7 +11,7 @@ import torch
 
 from hpcps.kernels import RealArray as Array
 
-__all__ = ["AS_TORCH", "TensorArray", "as_array", "as_tensor"]
+__all__ = ["AS_TORCH", "TensorArray", "as_array", "as_tensor", "read_together"]
 
 AS_TORCH = {
     "uint8": torch.uint8,
@@ -90,3 +91,12 @@ def as_array(flat: torch.Tensor) -> Array:
 def as_tensor(array: Any) -> torch.Tensor:
     """View an array as a tensor, without copying."""
     return array.tensor if isinstance(array, TensorArray) else torch.from_numpy(array)
+
+
+def read_together(numbers: Sequence[torch.Tensor]) -> list[Any]:
+    """Convert tensors of equal shape to Python values, with one synchronization per device."""
+    found: dict[int, Any] = {}
+    for device in {each.device for each in numbers}:
+        here = [index for index, each in enumerate(numbers) if each.device == device]
+        found |= zip(here, torch.stack([numbers[index] for index in here]).tolist(), strict=True)
+    return [found[index] for index in range(len(numbers))]

@@ -25,19 +25,17 @@ class GradientBuffer:
     Args:
         host: the memory that ranks exchange.
         device: holds a mirror of it; None: backward writes to ``host`` itself.
-        multiple: the mirror's storage, ``padded``, is filled with zeros to a multiple of this many elements.
 
     Attributes:
         local: the tensor that backward writes to.
     """
 
-    def __init__(self, host: torch.Tensor, device: torch.device | None = None, *, multiple: int = 1) -> None:
+    def __init__(self, host: torch.Tensor, device: torch.device | None = None) -> None:
         self.host = host
-        self.padded = self.local = host
+        self.local = host
         if device is not None:
             pin(host, device)
-            self.padded = torch.zeros(-(-host.numel() // multiple) * multiple, dtype=host.dtype, device=device)
-            self.local = self.padded[: host.numel()]
+            self.local = torch.zeros(host.numel(), dtype=host.dtype, device=device)
 
     def download(self, part: slice = _ALL) -> None:
         """Queue a copy to the host on the current stream."""

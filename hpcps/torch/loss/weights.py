@@ -21,8 +21,8 @@ from contextlib import contextmanager
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.torch.device.arrays import read_together
 from hpcps.torch.device.devices import record_event
-from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.intercept.patches import watch_backward
 from hpcps.torch.loss.counts import is_clamped
 from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss

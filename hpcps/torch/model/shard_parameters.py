@@ -27,7 +27,7 @@ from hpcps.torch.model.optimizer_trial import is_initial_point
 from hpcps.torch.model.write_watch import WriteWatch
 from hpcps.worker.client import Array
 
-__all__ = ["ShardParameters"]
+__all__ = ["ShardParameters", "change_piece_", "read_piece"]
 
 logger = logging.getLogger(__name__)
 
@@ -152,15 +152,15 @@ class ShardParameters:
             param = self._params[piece.tensor]
             for copy in self._copies.of(param):
                 old = self._range(piece)
-                _change(copy, piece, given.to(old.dtype).to(given.dtype) - old.cpu(), _add)
-            _change(param, piece, given, torch.Tensor.copy_)
+                change_piece_(copy, piece, given.to(old.dtype).to(given.dtype) - old.cpu(), _add)
+            change_piece_(param, piece, given, torch.Tensor.copy_)
 
     def add(self, shard: Shard, values: Array) -> None:
         """Add to a shard's values."""
         for piece, given in _pieces(shard, values):
             param = self._params[piece.tensor]
             for tensor in (param, *self._copies.of(param)):
-                _change(tensor, piece, given, _add)
+                change_piece_(tensor, piece, given, _add)
 
     @contextmanager
     def merging(self, shard: Shard) -> Iterator[None]:
@@ -233,7 +233,7 @@ class ShardParameters:
         return self._num_repeated[piece]
 
     def _range(self, piece: Piece) -> torch.Tensor:
-        return _flat(self._params[piece.tensor].data)[piece.start : piece.stop]
+        return read_piece(self._params[piece.tensor], piece)
 
     def _watched(self, piece: Piece) -> torch.Tensor:
         return self._range(piece)[:: piece.numel // _WATCHED_VALUES | 1].cpu().to(torch.float64, copy=True)
@@ -248,19 +248,32 @@ def _pieces(shard: Shard, values: Array) -> list[tuple[Piece, torch.Tensor]]:
     return [(piece, torch.from_numpy(values[piece.offset : piece.offset + piece.numel])) for piece in shard.pieces]
 
 
-def _change(
+def read_piece(tensor: torch.Tensor, piece: Piece) -> torch.Tensor:
+    """Return a piece of a tensor by logical index: a flat view if it is contiguous, otherwise a copy."""
+    rows, part = _rows(tensor, piece)
+    return rows.contiguous().view(-1)[part]
+
+
+def change_piece_(
     tensor: torch.Tensor, piece: Piece, given: torch.Tensor, change_: Callable[[torch.Tensor, torch.Tensor], object]
 ) -> None:
-    own = tensor.data
-    whole = own.contiguous()
-    change_(_flat(whole)[piece.start : piece.stop], given)
-    if whole is not own:
-        own.copy_(whole)
+    """Apply ``change_`` to a piece of a tensor and to ``given``. The tensor's version stays."""
+    rows, part = _rows(tensor, piece)
+    whole = rows.contiguous()
+    change_(whole.view(-1)[part], given)
+    if whole is not rows:
+        rows.copy_(whole)
+
+
+def _rows(tensor: torch.Tensor, piece: Piece) -> tuple[torch.Tensor, slice]:
+    """Return real-valued rows that hold a piece, and its range in them. They are few if they must be copied."""
+    data = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
+    if data.is_contiguous():
+        return data, slice(piece.start, piece.stop)
+    row_elems = data.numel() // len(data)
+    first, start = divmod(piece.start, row_elems)
+    return data[first : -(-piece.stop // row_elems)], slice(start, start + piece.numel)
 
 
 def _add(own: torch.Tensor, given: torch.Tensor) -> None:
     own.add_(given.to(own.device))
-
-
-def _flat(tensor: torch.Tensor) -> torch.Tensor:
-    return (torch.view_as_real(tensor) if tensor.is_complex() else tensor).reshape(-1)

@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 
 from hpcps.kernels import checksum
-from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.device.arrays import read_together
 
 __all__ = ["WriteWatch", "signature"]
 

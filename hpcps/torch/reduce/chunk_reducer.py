@@ -16,8 +16,8 @@ import torch
 
 from hpcps.compression.rules import LARGE_GRADIENT
 from hpcps.errors import DataError
+from hpcps.torch.device.arrays import read_together
 from hpcps.torch.device.encoder import choose_encoder, is_encoded
-from hpcps.torch.device.host_bridge import read_together
 from hpcps.torch.device.responses import DeviceResponses, choose_response_encoder
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.flat import describe_tensor, shaped

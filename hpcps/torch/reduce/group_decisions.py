@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 import torch
 
+from hpcps.core.layout import Piece
 from hpcps.errors import DataError
-from hpcps.torch.model.flat import FlatTensors
 from hpcps.worker.client import Array, WorkerClient
 
 __all__ = ["ShardedDecisions"]
@@ -20,18 +20,21 @@ class ShardedDecisions:
 
     Args:
         client: this worker's client.
-        flat: the model's flat buffers.
+        num_params: how many parameters the shards cover.
         shards: the flat gradient of every shard, by key.
     """
 
-    def __init__(self, client: WorkerClient, flat: FlatTensors, shards: Sequence[Array]) -> None:
+    def __init__(self, client: WorkerClient, num_params: int, shards: Sequence[Array]) -> None:
         self._client = client
-        self._flat = flat
+        self._pieces: list[list[tuple[int, Piece]]] = [[] for _ in range(num_params)]
+        for shard in client.route.shards:
+            for piece in shard.pieces:
+                self._pieces[piece.tensor].append((shard.key, piece))
         self._shards = shards
 
     def clip(self, max_norm: float) -> torch.Tensor:
         """Clip the gradient to ``max_norm`` and return its norm before clipping. Collective."""
-        indices = range(len(self._flat.params))
+        indices = range(len(self._pieces))
         norm = self._norm(indices, clips=True)
         self._scale(indices, torch.tensor(max_norm / (norm + 1e-6), device="cpu").clamp(max=1.0).item())
         return torch.tensor(norm)
@@ -56,11 +59,9 @@ class ShardedDecisions:
 
     def _parts(self, index: int) -> Iterator[Array]:
         """Yield the pieces of a parameter's gradient that this member holds."""
-        for key in self._flat.keys_of[index]:
+        for key, piece in self._pieces[index]:
             if self._client.owns(key):
-                for piece in self._client.route.shards[key].pieces:
-                    if piece.tensor == index:
-                        yield self._shards[key][piece.offset : piece.offset + piece.numel]
+                yield self._shards[key][piece.offset : piece.offset + piece.numel]
 
     def _scale(self, indices: Sequence[int], factor: float) -> None:
         """Multiply this member's part of some parameters' gradients."""

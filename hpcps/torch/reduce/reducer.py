@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import torch
 
-from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.device.arrays import read_together
 from hpcps.torch.model.flat import wire_dtype
 from hpcps.torch.reduce.group_decisions import ShardedDecisions
 from hpcps.worker.buckets import Buckets

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import torch
 
-from hpcps.core.layout import Space, TensorSpec
-from hpcps.torch.model.flat import FlatTensors
+from hpcps.core.layout import Shard, Space, TensorSpec
+from hpcps.torch.device.arrays import AS_TORCH, as_array
+from hpcps.torch.device.devices import accelerator
+from hpcps.torch.device.stage import GradientBuffer
+from hpcps.torch.model.flat import shaped
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.group_decisions import ShardedDecisions
-from hpcps.worker.client import Array, RequestHandle
+from hpcps.worker.client import RequestHandle
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange
 from hpcps.worker.exchange_control import ExchangeUse, SegmentRule
@@ -22,7 +25,7 @@ __all__ = ["ShardReducer"]
 
 
 class ShardReducer(ChunkReducer):
-    """Moves the parameters into flat buffers, and keeps track of the pushes that read their gradients.
+    """Lays the gradients out as the shards, and keeps track of the pushes that read them.
 
     Args:
         worker: this worker.
@@ -31,7 +34,6 @@ class ShardReducer(ChunkReducer):
         sharded: only the member that pushes a shard gets its sum.
 
     Attributes:
-        flat: the model's flat buffers.
         shards: the flat gradient of every shard, by key.
         pushes: the pushes that may still read the flat gradients.
     """
@@ -43,21 +45,26 @@ class ShardReducer(ChunkReducer):
         exchange = GroupExchange(client, ExchangeUse(optimizer_on="servers", is_sharded=sharded))
         super().__init__([], [], client, exchange)
         rules = _segment_rules(worker, specs)
-        hosts: dict[Space, Array] | None = None
-        if sharded or not worker.roles.is_single_process:
-            hosts = {space: exchange.segment(number, rule) for number, (space, rule) in enumerate(rules.items())}
-        self.flat = FlatTensors(params, specs, route=client.route, host_gradients=hosts)
-        self.params = self.flat.params
+        self.params = list(params)
         self.num_shared = len(self.params)
-        self._views = self.flat.grad_views
+        self._views = [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
+        self._buffers: dict[Space, GradientBuffer] = {}
         for space, rule in rules.items():
             indices = [index for index, spec in enumerate(specs) if spec.space == space and spec.numel]
             bounds = list(itertools.accumulate((specs[index].numel for index in indices), initial=0))
-            self._add_segment(rule, indices, bounds, self.flat.gradients[space])
+            device = self._device_of([params[index] for index in indices])
+            if worker.roles.is_single_process and not sharded:  # nothing is sent
+                buffer = GradientBuffer(torch.zeros(rule.numel, dtype=AS_TORCH[rule.dtype], device=device or "cpu"))
+            else:
+                buffer = GradientBuffer(torch.from_numpy(exchange.segment(len(self._segments), rule)), device)
+            self._buffers[space] = buffer
+            self._add_segment(rule, indices, bounds, buffer)
+            for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
+                self._views[index] = shaped(buffer.local, begin, end, params[index])
         self._num_planned = len(rules)
-        self.shards = self.flat.shard_grads()
+        self.shards = [as_array(self._buffers[shard.space].host[_range(shard)]) for shard in client.route.shards]
         self.pushes: list[RequestHandle] = []
-        self.decisions = ShardedDecisions(client, self.flat, self.shards)
+        self.decisions = ShardedDecisions(client, len(params), self.shards)
         self._metrics = worker.metrics
         self._push_wait_s = 0.0
 
@@ -76,14 +83,27 @@ class ShardReducer(ChunkReducer):
         param = self.params[index]
         return self.view(index).to(param.device, param.dtype)
 
+    @property
+    def device(self) -> torch.device | None:
+        """The device that holds gradients in addition to the host."""
+        return None if self._transfers is None else self._transfers.device
+
+    def device_gradient(self, shard: Shard) -> torch.Tensor | None:
+        """Return a shard's gradient on `device`, if it has one there."""
+        buffer = self._buffers[shard.space]
+        return None if buffer.local is buffer.host else buffer.local[_range(shard)]
+
+    def download(self, shards: Iterable[Shard]) -> None:
+        """Copy some shards' gradients from `device` to ``shards``."""
+        mirrored = [shard for shard in shards if self.device_gradient(shard) is not None]
+        for shard in mirrored:
+            self._buffers[shard.space].download(_range(shard))
+        if mirrored and self.device is not None:
+            accelerator(self.device).current_stream(self.device).synchronize()
+
     def finish(self, summed: GroupSum) -> Sequence[bool]:
-        is_sharded = self._exchange.use.is_sharded
-        if is_sharded and self._is_alone:
-            self.flat.fetch_gradients(range(len(self.shards)))
-        transfers = self._transfers
-        is_on_host = transfers is not None and transfers.is_sum_on_host and self._libraries.nccl is None
-        if not (is_sharded or self._is_alone):
-            self.flat.note_summed(is_host_current=is_on_host and summed.divisor == 1.0)
+        if self._exchange.use.is_sharded and self._is_alone:
+            self.download(self._client.route.shards)
         return super().finish(summed)
 
     def wait_free(self) -> None:
@@ -98,9 +118,18 @@ class ShardReducer(ChunkReducer):
         self._push_wait_s = 0.0
         return seconds
 
-    def reset(self, *, discarded: bool) -> None:
-        super().reset(discarded=discarded)
-        self.flat.invalidate_gradients()
+    def _device_of(self, params: Sequence[torch.Tensor]) -> torch.device | None:
+        """Return the accelerator for the flat gradient of some parameters; None if it is only on the host.
+
+        Complex values need even offsets, and shards have no padding.
+        """
+        device = self.device or params[0].device
+        fits = all(param.device == device and not param.is_complex() for param in params)
+        return device if fits and device.type != "cpu" else None
+
+
+def _range(shard: Shard) -> slice:
+    return slice(shard.begin, shard.begin + shard.numel)
 
 
 def _segment_rules(worker: WorkerContext, specs: Sequence[TensorSpec]) -> dict[Space, SegmentRule]:

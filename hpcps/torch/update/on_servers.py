@@ -1,13 +1,13 @@
 """The update on the servers: each member pushes the shards that it owns, and pulls new values as the mode requires.
 
-The parameters live in flat buffers that pull responses are written to. `RemoteState` shows the optimizer's state.
+A step copies the gradient out and the values in. Weights that the script has changed go ahead of the gradient; as with
+the optimizer on the workers, those of the first worker win. `RemoteState` shows the optimizer's state.
 """
 
 from __future__ import annotations
 
-import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,22 +23,22 @@ from hpcps.torch.gradient.exposed import InflightGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.gradient.sparse import densify_
+from hpcps.torch.model.flat import describe_shared_memory
+from hpcps.torch.model.shard_values import ShardValues
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.shard_reducer import ShardReducer
 from hpcps.torch.server.rules import restore_numbers_
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.torch.update.remote_state import RemoteState
+from hpcps.torch.update.replicas import Replicas, broadcast_tensors
 from hpcps.worker.client import Array
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.server_state import init_servers, request_optimizer_state, send_optimizer_state
 from hpcps.worker.step_state import GroupSum
-from hpcps.worker.weight_edits import EditComparison, WeightEdits
 
 __all__ = ["ServerUpdate"]
-
-logger = logging.getLogger(__name__)
 
 
 class ServerUpdate:
@@ -66,52 +66,43 @@ class ServerUpdate:
         self._overlap: int = 0 if worker.roles.is_single_process else worker.config.overlap
         self._params = [param for model in models for param in model.params]
         self.reducer = ShardReducer(worker, self._params, specs, sharded=self._sharded)
-        self._flat = self.reducer.flat
-        for module in (each for model in models for each in model.module.modules()):
-            if isinstance(module, torch.nn.RNNBase):  # cuDNN needs contiguous weights
-                module.flatten_parameters()
-        self._values = self._flat.shard_values()
+        self._names = [spec.name for spec in specs]
+        self._addresses = [param.data_ptr() for param in self._params]
+        stepped_like = self.reducer.shards if worker.roles.is_single_process else ()
+        self._values = ShardValues(self._params, client.route.shards, stepped_like=stepped_like)
+        self._replicas = Replicas(client, (), self._params)
         encoded = [shard.numel for shard in client.route.shards if is_encoded(shard.codec)]
-        devices = self._flat.devices
+        device = self.reducer.device
         where = worker.config.compression.where
-        is_encodable = encoded and len(devices) == 1
         client.compression.use_device(
-            choose_encoder(devices.pop(), where=where, numel=max(encoded)) if is_encodable else None
+            choose_encoder(device, where=where, numel=max(encoded)) if encoded and device is not None else None
         )
-        on_host = [shard for shard in client.route.shards if self._flat.device_gradient(shard.key) is None]
-        self._edits = WeightEdits(on_host, self._values)  # a device has checksums of its own
-        self._comparison = EditComparison(self._values)
+        self._has_found_edits = False
+        """The script has changed weights during training, so the replicas are compared in every step."""
         self._last = GroupSum()
         self._has_pushed = False
         self.states = [RemoteState(model, self.state_of) for model in models]
         self._downloaded: set[TrainedModel] = set()
         """The models whose optimizer state this worker has downloaded since the last reduction began."""
-        self._warned_late_read = False
 
     def begin(self) -> None:
         """Give all workers and the servers the first worker's values, and the servers its optimizer state."""
-        worker = self._worker
-        for flat in self._flat.values.values() if not worker.roles.is_single_process else ():
-            self._client.broadcast(flat.numpy())
-        self._flat.install()
+        broadcast_tensors(self._client, self._params)
         states: dict[int, dict[str, Array]] = {}
         for model in self._models:
             state = model.own_state()
             states |= self._split(model, state) if state else {}
-        first = self._values
-        if worker.worker_index == 0 and not worker.roles.is_single_process:
-            first = self._flat.shard_grads()  # servers read these in place
-            for shard, values in zip(first, self._values, strict=True):
-                shard[:] = values
+        buffers = self.reducer.shards if self._worker.worker_index == 0 else ()  # servers read these in place
+        first = [self._values.read(key, out) for key, out in enumerate(buffers)]
         init_servers(self._client, first, self._options(), states)
-        self._edits.note(self._watched())
+        self._note_values()
         for model, remote in zip(self._models, self.states, strict=True):
             model.optimizer.state.clear()
             remote.attach()
 
     def facts(self) -> Fields:
         self._downloaded.clear()
-        return {"edits": self._comparison.facts}
+        return {"was_edited": self._has_found_edits or self._replicas.was_edited()}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -120,10 +111,11 @@ class ServerUpdate:
         began_s = time.monotonic()
         reducer = self.reducer
         summed = self._last = gradients.state.last
-        changed = self._find_edits(before_push=True)
+        self._client.commit_step(gradients.state.num_reduced)
+        if self._has_replicas:
+            self._replicas.before_step(was_edited=bool(summed.facts["was_edited"].any()))
+        edits = self._client.overwrite(self._take_edits(), self._options())
         self._has_pushed = True
-        self._flat.wait_uploads()
-        edits = self._client.overwrite(changed, self._values, self._options())
         gradients.collector.aliases.move_cleared(self._params)
         present = self._gather(summed.present, computed=gradients.state.gradient.computed)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
@@ -178,22 +170,28 @@ class ServerUpdate:
 
     def has_edits(self) -> bool:
         """Return whether the script has changed weights since the last pull responses, as far as this worker sees."""
-        return bool(self._flat.collect() or self._edits.find())
+        return bool(self._values.find_edits())
 
     def settle(self) -> None:
-        self._client.overwrite_and_wait(self._find_edits(), self._values, self._options())
-        self._edits.note(self._watched())
+        self._client.overwrite_and_wait(self._take_edits(), self._options())
+        self._note_values()
+
+    def leave_group(self) -> None:
+        """Let the first worker's edits win, also before the first step. Collective over the workers."""
+        if self._has_replicas and self._replicas.differ():
+            self._replicas.copy_from()
+            self.settle()
 
     def refresh(self) -> None:
         """Pull the latest parameters, once all pushes are applied. Collective over the workers."""
-        self._flat.wait_uploads()
-        self._client.refresh(self._values)
-        self._install()
+        self._values.wait_uploads()
+        self._client.refresh(self._values.destinations)
+        self._note_values()
 
     def finish(self) -> None:
         self._client.wait_for_workers("the other workers to end")
         self.refresh()
-        self._flat.wait_uploads()
+        self._values.wait_uploads()
         for state in self.states:  # other groups may have stepped since the last download
             state.expire()
 
@@ -208,7 +206,7 @@ class ServerUpdate:
         if computed:
             present = [each and param.grad is not None for each, param in zip(present, self._params, strict=True)]
         for index, param in enumerate(self._params if not self._sharded else ()):
-            view = self._flat.grad_views[index]
+            view = self.reducer.view(index)
             if not present[index]:
                 continue
             if param.grad is None:
@@ -217,36 +215,39 @@ class ServerUpdate:
                 densify_(view, param.grad)
             elif param.grad.data_ptr() != view.data_ptr():
                 view.copy_(param.grad)
-            else:
-                continue
-            self._flat.invalidate_gradient(index)
         return present
 
     def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:
         """Return the payloads that the device encodes, by shard key, and copy the other own shards to the host."""
         client = self._client
-        keys = range(len(self._values))
-        if self._sharded or self._last.total_weight <= 0:
-            if not self._sharded:
-                self._flat.fetch_gradients(keys)
+        if self._sharded:
             return {}
         own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
         on_device = {
             shard.key: TensorArray(gradient)
             for shard in own
-            if client.compression.fits_device(shard) and (gradient := self._flat.device_gradient(shard.key)) is not None
+            if self._last.total_weight > 0
+            and client.compression.fits_device(shard)
+            and (gradient := self.reducer.device_gradient(shard)) is not None
         }
-        self._flat.fetch_gradients({shard.key for shard in own} - on_device.keys())
+        self.reducer.download(shard for shard in own if shard.key not in on_device)
         return client.compression.encode_on_device(on_device)
 
     def _wrap_inflight(self, gradients: GroupGradients, optimizer_index: int) -> None:
         """Wrap the gradients that a push is still reading, because the script may use them after the step."""
         first = self._first_tensor(self._models[optimizer_index])
         for index, param in enumerate(self._models[optimizer_index].params, first):
-            if param.grad is not None and self._flat.is_pushed(index, param.grad):
-                gradients.collector.expose(index, InflightGradient(param.grad, self.reducer.wait_free))
+            grad = param.grad
+            is_on_host = type(grad) is torch.Tensor and grad.is_cpu and not grad.is_sparse
+            if grad is not None and is_on_host and grad.data_ptr() == self.reducer.view(index).data_ptr():
+                gradients.collector.expose(index, InflightGradient(grad, self.reducer.wait_free))
 
     # --- values ----------------------------------------------------------------------------------------
+
+    @property
+    def _has_replicas(self) -> bool:
+        """Whether several workers should have equal weights. Among several groups, each takes the newest ones."""
+        return len(self._client.grouping.groups) == 1 and self._worker.num_workers > 1
 
     def _take_responses(self, optimizer_index: int) -> None:
         """Take the pull responses that the mode requires; with ``overlap`` this step's arrive during the next one."""
@@ -257,53 +258,44 @@ class ServerUpdate:
             slack = max(1 + self._overlap, self._worker.config.staleness.bound)
             if not self._overlap:
                 self._client.wait_for_fresh_pull(optimizer_index)
-        self._client.take(self._values, slack=slack, part=optimizer_index)
-        self._install()
+        self._client.take(self._values.destinations, slack=slack, part=optimizer_index)
+        self._note_values()
 
-    def _install(self) -> None:
-        """Install the pulled values, and record them for edit detection."""
-        self._flat.install()
-        self._edits.note(self._watched())
+    def _note_values(self) -> None:
+        """Watch the shards that this member pushes. In a single process, every step reads all values instead."""
+        shards = () if self._worker.roles.is_single_process else self._client.route.shards
+        self._values.note(shard.key for shard in shards if self._client.owns(shard.key))
+        self._replicas.note_step()
 
-    def _watched(self) -> Iterator[int]:
-        """Return the shards whose edits by the script this worker reports; none if server and model share memory."""
-        is_shared = self._worker.roles.is_single_process
-        return (key for key in range(len(self._values)) if not is_shared and self._client.owns(key))
-
-    def _find_edits(self, *, before_push: bool = False) -> list[int]:
-        """Return the shards whose weights the script has changed since the last pull responses."""
-        known = {key for index in self._flat.collect() for key in self._flat.keys_of[index]}
-        found = self._edits.find()
-        changed = sorted({*found, *known.intersection(self._watched())})
-        if before_push and len(self._client.group.workers) > 1:
-            self._compare_edits(is_written=bool(known), is_found=bool(found) or self._flat.has_new_values)
+    def _take_edits(self) -> dict[int, Array]:
+        """Return the values of the own shards that the script has changed since the last pull responses."""
+        addresses = [param.data_ptr() for param in self._params]
+        if addresses != self._addresses:
+            if shared := describe_shared_memory(list(zip(self._names, self._params, strict=True))):
+                raise DataError(f"cannot train the model on servers: {shared}")
+            self._addresses = addresses
+        changed = self._values.find_edits()
+        self._values.wait_uploads()
+        for shard in self._client.route.shards if self._worker.roles.is_single_process else ():
+            self._values.read(shard.key)
         if changed and ((self._overlap > 0 and self._has_pushed) or len(self._client.grouping.groups) > 1):
             raise DataError(
                 f"cannot step at rank {self._worker.rank}: the script changed weights by itself, and the servers have"
                 " newer ones than it saw; train in sync mode without overlap, or change them before the first batch"
                 " or after job.epochs"
             )
-        return changed
-
-    def _compare_edits(self, *, is_written: bool, is_found: bool) -> None:
-        if self._comparison.differ(self._last.facts["edits"]) and self._worker.worker_index == 0:
-            logger.warning(
-                "the script changes weights differently on each worker, so the servers get a mix of their changes; make"
-                " the same change on all workers, from values that they share, such as those of job.mean"
-            )
-        is_comparable = len(self._client.grouping.groups) == 1
-        self._comparison.note(is_comparable=is_comparable, is_written=is_written, is_found=is_found)
+        self._has_found_edits |= bool(changed) and self._has_pushed
+        return {key: self._values.read(key) for key in changed}
 
     # --- optimizer -------------------------------------------------------------------------------------
 
     def _check_state(self, optimizer_index: int) -> None:
         """After the reduction, the other members push their shards without waiting for this one."""
-        is_late = self._models[optimizer_index] in self._downloaded and len(self._client.group.workers) > 1
-        if is_late and not self._warned_late_read:
-            self._warned_late_read = True
-            logger.warning(
-                "the script read the optimizer state between backward and step, when the servers may already have"
-                " applied part of that step; read it before backward or after step"
+        if self._models[optimizer_index] in self._downloaded and len(self._client.group.workers) > 1:
+            raise DataError(
+                f"cannot step at rank {self._worker.rank}: the script read the optimizer state between backward and"
+                " step, when the servers may already have applied part of that step; read it before backward or after"
+                " step"
             )
         self.states[optimizer_index].expire()
 

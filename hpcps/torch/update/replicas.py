@@ -18,7 +18,7 @@ import torch
 
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
-from hpcps.torch.device.host_bridge import read_together
+from hpcps.torch.device.arrays import read_together
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import Array, WorkerClient
@@ -43,7 +43,7 @@ class Replicas:
 
     Args:
         client: this worker's client.
-        models: all trained models.
+        models: the models whose optimizers run on the workers.
         trained: the trainable parameters; this is the reducer's list, which grows in place.
         everyone: the replicas are those of all workers instead.
     """

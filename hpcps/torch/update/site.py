@@ -142,7 +142,9 @@ class UpdateSite:
 
     def leave_group(self, num_groups: int) -> None:
         """Prepare for a new generation of ``num_groups`` groups."""
-        if isinstance(self.update, LocalUpdate) or (num_groups > 1 and self._place.steps_locally):
+        if isinstance(self.update, ServerUpdate):
+            self.update.leave_group()
+        elif isinstance(self.update, LocalUpdate) or (num_groups > 1 and self._place.steps_locally):
             self.update.finish()
             self._level_clocks()
 
