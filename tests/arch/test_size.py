@@ -32,9 +32,9 @@ BUDGETS = {
     "runtime": 2050,
     "server": 2030,
     "telemetry": 2090,
-    "torch": 13040,
+    "torch": 12860,
     "transport": 2440,
-    "worker": 4650,
+    "worker": 4620,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150
