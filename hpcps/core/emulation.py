@@ -78,6 +78,9 @@ class EmulatedDevice(Device):
     def timed_elems(self, num_elems: int) -> int:
         return 0  # it takes its time per sample
 
+    def timed_pass_s(self, whole_s: float, served_s: float) -> float:
+        return served_s  # it takes its time for the rows that move, and for nothing else
+
 
 class EmulatedPacer:
     """Sleeps until an emulated device would be done, and subtracts any oversleep from later sleeps.
@@ -117,11 +120,6 @@ class Trace:
 
     steps: tuple[int, ...]
     unit_s: tuple[tuple[float, ...], ...]
-
-    @property
-    def num_workers(self) -> int:
-        """Number of workers in the trace."""
-        return len(self.unit_s[0])
 
 
 def read_trace(path: str | Path) -> Trace:
@@ -221,10 +219,10 @@ def check_emulation(config: EmulateConfig, roles: Roles) -> None:
                 " change --emulate-script or the number of ranks"
             )
     if config.trace:
-        trace = read_trace(config.trace)
-        if trace.num_workers != num_workers:
+        num_columns = len(read_trace(config.trace).unit_s[0])
+        if num_columns != num_workers:
             raise LaunchError(
-                f"cannot emulate trace {config.trace!r}: got {trace.num_workers} workers, need {num_workers};"
+                f"cannot emulate trace {config.trace!r}: got {num_columns} workers, need {num_workers};"
                 " change the file or the number of ranks"
             )
 

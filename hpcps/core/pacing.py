@@ -22,5 +22,9 @@ class Device:
         """How many of a batch's input elements affect its time."""
         return num_elems
 
+    def timed_pass_s(self, whole_s: float, served_s: float) -> float:
+        """The time of a forward pass, of which modules whose rows may move take ``served_s``."""
+        return whole_s
+
 
 REAL_DEVICE = Device()

@@ -280,7 +280,8 @@ def test_the_demo_runs_on_the_nodes_of_the_job(slurm: Slurm) -> None:
 
 def test_an_unchanged_ddp_script_runs_as_a_batch_job(slurm: Slurm) -> None:
     script = str(ROOT / "examples" / "for_torchrun.py")
-    code, output = slurm.call("hpcps", "sbatch", "--ddp", "--wait", "--output=job.out", *ON_GPUS, script, timeout_s=120)
+    options = ["--ddp", "--emulate-speeds=3:1", "--wait", "--output=job.out", *ON_GPUS]
+    code, output = slurm.call("hpcps", "sbatch", *options, script, timeout_s=120)
     output += (slurm.run.folder / "job.out").read_text(errors="replace")
     assert code == 0, output
     assert "balancing behind forward" in output and output.count("accuracy 0.9") == 1

@@ -153,9 +153,10 @@ class ServedModules:
         """Serve what all workers have admitted; return the modules that are no longer. Collective over the workers."""
         client = self._worker.client
         seconds = {name: each.seconds for name, (_, each) in self._admitted.items()}
-        totals = {model: sum(each) for model, each in self._pass_s.items()}
-        if self._worker.metrics.emulates:  # such a device takes its time for the rows that move, and for nothing else
-            totals = {model: sum(each for name, each in seconds.items() if name[0] == model) for model in totals}
+        totals = {}
+        for model, passes_s in self._pass_s.items():
+            served_s = sum(each for name, each in seconds.items() if name[0] == model)
+            totals[model] = self._worker.metrics.device.timed_pass_s(sum(passes_s), served_s)
         own = [(name, each / (totals[name[0]] or 1)) for name, each in seconds.items()]
         found = client.gather_bytes(msgspec.json.encode([own, list(self.refused)]), "the other workers' modules")
         notes = [msgspec.json.decode(each, type=tuple[list[tuple[Name, float]], list[Name]]) for each in found]

@@ -99,7 +99,6 @@ def test_a_trace_is_read_line_by_line(tmp_path: Path) -> None:
     trace = read_trace(write(tmp_path, "# two workers\n\n1 0.001 2e-3\n  11\t0.003  0.004\n"))
     assert trace.steps == (1, 11)
     assert trace.unit_s == ((0.001, 0.002), (0.003, 0.004))
-    assert trace.num_workers == 2
 
 
 @pytest.mark.parametrize(
