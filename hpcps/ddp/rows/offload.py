@@ -187,7 +187,9 @@ class Offload:
 
     def _begin(self, candidate: Candidate, forward: Callable[..., Any], arguments: Arguments) -> Calls:
         model = self._running
-        is_plain = model is None or self._is_inside or self.modules.is_testing
+        if model is not None and self.modules.is_testing:
+            return (yield from self.modules.observed(candidate, arguments))
+        is_plain = model is None or self._is_inside
         if is_plain or not torch.is_grad_enabled() or _is_checkpointed():
             return (yield arguments)
         assert model is not None

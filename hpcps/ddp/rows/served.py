@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -17,8 +18,8 @@ import msgspec
 import torch
 
 from hpcps.ddp.mail import Mail
-from hpcps.ddp.rows.admission import Admission, admit, are_close
-from hpcps.ddp.rows.calls import Arguments, Call, Refusal, Settings
+from hpcps.ddp.rows.admission import RETURNS_LOSS, Admission, admit, are_close
+from hpcps.ddp.rows.calls import Arguments, Call, Refusal, Settings, leaves_of
 from hpcps.ddp.rows.trips import Calls
 from hpcps.torch.device.devices import accelerator
 from hpcps.worker.context import WorkerContext
@@ -103,6 +104,7 @@ class ServedModules:
         self._mail = mail
         self._admitted: dict[Name, tuple[Candidate, Admission]] = {}
         self._tested: set[Name] = set()
+        self._with_loss: set[Name] = set()
         self._pass_s: dict[int, list[float]] = {}
 
     def is_known(self, name: Name) -> bool:
@@ -135,6 +137,14 @@ class ServedModules:
                 self.is_testing = False
                 self.test_s += self.now_s(candidate.device) - began_s
         return self._admitted[name][1] if name in self._admitted else None
+
+    def observed(self, candidate: Candidate, arguments: Arguments) -> Calls:
+        """Make a call inside the test of an outer module. One that returns a loss then needs no test of its own."""
+        result = yield arguments
+        with suppress(Refusal):
+            if any(torch.is_tensor(each) and not each.dim() for each in leaves_of(result)):
+                self._with_loss.add((candidate.model, candidate.path, Call(candidate.module, arguments).kind))
+        return result
 
     def timed(self, candidate: Candidate, admission: Admission, arguments: Arguments) -> Calls:
         """Make the script's call of an admitted module, in the pass that examines it."""
@@ -184,6 +194,7 @@ class ServedModules:
                 self.refused.setdefault(name, f"{name[1] or 'the model'} is refused on another worker")
         self._admitted = {}
         self._tested = set()
+        self._with_loss = set()
         self._pass_s = {}
         self.has_news = False
         return [self.refused[name] for name in before if name not in self.served]
@@ -205,6 +216,8 @@ class ServedModules:
         if any(layer._backward_hooks or layer._backward_pre_hooks for layer in layers[1:]):
             raise Refusal("has a layer with a backward hook")
         agree = self._holds_on_all if candidate.reduced is None else None
+        if agree is None and (candidate.model, candidate.path, call.kind) in self._with_loss:
+            raise Refusal(RETURNS_LOSS)
         return admit(candidate.module, forward, call, group=candidate.group, agree=agree)
 
     def _holds_on_all(self, holds: bool) -> bool:

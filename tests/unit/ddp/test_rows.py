@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
 import gc
 import pickle
 import threading
@@ -147,6 +148,34 @@ def test_a_model_that_returns_its_loss_has_its_trunk_served(length):
     data = {} if length is None else {"length": length}
     run = check(training(Towers, lambda rank, model, _, x, y: rank.backward(model(x, y)), **data))
     assert "rows of trunk (Sequential), other (Linear)" in run.notes
+
+
+class Wrapper(nn.Module):
+    def __init__(self, inner):
+        super().__init__()
+        self.inner = inner
+
+    def forward(self, x, y):
+        return self.inner(x, y)
+
+
+def test_wrappers_around_a_loss_cost_one_test_however_many_they_are():
+    def num_calls(depth):
+        calls = []
+
+        class Counted(Towers):
+            def forward(self, x, y):
+                calls.append(None)
+                return super().forward(x, y)
+
+        def make():
+            return functools.reduce(lambda inner, _: Wrapper(inner), range(depth), Counted())
+
+        run = with_hpcps(training(make, lambda rank, model, _, x, y: rank.backward(model(x, y))))
+        assert "trunk (Sequential)" in run.notes
+        return len(calls)
+
+    assert num_calls(4) == num_calls(1)
 
 
 @pytest.mark.parametrize("argument", ["runs", "uses"])
