@@ -129,10 +129,11 @@ class DataCheck:
         old = self._old_records.get(index)
         if old is None or index in self._trusted or not (is_first or resumes):
             return
-        report = partial(self._on_verdict, index, resumes=resumes)
-        report(self._compare_digests(index))
+        on_other = partial(self._on_other_samples, index, resumes=resumes)
+        if self._compare_digests(index) is Verdict.NEW:
+            on_other(Verdict.NEW)
         if (probe := self._probes.get(index)) is not None and (notes := self._old_notes(index)):
-            probe.follow(notes, report if self._old["worker"] == self._worker else lambda _: None, resumes=resumes)
+            probe.follow(notes, on_other if self._old["worker"] == self._worker else lambda _: None, resumes=resumes)
         is_resized = old["global_batch"] != new["global_batch"]
         has_other_order = resumes and "order" in old and old["order"] != new.get("order")
         if has_other_order and (old.get("order_settings") or not is_resized):
@@ -147,17 +148,16 @@ class DataCheck:
             text = "loader %d has a global batch of %d, had %d when the job was saved"
             logger.warning(text, index, new["global_batch"], old["global_batch"])
 
-    def _on_verdict(self, index: int, verdict: Verdict, *, resumes: bool) -> None:
+    def _on_other_samples(self, index: int, verdict: Verdict, *, resumes: bool) -> None:
         """Between two epochs nothing is skipped, so a loader that differs from one pass to the next may go on."""
-        is_doubtful = verdict is Verdict.RANDOM and resumes and not self._is_restart()
-        if is_doubtful or (verdict is Verdict.NEW and (resumes or index in self._fixed)):
+        if verdict is not Verdict.NEW and self._is_restart():
+            logger.warning("loader %d has other samples than before the restart, apparently by chance", index)
+        elif resumes or index in self._fixed:
             raise DataError(
                 f"cannot resume {'in the middle of an epoch of' if resumes else 'with'} loader {index}: it has other"
                 f" samples than when the job was saved; use the same data and seed its random split;"
                 f" {self._remedy()}. {_OVERRIDE}"
             )
-        if verdict is Verdict.RANDOM and self._worker == 0:
-            logger.warning("loader %d has other samples than before, perhaps by chance; %s", index, self._remedy())
 
     # --- a job that had finished -----------------------------------------------------------------------
 
@@ -182,7 +182,9 @@ class DataCheck:
         verdicts = {index: self._compare(index) for index in self._expected()}
         added = (self._skipped or set()) - self._pass_steps.keys() - set(self._old.get("loaders", self._fixed))
         for index in sorted(added | {index for index, verdict in verdicts.items() if verdict is Verdict.NEW}):
-            self._refuse(f"loader {index} has other data, which would be skipped")
+            self._refuse(
+                f"loader {index} has other data, which would be skipped (check_samples=False accepts random data)"
+            )
         is_unknown = max(verdicts.values(), default=Verdict.UNKNOWN) >= Verdict.UNKNOWN
         if is_unknown and self._old and self._num_steps() == self._finished_steps and not self._is_restart():
             self._refuse(
@@ -218,7 +220,7 @@ class DataCheck:
             return Verdict.NEW
         if not (old.get("samples") and new["samples"]):
             return Verdict.UNKNOWN
-        return Verdict.SAMPLED if old["samples"] == new["samples"] else Verdict.NEW
+        return Verdict.SAME if old["samples"] == new["samples"] else Verdict.NEW
 
     def _has_trained(self, index: int) -> bool:
         return index in self._pass_steps and self._num_steps() > self._pass_steps[index]

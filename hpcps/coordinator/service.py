@@ -57,7 +57,7 @@ from hpcps.protocol.control import (
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import encode_control
-from hpcps.protocol.order_messages import OrderDigest, OrderLength, SampleSketch, StreamRefusal
+from hpcps.protocol.order_messages import OrderDigest, OrderLength, SampleSketch
 from hpcps.telemetry.event_log import EventLog
 
 __all__ = ["CoordinatorService"]
@@ -112,7 +112,7 @@ class CoordinatorService:
         self._own_messages: list[ControlMessage] = []
         self._indices: dict[tuple[int, int], int] = {}
         self._requests: deque[AssignmentRequest] = deque()
-        self._samples = SampleChecks(roles.workers, warn=logger.warning)
+        self._samples = SampleChecks(len(roles.workers))
         self._logged_sizes: set[bool] = set()
         """The console shows the first sizes of the warm-up (True), and the first after it (False)."""
 
@@ -180,10 +180,7 @@ class CoordinatorService:
         if isinstance(message, Pause):
             self._on_pause(message)
         elif isinstance(message, SampleSketch):
-            for refusal in self._samples.on_sketch(message, self.state.pass_of(message.loader, message.epoch)):
-                self.send_to_worker(refusal.rank, refusal)
-        elif isinstance(message, StreamRefusal):
-            self._samples.on_raised(message)
+            self._samples.check(message)
         elif isinstance(message, ServerFacts):
             self._facts[message.server] = message
         elif isinstance(message, ServerLoad | DrainTo) and self.state.checkpoint_hook.saving:
@@ -241,7 +238,6 @@ class CoordinatorService:
     def _on_batch_message(self, message: ControlMessage) -> None:
         responses: list[Response] = []
         if isinstance(message, AssignmentRequest):
-            self._samples.on_request(message)
             responses = self.state.on_request(message)
             self._progress.count(message)
             level = self._divergence.on_request(

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from hpcps.protocol.control_base import ControlMessage, Natural, Sender
+from hpcps.protocol.control_base import ControlMessage, Natural
 
-__all__ = ["SAME_ORDER", "OrderDigest", "OrderLength", "SampleSketch", "StreamRefusal"]
+__all__ = ["SAME_ORDER", "OrderDigest", "OrderLength", "SampleSketch"]
 
 SAME_ORDER = (
     "give every worker the same sampler, seed its generator identically or leave it unset, and call set_epoch on all"
@@ -59,9 +59,7 @@ class SampleSketch(ControlMessage, frozen=True, kw_only=True):
         start: position of the global batch of a stream that they are from.
         count: samples that the stream has in that batch.
         fields: by field of a sample, a little-endian float64 for each bucket of samples.
-        randomness: a digest of the generators that the stream has drawn from.
         is_early: only the count is valid; the fields follow unless the script only peeks at the batch.
-        is_last: no samples follow.
         is_stream: False for a map-style dataset, which has one sketch.
     """
 
@@ -71,19 +69,5 @@ class SampleSketch(ControlMessage, frozen=True, kw_only=True):
     start: Natural = 0
     count: Natural = 0
     fields: dict[str, bytes]
-    randomness: str = ""
     is_early: bool = False
-    is_last: bool
     is_stream: bool = True
-
-
-class StreamRefusal(ControlMessage, frozen=True, kw_only=True):
-    """Coordinator to a worker: raise ``text`` in place of batch ``index``. The worker returns it when it does."""
-
-    sender = Sender.RANK_OR_SERVER
-
-    rank: Natural
-    loader: Natural
-    epoch: Natural
-    index: Natural
-    text: str

@@ -28,7 +28,6 @@ from hpcps.protocol.control import (
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
-from hpcps.protocol.order_messages import StreamRefusal
 
 __all__ = ["ControlClient"]
 
@@ -69,8 +68,6 @@ class ControlClient:
         self._states: dict[int, bytes] = {}
         """Serialized optimizer state from the servers, by shard key."""
         self.facts: dict[int, ServerFacts] = {}
-        self.stream_refusals: dict[tuple[int, int], StreamRefusal] = {}
-        """By loader and epoch."""
         self.on_bulk: Callable[[BulkMessage], None] = BulkMessage.release
         """Handles bulk messages."""
         self.on_long_wait: Callable[[], None] = lambda: None
@@ -81,7 +78,6 @@ class ControlClient:
         self.register(RegisterResponse, lambda response: self._refusals.append(response.refusal))
         self.register(OptimizerStateMessage, lambda state: self._states.update({state.key: state.body}))
         self.register(ServerFacts, lambda facts: self.facts.update({facts.server: facts}))
-        self.register(StreamRefusal, lambda each: self.stream_refusals.update({(each.loader, each.epoch): each}))
         self.register(StartTrace, lambda request: traces.request(request.trace))
 
     def register(self, kind: type[_Message], handler: Callable[[_Message], object]) -> None:

@@ -16,11 +16,8 @@ class Verdict(enum.IntEnum):
     """How data compares with a checkpoint's, by growing doubt."""
 
     SAME = enum.auto()
-    SAMPLED = enum.auto()
-    """What was compared agrees, but not all was."""
+    """What was compared agrees."""
     UNKNOWN = enum.auto()
-    RANDOM = enum.auto()
-    """It differs, but it also does from one read to the next."""
     NEW = enum.auto()
 
 
@@ -33,5 +30,8 @@ class DataProbe(Protocol):
     def compare(self, saved: Notes) -> Verdict:
         """Compare data that the job does not train on."""
 
-    def follow(self, saved: Notes, report: Callable[[Verdict], None], *, resumes: bool) -> None:
-        """Compare the pass that begins now. If it ``resumes`` in the middle, report before its first batch."""
+    def follow(self, saved: Notes, on_other: Callable[[Verdict], None], *, resumes: bool) -> None:
+        """Call ``on_other`` before the first batch if the pass that begins, or ``resumes``, has other samples.
+
+        Its verdict is ``NEW`` unless they may differ only by chance.
+        """

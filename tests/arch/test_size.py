@@ -16,7 +16,7 @@ BUDGETS = {
     "cli": 2980,
     "comm": 530,
     "compression": 590,
-    "coordinator": 3110,
+    "coordinator": 3020,
     "core": 2140,
     "ddp": 4620,
     "demo": 150,
@@ -32,7 +32,7 @@ BUDGETS = {
     "runtime": 2050,
     "server": 2030,
     "telemetry": 2090,
-    "torch": 12860,
+    "torch": 12770,
     "transport": 2440,
     "worker": 4620,
 }

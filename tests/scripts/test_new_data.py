@@ -241,15 +241,28 @@ def test_new_data_for_the_remaining_epochs_is_refused(tmp_path: Path) -> None:
         run(tmp_path, two_epochs, LONG_DAYS["class"](1))
 
 
-def test_a_stream_may_change_between_epochs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_stream_may_change_between_epochs(tmp_path: Path) -> None:
     assert run(tmp_path, one_loop, LONG_DAYS["one sample"](0)) == run(tmp_path, two_epochs, LONG_DAYS["one sample"](1))
-    assert "loader 0 has other samples than before" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["own generator", "new data"])
+def test_a_restart_accepts_chance_but_no_new_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    monkeypatch.setenv("HPCPS_LAUNCH_ID", "a")
+    noisy = Stream(lambda: (n + random.Random().random() for n in range(400)))
+    streams = {
+        "own generator": [noisy, noisy],
+        "new data": [LONG_DAYS["shuffled"](day) for day in range(2)],
+    }
+    interrupt(tmp_path, streams[kind][0], 6)
+    with pytest.raises(DataError, match="middle of an epoch") if kind == "new data" else nullcontext():
+        assert run(tmp_path, two_epochs, streams[kind][1]) == 14
 
 
 @pytest.mark.slow
 def test_a_random_stream_resumes_in_mid_epoch_only_if_told(tmp_path: Path) -> None:
     stream = Stream(lambda: ((n * n % 401, random.Random().random()) for n in range(400)))
-    interrupt(tmp_path, stream, 18, num_workers=2)
+    interrupt(tmp_path, stream, 18)
     with pytest.raises(DataError, match="middle of an epoch of loader 0: .* check_samples=False"):
         run(tmp_path, two_epochs, stream)
     assert run(tmp_path, two_epochs, stream, num_workers=3, check_samples=False) in range(1, 10)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import logging
+import random
 from collections.abc import Callable
 from typing import Any
 
@@ -10,15 +12,15 @@ import numpy as np
 from torch.utils.data import TensorDataset
 
 from hpcps.protocol.order_messages import SampleSketch
-from hpcps.protocol.sample_numbers import count_differences, unpack_numbers, varies
-from hpcps.torch.data.randomness import OwnGenerators, scratch_copy
+from hpcps.protocol.sample_numbers import differing_fields, varies
 from hpcps.torch.data.samples import reads_like
 from hpcps.torch.data.sketches import Buckets, project_rows, sketch_of
 from hpcps.torch.device.rng import SharedRng
+from hpcps.torch.state.stateful import is_generator
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.data_probe import Notes, Verdict
 
-__all__ = ["DatasetProbe"]
+__all__ = ["DatasetProbe", "scratch_copy"]
 
 logger = logging.getLogger(__name__)
 
@@ -26,6 +28,7 @@ _NUM_SAMPLES = 16
 """Evenly spaced samples that are read of a class whose samples may be expensive."""
 _LIST_SAMPLES = 4096
 _TENSOR_ELEMS = 1 << 22
+_MAX_COPIED_ITEMS = 64
 
 
 class DatasetProbe:
@@ -46,21 +49,18 @@ class DatasetProbe:
     def report(self, client: WorkerClient, *, loader: int) -> None:
         """Send the samples for the comparison between workers."""
         fields = (self._notes or self.start()).get("fields", {})
-        sketch = SampleSketch(rank=client.rank, loader=loader, fields=fields, is_last=True, is_stream=False)
+        sketch = SampleSketch(rank=client.rank, loader=loader, fields=fields, is_stream=False)
         client.control.send_to_coordinator(sketch)
 
     def compare(self, saved: Notes) -> Verdict:
-        if saved.get("length") != self._notes.get("length"):
+        old, new = saved.get("fields", {}), self._notes.get("fields", {})
+        if saved.get("length") != self._notes.get("length") or differing_fields(old, new):
             return Verdict.NEW
-        old = unpack_numbers(saved.get("fields", {}))
-        new = unpack_numbers(self._notes.get("fields", {}))
-        common = [name for name in old if len(old[name]) == len(new.get(name, ()))]
-        if any(count_differences(old[name], new[name]) for name in common):
-            return Verdict.NEW
-        return Verdict.SAMPLED if any(varies(old[name]) for name in common) else Verdict.UNKNOWN
+        return Verdict.SAME if any(varies(old[name]) for name in old.keys() & new.keys()) else Verdict.UNKNOWN
 
-    def follow(self, saved: Notes, report: Callable[[Verdict], None], *, resumes: bool) -> None:
-        report(self.compare(saved))
+    def follow(self, saved: Notes, on_other: Callable[[Verdict], None], *, resumes: bool) -> None:
+        if self.compare(saved) is Verdict.NEW:
+            on_other(Verdict.NEW)
 
 
 def _stable_fields(dataset: Any) -> dict[str, bytes]:
@@ -73,11 +73,7 @@ def _stable_fields(dataset: Any) -> dict[str, bytes]:
     if type(dataset) in (list, tuple):
         return _read(dataset, _LIST_SAMPLES)
     scratch = scratch_copy(dataset)
-    generators = OwnGenerators(scratch)
-    try:
-        first, second = (_read(scratch, _NUM_SAMPLES) for _ in range(2))
-    finally:
-        generators.rewind()
+    first, second = (_read(scratch, _NUM_SAMPLES) for _ in range(2))
     return {name: values for name, values in first.items() if second.get(name) == values}
 
 
@@ -88,3 +84,24 @@ def _read(dataset: Any, count: int) -> dict[str, bytes]:
         for some in np.array_split(indices, _NUM_SAMPLES):
             buckets.add(sketch_of([dataset[index] for index in some.tolist()]), len(some))
     return buckets.pack()
+
+
+def scratch_copy(value: Any, depth: int = 4) -> Any:
+    """Copy a dataset without its data, so that reading leaves its counters, generators and unopened files alone."""
+    kind: Any = type(value)
+    if is_generator(value) and not isinstance(value, random.SystemRandom):
+        return copy.deepcopy(value)
+    if kind in (list, set, dict) and depth:
+        if len(value) > _MAX_COPIED_ITEMS or kind is set:
+            return value.copy()
+        if kind is dict:
+            return {key: scratch_copy(each, depth - 1) for key, each in value.items()}
+        return [scratch_copy(each, depth - 1) for each in value]
+    is_plain = kind.__new__ is object.__new__ and hasattr(value, "__dict__") and not getattr(kind, "__slots__", ())
+    if not (depth and is_plain and (hasattr(kind, "__getitem__") or hasattr(kind, "__iter__") or callable(value))):
+        return value
+    if hasattr(kind, "__del__"):  # it must not close what it shares with the original
+        kind = type(kind.__name__, (kind,), {"__del__": lambda self: None})
+    scratch = object.__new__(kind)
+    vars(scratch).update({name: scratch_copy(each, depth - 1) for name, each in vars(value).items()})
+    return scratch

@@ -31,9 +31,8 @@ from hpcps.torch.data.sampler import BalancedBatchSampler
 from hpcps.torch.data.samples import digest_samples, is_built_in, reads_like, without_bypass
 from hpcps.torch.data.splitter import JobSplitter
 from hpcps.torch.data.stream import Stream
-from hpcps.torch.data.stream_check import StreamCheck
+from hpcps.torch.data.stream_check import StreamCheck, WatchedStream
 from hpcps.torch.data.stream_probe import StreamProbe
-from hpcps.torch.data.watched_stream import WatchedStream
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.table import Table, to_tensors
@@ -310,7 +309,7 @@ class DistributedLoader(DataLoader[Any]):
             self._stream_probe.watch(watched, epoch.number)
         if is_shared:
             seed = int(seeds.generate_state(1)[0])
-            check = StreamCheck(self._loop, epoch, global_batch=size, watched=watched)
+            check = StreamCheck(self._loop.client, epoch, global_batch=size, watched=watched)
         stream = Stream(samples, spare=NUM_FILLERS, seed=seed, check=check)
         min_size = size if self.drop_last else 1
         return stream.read(self._loop, epoch, collate=self._collate(), min_size=min_size)

@@ -1,17 +1,19 @@
 """Summarizes samples as one number per sample and field, to compare them between workers and between runs.
 
 Integers and texts give whole numbers, which must be equal. Floats give a projection, which rounding changes little.
-Samples are processed a field at a time, but the numbers of one do not depend on the others.
+Samples are processed a field at a time, but the numbers of one do not depend on the others. Checkpoints store these
+numbers, so they must not change.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 import os
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeAlias
 
@@ -48,7 +50,7 @@ _WEIGHTS = (_WHOLE_WEIGHTS + _MAX_ELEMS) / (np.e * _MAX_ELEMS)
 def sketch_of(samples: Sequence[Any]) -> Sketch:
     """Return a number for each number, text and array in some samples."""
     sketch: Sketch = {}
-    for name, numbers in _fields(samples, "sample", _MAX_DEPTH):
+    for name, numbers in _fields(samples, "sample", _MAX_DEPTH) if samples else ():
         sketch[name] = sketch[name] + numbers if name in sketch else numbers
     return sketch
 
@@ -103,8 +105,8 @@ class Digest:
     """A running digest of samples that does not depend on their order."""
 
     def __init__(self) -> None:
-        self._hashes = np.zeros(2, np.uint64)
-        """Of all numbers, and of the whole ones."""
+        self._hash = np.zeros(1, np.uint64)
+        """Of the whole numbers."""
         self._sums = np.zeros(2)
         """Of the other numbers on a logarithmic scale, so that no field hides another, and of their magnitudes."""
 
@@ -116,13 +118,13 @@ class Digest:
         salts = np.array([[2 * _hash_text(name) + 1] for name in sketch], np.uint64)
         hashes = mix_bits(numbers.view(np.uint64)) * salts
         is_whole = numbers == np.floor(numbers)
-        self._hashes += mix_bits(np.stack([hashes.sum(0), (hashes * is_whole).sum(0)])).sum(1)
+        self._hash += mix_bits((hashes * is_whole).sum(0)).sum()
         scaled = np.arcsinh(numbers[~is_whole])
         self._sums += scaled.sum(), np.abs(scaled).sum()
 
     def describe(self) -> dict[str, Any]:
-        """Return the state. Equal samples have the same ``exact``."""
-        return {"exact": hex(self._hashes[0]), "whole": hex(self._hashes[1]), "sums": self._sums.tolist()}
+        """Return the state."""
+        return {"whole": hex(self._hash[0]), "sums": self._sums.tolist()}
 
     @staticmethod
     def are_close(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
@@ -141,81 +143,72 @@ def _hash_text(text: str) -> int:
     return zlib.crc32(text.encode(errors="replace"))
 
 
-def _grouped(values: Sequence[Any], keys: Sequence[object], read: Callable[[Sequence[Any]], _Fields]) -> _Fields:
-    """Read the values with equal keys together."""
-    if len(set(keys)) == 1:
-        yield from read(values)
-        return
-    groups = defaultdict(list)
-    for position, key in enumerate(keys):
-        groups[key].append(position)
-    for positions in groups.values():
-        for name, some in read([values[at] for at in positions]):
-            numbers = np.zeros(len(values))
-            numbers[positions] = some
-            yield name, numbers
+def _forms(values: Sequence[Any]) -> Sequence[object]:
+    """Return a key for each value. If all keys are equal, the values can be read together."""
+    if len(set(types := list(map(type, values)))) > 1:
+        return types
+    if isinstance(values[0], torch.Tensor | np.ndarray):
+        return [(each.shape, each.dtype) for each in values]
+    if isinstance(values[0], list | tuple):
+        return [(len(each), _is_vector(each)) for each in values]
+    if isinstance(values[0], Mapping):
+        return [tuple(itertools.islice(each.keys(), _MAX_ITEMS)) for each in values]
+    return types
 
 
 def _fields(values: Sequence[Any], name: str, depth: int) -> _Fields:
     if len(values) > 1 and all(each is values[0] for each in values):  # such as a vocabulary that all refer to
-        return ((key, numbers.repeat(len(values))) for key, numbers in _fields(values[:1], name, depth))
-    return _grouped(values, list(map(type, values)), lambda some: _of_one_type(some, name, depth))
+        yield from ((key, numbers.repeat(len(values))) for key, numbers in _fields(values[:1], name, depth))
+        return
+    with suppress(*_OPAQUE):
+        if len(set(forms := _forms(values))) == 1:
+            yield from _of_one_form(values, name, depth)
+            return
+        groups = defaultdict(list)
+        for position, form in enumerate(forms):
+            groups[form].append(position)
+        for positions in groups.values():
+            for key, some in _fields([values[at] for at in positions], name, depth):
+                numbers = np.zeros(len(values))
+                numbers[positions] = some
+                yield key, numbers
 
 
-def _of_one_type(values: Sequence[Any], name: str, depth: int) -> _Fields:
+def _of_one_form(values: Sequence[Any], name: str, depth: int) -> _Fields:
     first = values[0]
     if isinstance(first, int):
         yield name, np.array([each if -_PRIME < each < _PRIME else each % _PRIME for each in values], np.float64)
-    elif isinstance(first, float | np.number):
-        yield name, project_rows(np.array(values))
     elif isinstance(first, str | bytes | bytearray):
         yield name, np.fromiter(map(_hash_text if isinstance(first, str) else zlib.crc32, values), np.float64)
+    elif isinstance(first, np.ndarray) and first.dtype.hasobject:
+        yield from _fields([each.tolist() for each in values], name, depth - 1) if depth else ()
+    elif isinstance(first, float | np.number | np.ndarray | torch.Tensor):
+        yield name, project_rows(_stacked(values))
     elif hasattr(type(first), "__array__") or hasattr(type(first), "__array_interface__"):
-        with suppress(*_OPAQUE):
-            arrays: Sequence[Any] = values if isinstance(first, torch.Tensor) else list(map(np.asarray, values))
-            forms = [(each.shape, each.dtype) for each in arrays]
-            yield from _grouped(arrays, forms, lambda some: _of_arrays(some, name, depth))
-    elif depth and isinstance(first, list | tuple):
-        forms = [(len(each), isinstance(each, list) and _is_vector(each)) for each in values]
-        yield from _grouped(values, forms, lambda some: _of_sequences(some, name, depth))
-    elif depth:
-        is_record = isinstance(first, Mapping) or dataclasses.is_dataclass(first)
-        records = values if isinstance(first, Mapping) else list(map(_attributes, values))
-        keys = [tuple(itertools.islice(each.keys(), _MAX_ITEMS)) for each in records]
-        yield from _grouped(records, keys, lambda some: _of_records(some, name, depth if is_record else min(depth, 3)))
-
-
-def _of_arrays(arrays: Sequence[Any], name: str, depth: int) -> _Fields:
-    with suppress(*_OPAQUE):
-        if (stride := _stride(len(arrays[0].reshape(-1)))) > 1:
-            arrays = [each.reshape(-1)[::stride] for each in arrays]
-        if isinstance(arrays[0], torch.Tensor):
-            yield name, project_rows(torch.stack(list(arrays)).as_subclass(torch.Tensor))
-        elif not arrays[0].dtype.hasobject:
-            yield name, project_rows(np.array(arrays))
-        elif depth:
-            yield from _fields([each.tolist() for each in arrays], name, depth - 1)
-
-
-def _is_vector(items: list[Any]) -> bool:
-    return len(items) > 8 and set(map(type, items)) in ({int}, {float}, {str})
-
-
-def _of_sequences(values: Sequence[Any], name: str, depth: int) -> _Fields:
-    if isinstance(values[0], list) and _is_vector(values[0]):
+        yield from _fields(list(map(np.asarray, values)), name, depth)
+    elif depth and _is_vector(first):
         yield from _fields([str(each) if type(each[0]) is str else np.array(each) for each in values], name, depth)
-        return
-    for at, column in enumerate(itertools.islice(zip(*values, strict=True), _MAX_ITEMS)):
-        yield from _fields(column, f"{name}[{at}]", depth - 1)
+    elif depth and isinstance(first, list | tuple):
+        for at, column in enumerate(itertools.islice(zip(*values, strict=True), _MAX_ITEMS)):
+            yield from _fields(column, f"{name}[{at}]", depth - 1)
+    elif depth and isinstance(first, Mapping):
+        for at, key in enumerate(list(itertools.islice(first.keys(), _MAX_ITEMS))):
+            label = repr(key) if isinstance(key, str | int | tuple | np.generic) else at  # not an address
+            yield from _fields([each[key] for each in values], f"{name}[{label}]", depth - 1)
+    elif dataclasses.is_dataclass(first):
+        keys = [each.name for each in dataclasses.fields(first)]
+        yield from _fields([{key: getattr(each, key, None) for key in keys} for each in values], name, depth)
+    elif depth:
+        yield from _fields([dict(getattr(each, "__dict__", {})) for each in values], name, min(depth, 3))
 
 
-def _of_records(records: Sequence[Any], name: str, depth: int) -> _Fields:
-    for at, key in enumerate(list(itertools.islice(records[0].keys(), _MAX_ITEMS))):
-        label = repr(key) if isinstance(key, str | int | tuple | np.generic) else at  # not an address
-        yield from _fields([each[key] for each in records], f"{name}[{label}]", depth - 1)
+def _stacked(arrays: Sequence[Any]) -> Any:
+    if (stride := _stride(math.prod(np.shape(arrays[0])))) > 1:
+        arrays = [each.reshape(-1)[::stride] for each in arrays]
+    if isinstance(arrays[0], torch.Tensor):
+        return torch.stack(list(arrays)).as_subclass(torch.Tensor)
+    return np.array(arrays)
 
 
-def _attributes(value: Any) -> Mapping[str, Any]:
-    if dataclasses.is_dataclass(value):
-        return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
-    return getattr(value, "__dict__", {})
+def _is_vector(items: object) -> bool:
+    return isinstance(items, list) and len(items) > 8 and set(map(type, items)) in ({int}, {float}, {str})

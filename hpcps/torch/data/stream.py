@@ -66,9 +66,8 @@ class Stream:
     def _take_checked(self, assignment: BatchAssignment, *, through: int) -> tuple[BatchAssignment, list[Any]]:
         if (check := self._check) is None:
             return self.take(assignment, through=through)
-        check.begin_batch(assignment)
-        taken = self.take(assignment, through=check.batch.stop)
-        check.end_batch(self._position)
+        taken = self.take(assignment, through=check.begin_batch(assignment.batch_start))
+        check.end_batch(assignment.batch_start, self._position)
         return taken
 
     def take(self, assignment: BatchAssignment, *, through: int = 0) -> tuple[BatchAssignment, list[Any]]:

@@ -1,8 +1,7 @@
-"""Data that differs between workers is refused by that cause; random augmentation of the same samples is not."""
+"""Data that differs between workers is refused by that cause."""
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -18,7 +17,6 @@ import hpcps.torch as ht
 from hpcps.core.config import RunConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
-from hpcps.torch.data import watched_stream
 from hpcps.torch.data.sketches import Digest, sketch_of
 
 POINTS = np.random.default_rng(9).standard_normal((900, 5))
@@ -43,13 +41,6 @@ class Drawn(IterableDataset[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self.make(self.rng))
-
-
-@pytest.fixture(autouse=True)
-def unshared_global_generators(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Workers are threads here, so each would take the others' seeding for that of its stream."""
-    states = watched_stream.read_random()
-    monkeypatch.setattr(watched_stream, "read_random", lambda: states)
 
 
 def count(job: Job, dataset: Any, *, train: bool = True, batch: int = 30, **options: Any) -> float:
@@ -113,13 +104,9 @@ def test_one_worker_may_peek_at_a_stream_that_is_empty_on_all(mode: str) -> None
 
 
 @pytest.mark.slow
-def test_all_workers_can_catch_the_refusal() -> None:
-    def worker(job: Job) -> float:
-        with pytest.raises(DataError, match=REFUSAL):
-            count(job, Log(range(job.worker_index, 3000, 2)), rows=lambda batch: {})
-        return job.sum(1)
-
-    assert run_ranks(worker, num_workers=2).results == [2, 2]
+def test_a_stream_that_is_read_ahead_is_refused() -> None:
+    with pytest.raises(DataError, match=REFUSAL):
+        run_ranks(lambda job: count(job, Log(range(job.worker_index, 3000, 2)), rows=lambda batch: {}), num_workers=2)
 
 
 def test_a_constant_field_does_not_excuse_a_stream_that_the_script_leaves() -> None:
@@ -177,7 +164,6 @@ AUGMENTED: dict[str, Callable[[Any, int], Iterable[Any]]] = {
     "negatives": lambda rng, _: zip(
         np.random.default_rng(0).permutation(300), rng.integers(1000, size=300), strict=True
     ),
-    "rounding": lambda _, worker: POINTS[:300] + 1e-7 * noise(worker),
     "rare": lambda rng, _: (x + rng.normal() if n == 280 else x for n, x in enumerate(POINTS[:300])),
     "heavy": lambda rng, _: (rng.permutation(x) + rng.normal(0, 0.6, 5) for x in POINTS[:300]),
     "local generator": lambda _, worker: with_local_generator(worker),
@@ -187,14 +173,23 @@ AUGMENTED: dict[str, Callable[[Any, int], Iterable[Any]]] = {
 
 
 @pytest.mark.parametrize("name", AUGMENTED)
-def test_augmentation_is_accepted(name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    def worker(job: Job) -> float:
+def test_a_stream_with_other_augmentation_on_each_worker_must_be_declared(name: str) -> None:
+    def worker(job: Job, **options: Any) -> float:
         index = job.worker_index
-        return count(job, Drawn(lambda rng: AUGMENTED[name](rng, index), index), train=False)
+        return count(job, Drawn(lambda rng: AUGMENTED[name](rng, index), index), train=False, **options)
 
-    monkeypatch.setattr(logging.getLogger("hpcps"), "propagate", True)
-    assert run_ranks(worker, num_workers=3).results == [300] * 3
-    assert ("differs between workers" in caplog.text) == (name != "rounding")
+    with pytest.raises(DataError, match=f"{REFUSAL}.* check_samples=False"):
+        run_ranks(worker, num_workers=3)
+    assert run_ranks(lambda job: worker(job, check_samples=False), num_workers=3).results == [300] * 3
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda worker: Log(POINTS[:300] + 1e-7 * noise(worker)), lambda _: Drawn(lambda rng: rng.random((300, 5)), 0)],
+    ids=["rounding", "one seed"],
+)
+def test_a_stream_that_agrees_is_accepted(make: Callable[[int], Any]) -> None:
+    assert run_ranks(lambda job: count(job, make(job.worker_index), train=False), num_workers=3).results == [300] * 3
 
 
 def test_the_digest_of_odd_samples_does_not_depend_on_their_batches() -> None:
@@ -209,7 +204,15 @@ def test_the_digest_of_odd_samples_does_not_depend_on_their_batches() -> None:
     apart = Digest()
     for sample in reversed(samples):
         apart.add(sketch_of([sample]))
-    assert together.describe()["exact"] == apart.describe()["exact"] != Digest().describe()["exact"]
+    assert Digest.are_close(together.describe(), apart.describe())
+    assert not Digest.are_close(together.describe(), Digest().describe())
+
+
+def test_the_numbers_that_checkpoints_store_stay_the_same() -> None:
+    samples = [{"x": torch.arange(9000) * n, "y": (n / 3, f"{n}", [n] * 9), "z": Log([np.ones(n)])} for n in range(5)]
+    digest = Digest()
+    digest.add(sketch_of(samples))
+    assert Digest.are_close(digest.describe(), {"whole": "0x6cec73dc57496920", "sums": [6.160412730758804] * 2})
 
 
 def test_without_the_check_only_the_length_must_agree() -> None:
