@@ -44,5 +44,5 @@ def test_the_result_is_that_of_the_host(place: str, is_aware: bool) -> None:
 @pytest.mark.parametrize(("is_aware", "copies"), [(False, 2), (True, 0)])
 def test_no_gradient_is_copied_to_the_host_with_gpu_aware_mpi(is_aware: bool, copies: int) -> None:
     config = RunConfig(comm=CommConfig(reduce="mpi", gpu_aware=is_aware))
-    num_elems, (bytes_in, bytes_out, _) = crossed(config, width=100, num_workers=2, num_steps=5)
+    num_elems, (bytes_in, bytes_out, _) = crossed(config, width=100, num_workers=2)
     assert [bytes_in / (4 * num_elems), bytes_out / (4 * num_elems)] == pytest.approx([copies] * 2, abs=0.02)

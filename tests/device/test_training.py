@@ -303,9 +303,12 @@ def counts() -> list[int]:
 
 
 def crossed(
-    config: RunConfig, *, width: int, num_workers: int = 1, num_layers: int = 6, num_steps: int = 4, **options: Any
+    config: RunConfig, *, width: int, num_workers: int = 1, num_layers: int = 6, **options: Any
 ) -> tuple[int, list[int]]:
-    """Elements of a small model, and what all workers move in a step: bytes to devices, bytes from them, and waits."""
+    """Elements of a small model, and what all workers move in a step: bytes to devices, bytes from them, and waits.
+
+    It is the fifth step. Steps 1, 2, 4, 8 and every 16th wait once more, to compare the replicas.
+    """
     num_elems = 0
     together = threading.Barrier(num_workers)
     found: list[list[int]] = []
@@ -317,7 +320,7 @@ def crossed(
         num_elems = sum(param.numel() for param in model.parameters())
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
         x = torch.randn(8, width, device=place)
-        for _ in range(num_steps):
+        for _ in range(5):
             loss = model(x).square().mean()
             together.wait()
             before = counts()
@@ -339,7 +342,8 @@ def crossed(
 def test_host_device_transfers_per_step(num_workers: int, num_layers: int, overlap: int) -> None:
     """A sum takes the gradients out and the means in. A step takes its own shards out and the values in.
 
-    The number of waits does not depend on that of tensors and shards.
+    For any number of tensors and shards, a step waits once for the checksums of the weights and once for its shards.
+    A sum waits for the device's clock, unless the device has caught up by then.
     """
     config = RunConfig(comm=CommConfig(shard_bytes=10_000), overlap=overlap)
     num_elems, found = crossed(config, width=40, num_layers=num_layers, num_workers=num_workers)

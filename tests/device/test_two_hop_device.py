@@ -107,7 +107,7 @@ def test_residuals_on_devices_are_in_a_checkpoint(tmp_path: Path) -> None:
 def test_only_payloads_are_copied_and_no_parameters(codec: str, frac: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hpcps.torch.reduce.chunk_reducer.choose_response_encoder", lambda *_, **__: None)
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
-        config_of(codec, comm=RunConfig().comm), width=100, num_workers=2, num_steps=5
+        config_of(codec, comm=RunConfig().comm), width=100, num_workers=2
     )
     assert bytes_in == pytest.approx(2 * 4 * num_elems * frac, rel=0.01)
     assert bytes_out == pytest.approx(2 * 4 * num_elems * frac, rel=0.01)
@@ -119,7 +119,7 @@ def test_only_payloads_are_copied_and_no_parameters(codec: str, frac: float, mon
 def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
     """The server is beside a worker and sums nothing: two more parts go in, and one response comes out."""
     num_elems, (bytes_in, bytes_out, num_waits) = crossed(
-        config_of("int8", comm=RunConfig().comm), width=100, num_workers=2, num_steps=5, hosts={0: 1, 1: 1, 2: 2}
+        config_of("int8", comm=RunConfig().comm), width=100, num_workers=2, hosts={0: 1, 1: 1, 2: 2}
     )
     assert bytes_in == pytest.approx((2 + 2) * 4 * num_elems * 0.252, rel=0.01)
     assert bytes_out == pytest.approx((2 + 1) * 4 * num_elems * 0.252, rel=0.01)
@@ -257,7 +257,7 @@ def test_a_device_without_kernels(monkeypatch: pytest.MonkeyPatch, place: str) -
 @pytest.mark.slow
 @pytest.mark.usefixtures("nccl")
 def test_nothing_is_copied_when_nccl_sums_over_all_workers() -> None:
-    assert crossed(RunConfig(), width=100, num_workers=3, num_steps=5)[1][:2] == [0, 0]
+    assert crossed(RunConfig(), width=100, num_workers=3)[1][:2] == [0, 0]
 
 
 @pytest.mark.slow
