@@ -120,7 +120,6 @@ class ServerTable(TableState):
         """The rows of a table that belongs to no job."""
         if self.first_values is None and not self.weight.numel():
             _refuse_without_job()
-        self._refuse_edits()
         rows = self.select_rows(
             self.all_rows(), unique, zeroes=self.zeroes_unseen(records_gradient=torch.is_grad_enabled())
         )

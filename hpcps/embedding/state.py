@@ -14,7 +14,7 @@ import torch
 from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, initial_rows
 from hpcps.comm.channel import Array
 from hpcps.core.config import TablesConfig
-from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, iter_ids, refuse_gradients
+from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, iter_ids
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID, RowInit
 
@@ -106,8 +106,6 @@ class TableState(torch.nn.Module):
             torch.empty(0, embedding_dim, device=_real_device(device), dtype=dtype), requires_grad=not _freeze
         )
         """An empty placeholder for the optimizer; the options of its parameter group apply to the rows."""
-        self._unchanged = self.weight._version
-        """A higher version counter of the weight means that the script has changed it in place."""
         self.rule = "sgd"
         """The key of the row optimizer that trains the table; set when a job finds the table."""
         self._source: TableHost | None = None
@@ -166,7 +164,6 @@ class TableState(torch.nn.Module):
         self._has_moved = isinstance(rows, KeyedRows) and rows.initial is None
         if self.weight.numel():  # a matrix that the script has assigned
             self.weight.data = self.weight.new_empty(0, self.embedding_dim)
-        self._unchanged = self.weight._version
         self._guard()
 
     def all_rows(self) -> torch.Tensor | KeyedRows:
@@ -222,21 +219,18 @@ class TableState(torch.nn.Module):
         """
         if self.weight.numel():
             self._check_matrix(self.weight)
+            if self.weight._backward_hooks or self.weight._post_accumulate_grad_hooks:
+                raise ConfigError(
+                    f"cannot call the hooks on the weight of table {name!r}: only the servers sum its gradient; hook"
+                    " the vectors that the table returns"
+                )
             self.first_values = self.weight.detach()
             self.weight.data = self.weight.new_empty(0, self.embedding_dim)
-            self._unchanged = self.weight._version
         elif self._source is not None and self._source.is_over and self._has_moved:
             raise ConfigError(
                 f"cannot resume table {name!r}: its rows were lost when the previous job ended; call"
                 " model.state_dict() inside that job, and load the result before creating the new optimizer"
             )
-        elif self._is_changed and self.std is None:
-            raise ConfigError(
-                f"cannot initialize table {name!r} by changing its weight in place, as nn.init does: the rows are"
-                " generated on the servers; pass std= to the table to set their standard deviation, or assign"
-                " table.weight.data = matrix"
-            )
-        refuse_gradients(self.weight, name)
 
     def join(self, source: TableHost, number: int, *, name: str) -> None:
         """Attach the table to a job as its table ``number``. ``DistributedOptimizer`` calls this.
@@ -274,16 +268,20 @@ class TableState(torch.nn.Module):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__ |= state
-        self._unchanged += self.weight._version
         self._guard()
 
     def _guard(self, *, is_live: bool = False) -> None:
         shape = None if self.num_embeddings == ANY_ID else (self.num_embeddings, self.embedding_dim)
-        guard(self.weight, TableFacts(shape=shape, has_std=self.std is not None, name=self._name, is_live=is_live))
+        generated_std = weakref.WeakMethod(self._generated_std)
+        guard(self.weight, TableFacts(shape=shape, generated_std=generated_std, name=self._name, is_live=is_live))
+
+    def _generated_std(self) -> float | None:
+        """The standard deviation of the rows, if the servers are yet to generate them."""
+        return self._own_initial.std if self._source is None and self.first_values is None else None
 
     def _state(self) -> dict[str, Any]:
-        """The attributes for a copy without a job, whose weight starts a new version counter."""
-        state = {**self.__dict__, "_unchanged": -self._is_changed, "_source": None, "_copied_from": None}
+        """The attributes for a copy without a job."""
+        state = {**self.__dict__, "_source": None, "_copied_from": None}
         if self._source is not None:
             rows = self.all_rows()
             state |= {"first_values": rows, "_has_moved": isinstance(rows, KeyedRows) and rows.initial is None}
@@ -298,11 +296,6 @@ class TableState(torch.nn.Module):
         """True if the ``state_dict`` is that of torch's layer. That does not depend on how many rows are trained."""
         return not self.expire_after and 4 * self.num_embeddings * self.embedding_dim <= self._max_matrix_bytes
 
-    @property
-    def _is_changed(self) -> bool:
-        """True if the script changed the empty weight in place before the table joined a job."""
-        return self._source is None and self.weight._version > self._unchanged
-
     def _as_matrix(self, rows: KeyedRows) -> torch.Tensor:
         if len(rows.ids) == self.num_embeddings:
             return rows.rows
@@ -313,7 +306,6 @@ class TableState(torch.nn.Module):
         super()._save_to_state_dict(destination, prefix, keep_vars)
         if keep_vars or (self._source is not None and self._source.is_excluded):
             return
-        self._refuse_edits()
         rows = self.all_rows()
         if isinstance(rows, KeyedRows) and self._saves_matrix:
             rows = self._as_matrix(rows)
@@ -331,12 +323,10 @@ class TableState(torch.nn.Module):
         hooks = self._load_state_dict_pre_hooks
         for hook in hooks.values():  # they may rename or resize the matrix
             hook(state_dict, prefix, *others)
-        is_changed = self._is_changed
         own = [key, *(prefix + name for name in ENTRIES)]
         rest = {name: each for name, each in state_dict.items() if name not in own}
         if (rows := self._find_rows(state_dict, prefix)) is not None:
             self._take_rows(rows)
-            is_changed = False
         if rows is not None or (self._source is not None and self._source.is_excluded):
             rest[key] = self.weight
         elif len(rest) < len(state_dict):
@@ -346,7 +336,6 @@ class TableState(torch.nn.Module):
             super()._load_from_state_dict(rest, prefix, *others)
         finally:
             self._load_state_dict_pre_hooks = hooks
-        self._unchanged = self.weight._version - is_changed
 
     def _find_rows(self, state_dict: dict[str, Any], prefix: str) -> torch.Tensor | KeyedRows | None:
         keyed = KeyedRows.find(state_dict, prefix)
@@ -371,13 +360,6 @@ class TableState(torch.nn.Module):
         else:
             self.hold_rows(_clone(rows))
             self._max_matrix_bytes = 0  # without a job, a table saves the form that it has loaded
-
-    def _refuse_edits(self) -> None:
-        if self._is_changed and not self.weight.numel() and (self.std is None or self.first_values is not None):
-            raise ConfigError(
-                f"cannot use the rows of {self!r}: the script has changed its weight in place, which is only a"
-                " placeholder; set rows with load_state_dict, or pass std= for their initial values"
-            )
 
     def _refuse_late_weight(self) -> None:
         if self.weight.numel():

@@ -1,33 +1,30 @@
-"""The ``weight`` of a server-side table: a parameter without rows that stops a script from mistaking it for the matrix.
+"""The ``weight`` of a server-side table and its ``grad``: tensors without rows, which refuse all that would need rows.
 
-    metadata, such as dtype and requires_grad   as for any parameter; the script sees the shape of the table
-    copies, views and elementwise results       are guarded like the weight itself
-    in-place changes                            refused once the table has joined a job, also those of a copy by it
-    sums, norms, concatenation, hooks, saving   warn, because scripts apply them to all parameters
-    anything else                               refused
+    weight   has metadata and the shape of the table, can be copied, and accepts an initializer that gives the scale
+             at which the servers generate the rows anyway
+    grad     is not None between backward and step, so that every way to clear it reaches the rows' gradients
 
-Calls from hpcps, and from torch's modules and optimizers, pass unchecked.
+Calls from hpcps, from torch's modules, and from the optimizers of torch and TorchRec pass unchecked.
 Matrices that stand in for the weight are read in chunks.
 """
 
 from __future__ import annotations
 
-import logging
+import math
 import sys
 import tempfile
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NoReturn
 
 import numpy as np
 import torch
-from torch.utils.hooks import unserializable_hook
+from torch.utils._pytree import tree_map_only
 
-from hpcps.embedding.gradient_mark import GradientMark, check_not_scaled, is_zero, mark_like
+from hpcps.embedding.initializers import initial_std
 from hpcps.errors import ConfigError
-from hpcps.torch.gradient.zeroing import is_in_place
 from hpcps.torch.nested import tensors_in
 from hpcps.worker.client import Array
 
@@ -41,10 +38,7 @@ __all__ = [
     "iter_chunks",
     "iter_ids",
     "mark_gradient",
-    "refuse_gradients",
 ]
-
-logger = logging.getLogger(__name__)
 
 CHUNK_ROWS = 1 << 16
 """Rows read or written at a time, so that no worker holds a whole table in memory."""
@@ -52,6 +46,7 @@ CHUNK_ROWS = 1 << 16
 _TRUSTED = (
     "hpcps.",
     "torch.optim.",
+    "torchrec.optim.",
     "torch.nn.modules.module",
     "torch.nn.parameter",
     "torch._dynamo",
@@ -60,15 +55,28 @@ _TRUSTED = (
 _TRANSPARENT = (__name__, "torch._tensor", "torch.overrides")
 _INIT = "torch.nn.init"
 _SIZES = ("shape", "size", "__len__")
-_EXPORTS = ("numpy", "tolist", "__array__", "__iter__", "__dlpack__", "unbind", "split", "chunk")
-_OMITTING = ("cat", "concat", "concatenate", "register_hook", "register_post_accumulate_grad_hook")
-_LIKE = ("to", "type_as")
-"""With the weight as a later argument, these read only its dtype and device."""
-_READ = "read rows with table.rows(ids) or model.state_dict(), or use torch.nn.Embedding if a step needs all of them"
-_WRITE = (
-    "set rows with load_state_dict, transform the vectors that the table returns, or use torch.nn.Embedding; a loop"
-    " over all parameters can skip those whose numel() is 0"
+_METADATA = frozenset(
+    {"__dir__", "__format__", "__repr__", "data_ptr", "dim", "element_size", "get_device", "ndimension", "nelement"}
+    | {"numel", "requires_grad_", "share_memory_", "storage_offset", "stride", "untyped_storage"}
 )
+"""Besides properties, and the functions that are named ``is_*`` or ``new*``."""
+_TRANSPOSES = ("H", "T", "mH", "mT")
+_COPIES = (
+    "bfloat16",
+    "clone",
+    "contiguous",
+    "cpu",
+    "cuda",
+    "detach",
+    "double",
+    "float",
+    "half",
+    "to",
+    "type",
+    "type_as",
+)
+_ZEROING = ("zero_", "_foreach_zero_")
+_FILLING = ("__imul__", "__setitem__", "constant_", "fill_", "mul_")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -77,64 +85,24 @@ class TableFacts:
 
     Args:
         shape: the shape of the table; None if it accepts any id.
-        has_std: the script has chosen the initial values through ``std=``.
+        generated_std: the table's method that returns the scale of its rows, if they are yet to be generated.
         name: the table's name in the model, once the table has joined a job.
         is_live: the weight stands for rows on the servers. That of a copy of the table does not.
-        was_dense: the table was converted from a layer with dense gradients.
         is_pickling: the table is being pickled, which saves its rows.
-        warned: the warnings so far.
         grad: the ``grad`` of a live weight; see `mark_gradient`.
     """
 
     shape: tuple[int, int] | None
-    has_std: bool
+    generated_std: weakref.WeakMethod[Callable[[], float | None]]
     name: str = ""
     is_live: bool = False
-    was_dense: bool = False
     is_pickling: bool = False
-    warned: set[str] = field(default_factory=set)
-    grad: torch.Tensor | None = None
+    grad: _Gradient | None = None
 
-
-class _Guarded(torch.Tensor):
-    """The weight of a table, or an empty tensor that the script has derived from it."""
-
-    facts: TableFacts | None = None
-    weight: Callable[[], torch.Tensor | None] = staticmethod(lambda: None)
-    # hpcps may patch these on torch.Tensor, and would then seem to be their caller.
-    tolist = torch._C.TensorBase.tolist
-    numpy = torch._C.TensorBase.numpy
-
-    @classmethod
-    def __torch_function__(
-        cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        if GradientMark in types:
-            return NotImplemented  # the mark absorbs it
-        with torch._C.DisableTorchFunctionSubclass():
-            caller = _caller(sys._getframe(1))
-            if caller.startswith(_TRUSTED):
-                return function(*args, **kwargs) if kwargs else function(*args)
-            return _checked(function, args, kwargs or {}, caller)
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickle as a plain tensor or parameter; a table guards its weight again when it is loaded."""
-        with torch._C.DisableTorchFunctionSubclass():
-            plain = self.detach()
-            if self.facts is not None and not plain.numel():
-                if not self.facts.is_pickling:
-                    _warn(self.facts, f"the saved weight of {_title(self.facts)} has no rows; save model.state_dict()")
-                self.facts.is_pickling = False
-            is_param = isinstance(self, torch.nn.Parameter)
-            return (torch.nn.Parameter(plain, self.requires_grad) if is_param else plain).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        with torch._C.DisableTorchFunctionSubclass():
-            plain = self.detach().clone()
-            is_param = isinstance(self, torch.nn.Parameter)
-            return memo.setdefault(
-                id(self), TableWeight(plain, self.requires_grad) if is_param else _derive(plain, self)
-            )
+    @property
+    def title(self) -> str:
+        """The table, for errors."""
+        return f"table {self.name!r}" if self.name else "the table"
 
 
 def _unchecked(function: Callable[..., Any]) -> Any:
@@ -152,8 +120,53 @@ def _unchecked_property(name: str) -> Any:
     return property(_unchecked(descriptor.__get__), _unchecked(descriptor.__set__))
 
 
+class _Guarded(torch.Tensor):
+    """The weight of a table, or a copy of it."""
+
+    facts: TableFacts | None = None
+    # hpcps may patch these on torch.Tensor, and would then seem to be their caller.
+    tolist = torch._C.TensorBase.tolist
+    numpy = torch._C.TensorBase.numpy
+    dim = _unchecked(torch.Tensor.dim)  # initializers need it for their scale
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        with torch._C.DisableTorchFunctionSubclass():
+            caller = _caller(sys._getframe(1))
+            clears = cls is _Gradient and getattr(function, "__name__", "") in _ZEROING  # as in Module.zero_grad
+            if caller.startswith(_TRUSTED) and not clears:
+                return function(*args, **kwargs) if kwargs else function(*args)
+            return _checked(function, args, kwargs or {}, caller)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Pickle as a plain tensor or parameter; a table guards its weight again when it is loaded."""
+        with torch._C.DisableTorchFunctionSubclass():
+            plain = self.detach()
+            if self.facts is not None and not plain.numel():
+                if not self.facts.is_pickling:
+                    _refuse(self, "a pickle without its table")
+                self.facts.is_pickling = False
+            is_param = isinstance(self, torch.nn.Parameter)
+            return (torch.nn.Parameter(plain, self.requires_grad) if is_param else plain).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        with torch._C.DisableTorchFunctionSubclass():
+            plain = self.detach().clone()
+            is_param = isinstance(self, torch.nn.Parameter)
+            copied = TableWeight(plain, self.requires_grad) if is_param else _like(plain, type(self), self.facts)
+            return memo.setdefault(id(self), copied)
+
+
+class _Gradient(_Guarded):
+    """Stands for the gradients of rows, which the job holds; or for zeros in their place."""
+
+    is_zero = False
+
+
 class TableWeight(_Guarded, torch.nn.Parameter):
-    """A guarded parameter whose version counter also sees in-place changes through ``data``, which torch hides."""
+    """A guarded parameter."""
 
     requires_grad, dtype, device, _version = map(_unchecked_property, ("requires_grad", "dtype", "device", "_version"))
     _plain_grad = _unchecked_property("grad")
@@ -168,57 +181,34 @@ class TableWeight(_Guarded, torch.nn.Parameter):
         return self.facts.grad
 
     @grad.setter
-    def grad(self, value: torch.Tensor | None) -> None:
-        if self.facts is not None and self.facts.is_live:
-            check_not_scaled(value)
-            self.facts.grad = value
-            if type(value) is torch.Tensor and not value.numel():
-                _warn(self.facts, f"a new grad does not clear the gradient of {_title(self.facts)}; set it to None")
-        else:
+    def grad(self, value: Any) -> None:
+        if self.facts is None or not self.facts.is_live:
             self._plain_grad = value
-
-    @property
-    def data(self) -> torch.Tensor:
-        """The same storage, detached."""
-        return self.detach()
-
-    @data.setter
-    def data(self, values: torch.Tensor) -> None:
-        torch.Tensor.data.__set__(self, values)  # type: ignore[attr-defined]
+        elif value is None or value is self.facts.grad or (isinstance(value, _Gradient) and value.is_zero):
+            self.facts.grad = value
+        else:
+            _refuse(_like(torch.empty(0), _Gradient, self.facts), "an assignment")
 
 
 def guard(weight: torch.nn.Parameter, facts: TableFacts) -> None:
     """Make a parameter the weight of a table. It stays the same object, which an optimizer may already have."""
-    weight.__class__ = TableWeight
-    vars(weight).update(facts=facts, weight=weakref.ref(weight))
+    _like(weight, TableWeight, facts)
 
 
 def mark_gradient(weight: torch.Tensor) -> None:
-    """Give a live weight a ``grad`` that stands for unapplied row gradients (``gradient_mark.py``)."""
+    """Give a live weight a ``grad`` that stands for unapplied row gradients."""
     if isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_live:
-        mark = mark_like(weight)
-        mark.dense_table = weight.facts.name if weight.facts.was_dense else None
-        weight.facts.grad = mark
+        if torch.is_inference_mode_enabled():  # the context is too slow for every table and step
+            return torch.inference_mode(False)(mark_gradient)(weight)
+        with torch._C.DisableTorchFunctionSubclass():
+            weight.facts.grad = _like(torch.empty_like(weight), _Gradient, weight.facts)
 
 
 def is_gradient_cleared(weight: torch.Tensor) -> bool:
     """Whether the ``grad`` from `mark_gradient` is None or zero."""
     if not (isinstance(weight, TableWeight) and weight.facts is not None and weight.facts.is_live):
         return False
-    return weight.facts.grad is None or is_zero(weight.facts.grad)
-
-
-def refuse_gradients(weight: torch.Tensor, name: str) -> None:
-    """Make backward fail if the loss uses a table's weight directly, because the weight contains no rows."""
-
-    def refuse(gradient: torch.Tensor) -> NoReturn:
-        raise ConfigError(
-            f"cannot compute the gradient of the weight of table {name!r}: the loss uses it, but its rows are on the"
-            " servers; use the rows that the table returns, or torch.nn.Embedding if a step needs all of them"
-        )
-
-    if weight.requires_grad:
-        weight.register_hook(unserializable_hook(refuse))  # type: ignore[no-untyped-call]
+    return weight.facts.grad is None or weight.facts.grad.is_zero
 
 
 def iter_chunks(matrix: Any) -> Iterator[Array]:
@@ -251,107 +241,88 @@ def _caller(frame: FrameType) -> str:
 
 
 def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], caller: str) -> Any:
-    """Run a call of the script, unless its result would need the rows."""
-    tensors = list(tensors_in((args, kwargs)))
-    guarded = [each for each in tensors if isinstance(each, _Guarded) and each.facts and not each.numel()]
-    name = getattr(function, "__name__", "")
-    is_setter = name == "__set__"
-    name = function.__self__.__name__ if name in ("__get__", "__set__") else name
-    if guarded and name == "zeros_like":  # it may become the gradient
-        return mark_like(function(*args, **kwargs), was_zeroed=True)
-    if not guarded or name in ("grad", "_grad") or name.startswith("new") or name.endswith("_like"):
+    """Run a call of the script if it is known to need no rows, and refuse any other."""
+    guarded = [each for each in tensors_in((args, kwargs)) if isinstance(each, _Guarded) and each.facts]
+    guarded = [each for each in guarded if not each.numel()]  # the script may have assigned a matrix
+    if not guarded:
         return function(*args, **kwargs)
-    # What is computed from a live weight stands for live rows, even if a copy's weight took part.
-    first = next((each for each in guarded if each.facts and each.facts.is_live), guarded[0])
+    first = guarded[0]
     facts = first.facts
     assert facts is not None
-    if _INIT in (caller, getattr(function, "__module__", "")):
-        return _initialize(first, facts, function, args, kwargs)
-    if is_setter and name == "data" and facts.is_live and isinstance(args[0], TableWeight):
-        (_refuse_write if args[0] is first.weight() else _refuse_average)(facts)
-    if is_setter or (name in _LIKE and args[0] is not first):
+    accessor = getattr(function, "__name__", "")
+    name = function.__self__.__name__ if accessor in ("__get__", "__set__") else accessor
+    is_gradient = isinstance(first, _Gradient)
+    if is_gradient and _zeroes(name, [*args, *kwargs.values()]):
+        for each in guarded:
+            vars(each)["is_zero"] = True
         return function(*args, **kwargs)
-    if name in _SIZES and first is first.weight():
-        return _size(function, facts, args, kwargs)
-    if name in _EXPORTS:
-        _refuse_read(facts, name)
-    weights = [(each.facts, weight, weight._version) for each in guarded if (weight := each.weight()) is not None]
-    try:
+    if is_gradient and name in ("data", "detach") and accessor != "__set__":
+        return first
+    if name in _SIZES and facts.shape is not None and not is_gradient:
+        return function(torch.empty((), device="meta").expand(facts.shape), *args[1:], **kwargs)
+    if name == "zeros_like":  # it may become the gradient
+        zeros = _like(function(*args, **kwargs), _Gradient, facts)
+        zeros.is_zero = True
+        return zeros
+    # Some functions of nn.init would return without touching an empty tensor.
+    if _needs_no_rows(name, accessor, args, facts) and caller != _INIT:
         result = function(*args, **kwargs)
-    except (IndexError, RuntimeError) as error:
-        _refuse_read(facts, name, error)
-    for own, weight, version in weights:
-        if own is not None and own.is_live and weight._version != version:
-            _refuse_write(own)
-    if facts.is_live and len(guarded) > 1 and is_in_place(name):
-        _refuse_average(facts)
-    return _guard_result(result, name, tensors, first)
+        is_copy = type(result) is torch.Tensor and not result.numel() and not name.startswith("new")
+        return _like(result, _Gradient if is_gradient else _Guarded, facts) if is_copy else result
+    is_in_place = name.endswith("_") and not name.startswith("_")
+    if is_in_place and not is_gradient and _gives_generated_rows(function, args, kwargs, facts):
+        return first
+    _refuse(first, "nn.init" if caller == _INIT else name)
 
 
-def _guard_result(result: Any, name: str, tensors: list[torch.Tensor], source: _Guarded) -> Any:
-    """Return the result of an operation on a weight, with its empty tensors guarded."""
-    assert source.facts is not None
-    results = list(tensors_in(result))
-    if name in _OMITTING or (results and not any(each.dim() for each in results)):
-        _warn(source.facts, f"{name} leaves out the rows of {_title(source.facts)}, which are on the servers; {_READ}")
-    elif any(each.numel() and each.dim() for each in (*tensors, *results)):
-        _refuse_read(source.facts, name)
-    for each in results:
-        if type(each) is torch.Tensor and not each.numel():
-            _derive(each, source)
-    return result
+def _needs_no_rows(name: str, accessor: str, args: tuple[Any, ...], facts: TableFacts) -> bool:
+    if accessor == "__set__" and name == "data":  # a matrix for the rows, or another dtype or device
+        is_copy = type(args[1]) in (_Guarded, TableWeight) and args[1].facts is facts
+        return type(args[0]) is TableWeight and not facts.is_live and (is_copy or args[1].numel() > 0)
+    if accessor in ("__get__", "__set__"):
+        return name not in _TRANSPOSES
+    return name in _METADATA or name in (*_SIZES, *_COPIES) or name.startswith(("is_", "new"))
 
 
-def _initialize(weight: _Guarded, facts: TableFacts, function: Any, args: Any, kwargs: Any) -> Any:
-    """Run a call of ``nn.init``, some of whose functions return without touching an empty tensor."""
-    if facts.is_live and not facts.has_std:
-        raise ConfigError(
-            f"cannot initialize {_title(facts)} with nn.init: its rows are generated on the servers; pass std= to the"
-            " table to set their standard deviation, or load a matrix with load_state_dict"
-        )
-    if facts.is_live:
-        _warn(facts, f"nn.init does not change the rows of {_title(facts)}, whose initial values follow its std=")
-    torch.autograd.graph.increment_version(weight)
-    return function(*args, **kwargs)
-
-
-def _size(function: Any, facts: TableFacts, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    like = args[0] if facts.shape is None else torch.empty((), device="meta").expand(facts.shape)
-    return function(like, *args[1:], **kwargs)
-
-
-def _derive(tensor: torch.Tensor, source: _Guarded) -> torch.Tensor:
-    tensor.__class__ = _Guarded
-    vars(tensor).update(facts=source.facts, weight=source.weight)
-    return tensor
-
-
-def _title(facts: TableFacts) -> str:
-    return f"table {facts.name!r}" if facts.name else "the table"
-
-
-def _warn(facts: TableFacts, text: str) -> None:
-    if text not in facts.warned:
-        facts.warned.add(text)
-        logger.warning("%s", text)
-
-
-def _refuse_read(facts: TableFacts, name: str, cause: Exception | None = None) -> NoReturn:
-    raise ConfigError(
-        f"cannot use the weight of {_title(facts)} in {name}: it is a placeholder, and the rows are on the servers;"
-        f" {_READ}"
-    ) from cause
-
-
-def _refuse_average(facts: TableFacts) -> NoReturn:
-    raise ConfigError(
-        f"cannot update a copy of {_title(facts)} from its weight: that is a placeholder, and the rows are on the"
-        " servers; average with torch.optim.swa_utils.AveragedModel, and copy with load_state_dict"
+def _zeroes(name: str, operands: list[Any]) -> bool:
+    """Whether a call sets all elements of its first operand to 0."""
+    is_whole = name != "__setitem__" or operands[1] is Ellipsis or operands[1] == slice(None)
+    return name in _ZEROING or (
+        name in _FILLING and is_whole and type(operands[-1]) in (int, float) and not operands[-1]
     )
 
 
-def _refuse_write(facts: TableFacts) -> NoReturn:
+def _gives_generated_rows(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], facts: TableFacts) -> bool:
+    """Whether a call initializes the weight at the scale at which the servers will generate its rows."""
+
+    def initialize(probe: torch.Tensor) -> None:
+        own_args, own_kwargs = tree_map_only(_Guarded, lambda _: probe, (args, kwargs))
+        function(*own_args, **own_kwargs)
+
+    generated_std = facts.generated_std()
+    if generated_std is None or (wanted := generated_std()) is None:
+        return False
+    std = initial_std(initialize, torch.empty(facts.shape or 1, device="meta"))
+    return std is not None and math.isclose(std, wanted, rel_tol=1e-6)
+
+
+def _like(tensor: torch.Tensor, kind: type[_Guarded], facts: TableFacts | None) -> Any:
+    tensor.__class__ = kind
+    vars(tensor)["facts"] = facts
+    return tensor
+
+
+def _refuse(tensor: _Guarded, name: str) -> NoReturn:
+    assert tensor.facts is not None
+    if isinstance(tensor, _Gradient):
+        raise ConfigError(
+            f"cannot use the gradient of {tensor.facts.title} in {name}: only the servers sum it, so it can only be"
+            " cleared; use the other parameters, [p for p in model.parameters() if p.numel()], scale the loss, or keep"
+            " a torch.nn.Embedding on the workers"
+        )
     raise ConfigError(
-        f"cannot change the weight of {_title(facts)}: it has already joined a job, and its rows are on the servers;"
-        f" {_WRITE}"
+        f"cannot use the weight of {tensor.facts.title} in {name}: it is a placeholder, and the rows are on the"
+        " servers; read them with table.rows(ids) or model.state_dict(), set them with std= or load_state_dict, average"
+        " them with torch.optim.swa_utils.AveragedModel, or keep a torch.nn.Embedding on the workers. A loop over all"
+        " parameters can skip those whose numel() is 0"
     )

@@ -77,7 +77,7 @@ LIBRARIES = {
     " checkpoint.warm_start checkpoint.hyperparameters"
     " torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
     " embedding.averaging embedding.lookups embedding.pooling"
-    " embedding.gradient_mark embedding.tables embedding.weight embedding.contents embedding.state"
+    " embedding.initializers embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.parquet torch.files.source"

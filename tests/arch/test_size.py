@@ -20,7 +20,7 @@ BUDGETS = {
     "core": 2140,
     "ddp": 4620,
     "demo": 150,
-    "embedding": 3490,
+    "embedding": 3360,
     "exchange": 1160,
     "files": 110,
     "forecast": 610,

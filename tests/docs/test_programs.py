@@ -117,7 +117,7 @@ def networks() -> tuple[nn.Module, nn.Module]:
 
 
 def flat(*models: nn.Module) -> torch.Tensor:
-    return torch.cat([nn.utils.parameters_to_vector(model.parameters()).detach().clone() for model in models])
+    return torch.cat([param.detach().flatten() for model in models for param in model.parameters() if param.numel()])
 
 
 def test_two_models_train_by_two_optimizers() -> None:

@@ -7,18 +7,14 @@ optimizers and ``isinstance`` checks still find them.
 from __future__ import annotations
 
 import functools
-import logging
 from typing import Any, TypeAlias, cast
 
 import torch
 from torch import nn
 
 from hpcps.embedding.modules import ServerEmbedding, ServerEmbeddingBag, ServerTable
-from hpcps.errors import ConfigError
 
 __all__ = ["Layer", "convert_layer_", "find_obstacle", "replace_values_"]
-
-logger = logging.getLogger(__name__)
 
 Layer: TypeAlias = nn.Embedding | nn.EmbeddingBag
 
@@ -34,25 +30,6 @@ class _Converted(ServerTable):
         """Do nothing if the servers generate the rows; otherwise this is refused like any call of ``nn.init``."""
         if self.std is None:
             nn.init.normal_(self.weight)
-
-    def take_weight(self, name: str) -> None:
-        if self._is_changed and not self.weight.numel():
-            if self.std is None:
-                raise ConfigError(
-                    f"cannot initialize table {name!r} after convert_embeddings: its weight is now a placeholder;"
-                    " initialize the model first, or use load_state_dict"
-                )
-            logger.warning(
-                "initializing the weight of table %r has no effect: its rows start with a standard deviation of %.3g;"
-                " std= of convert_embeddings sets another",
-                name,
-                self.std,
-            )
-        super().take_weight(name)
-
-    def _guard(self, *, is_live: bool = False) -> None:
-        super()._guard(is_live=is_live)
-        vars(self.weight)["facts"].was_dense = not self.sparse
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         return _new_table, (self._original,), self.__getstate__()

@@ -10,27 +10,26 @@ import math
 import sys
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
-from torch.utils._python_dispatch import TorchDispatchMode
 
 from hpcps.core.units import counted
 from hpcps.embedding.base import ServerTable, request_rows
 from hpcps.embedding.convert.layer import Layer, convert_layer_, find_obstacle, replace_values_
+from hpcps.embedding.initializers import Initializer, initial_std
 from hpcps.embedding.specs import is_in_job
 from hpcps.errors import ConfigError
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["SUMMARIES", "Initializer", "convert_embeddings", "initial_std"]
+__all__ = ["SUMMARIES", "convert_embeddings"]
 
 logger = logging.getLogger(__name__)
 
 _Model = TypeVar("_Model", bound=nn.Module)
-Initializer: TypeAlias = Callable[[torch.Tensor], object]
 SUMMARIES: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
 """What each call converted, by one of its layers, until a job reports it: the console hides a worker's own log."""
 _MODULE = "torchrec.modules.embedding_modules"
@@ -199,46 +198,3 @@ def _allocate_(layer: Layer, initialize: Initializer) -> None:
     if layer.padding_idx is not None:
         values[layer.padding_idx] = 0
     replace_values_(layer.weight, values)
-
-
-class _LastWrite(TorchDispatchMode):
-    """Records the standard deviation of the last write to a tensor, if that filled all of it with a mean of 0."""
-
-    def __init__(self, weight: torch.Tensor) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self._weight = weight
-        self.std: float | None = None
-
-    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if op._schema.is_mutable:
-            target = args[0]
-            is_weight = torch.is_tensor(target) and target.untyped_storage() is self._weight.untyped_storage()
-            values = [*args, *(each.default_value for each in op._schema.arguments[len(args) :])]
-            self.std = _std_of(op, values[1:]) if is_weight and target.numel() == self._weight.numel() else None
-        return op(*args, **(kwargs or {}))
-
-
-def initial_std(initialize: Initializer, weight: torch.Tensor) -> float | None:
-    """Return the standard deviation that a function gives to a weight on the meta device.
-
-    None unless the values are zeros, or normal or uniform with a mean of 0: servers generate no others.
-    """
-    probe = torch.empty_like(weight)
-    last = _LastWrite(probe)
-    try:
-        with last:
-            initialize(probe)
-    except (RuntimeError, TypeError):  # it reads values, which the meta device lacks
-        return None
-    return last.std
-
-
-def _std_of(op: Any, arguments: list[Any]) -> float | None:
-    aten = torch.ops.aten
-    if op is aten.normal_.default and arguments[0] == 0:
-        return float(arguments[1])
-    if op is aten.uniform_.default and arguments[0] == -arguments[1]:
-        return float(arguments[1]) / math.sqrt(3)
-    if op is aten.zero_.default or (op is aten.fill_.Scalar and arguments[0] == 0):
-        return 0.0
-    return None

@@ -185,9 +185,8 @@ def test_it_is_refused_while_a_job_has_the_model():
 )
 def test_a_later_initialization_is_refused(initialize):
     layer = ht.convert_embeddings(nn.Embedding(9, 2, padding_idx=0), 1)
-    initialize(layer)
-    with ht.init() as job, pytest.raises(ConfigError, match="after convert_embeddings"):
-        ht.DistributedOptimizer(adagrad(layer), layer, job)
+    with pytest.raises(ConfigError, match="cannot use the weight of the table"):
+        initialize(layer)
 
 
 @pytest.mark.parametrize(
@@ -207,7 +206,7 @@ def test_clipping_that_reached_the_layer_before_is_refused(clip, num_workers):
         optimizer = ht.DistributedOptimizer(adagrad(model), model, job)
         for _ in range(2):
             job.backward(model(IDS).mean())
-        with pytest.raises(ConfigError, match=r"^cannot clip or scale the gradient of table '0'"):
+        with pytest.raises(ConfigError, match=r"^cannot use the gradient of table '0'"):
             clip(list(model.parameters()))
         clip([param for param in model.parameters() if param.numel()])
         optimizer.step()
@@ -227,15 +226,16 @@ def test_a_model_on_the_meta_device(warned):
             ht.DistributedOptimizer(adagrad(model), model, job)
         model.to_empty(device=job.device)
         model.apply(lambda module: getattr(module, "reset_parameters", int)())
-        nn.init.normal_(model.history.weight, std=5)
+        nn.init.normal_(model.history.weight, std=0.02)
+        with pytest.raises(ConfigError, match="in nn.init.*set them with std="):
+            nn.init.normal_(model.history.weight, std=5)
         optimizer = ht.DistributedOptimizer(adagrad(model), model, job)
         rows = model.items.rows(torch.arange(5000))
         model(torch.tensor([[3, 4], [5, 6]])).mean().backward()
         optimizer.step()
         assert (model.items.rows(torch.arange(5000)) != rows).any(1).nonzero().tolist() == [[5]]
     assert rows.std().item() == pytest.approx(0.02, rel=0.05) and not rows[3].any()
-    (text,) = warned
-    assert text.startswith("initializing the weight of table 'history' has no effect")
+    assert not warned
 
 
 def test_a_model_on_the_meta_device_loads_a_state_dict():

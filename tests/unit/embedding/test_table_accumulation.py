@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from functools import partial
 
 import pytest
 import torch
@@ -15,6 +14,7 @@ import hpcps.torch as ht
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.core.layout import Group, Grouping
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.errors import ConfigError
 from hpcps.policy.grouping import GroupingDecision
 
 NUM_ROWS, DIM, BATCH = 40, 5, 6
@@ -156,21 +156,6 @@ def test_a_gradient_that_is_cleared_after_a_skipped_batch_delays_no_checkpoint(t
     assert (tmp_path / "step-00000008").is_dir()
 
 
-@pytest.mark.parametrize("is_dense", [True, False])
-def test_torch_may_clip_a_model_with_a_table_and_leaves_its_rows_out(is_dense):
-    def worker(job, clips):
-        model = make_model(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), is_dense=is_dense)
-        optimizer = ht.DistributedOptimizer(sgd(model), model, job)
-        model(IDS).square().mean().backward()
-        norm = nn.utils.clip_grad_norm_((model if clips else model[1:]).parameters(), 0.01) if clips or is_dense else 0
-        optimizer.step()
-        job.finish()
-        return float(norm), model[0].rows(torch.arange(NUM_ROWS)), list(model[1:].parameters())
-
-    found, expected = (run_ranks(partial(worker, clips=each), num_workers=2).results[0] for each in (True, False))
-    torch.testing.assert_close(found, expected)
-
-
 def split_again(params):
     parts = torch.cat([param.grad.flatten() for param in params]).split([param.numel() for param in params])
     for param, part in zip(params, parts, strict=True):
@@ -192,22 +177,28 @@ EDITS = {
     "saved and restored": for_each(lambda param, grad: (saved := grad.clone(), grad.zero_(), grad.copy_(saved))),
     "summed anew": for_each(lambda param, grad: setattr(param, "grad", torch.zeros_like(param).add_(grad))),
     "flat": split_again,
+    "clipping": lambda params: nn.utils.clip_grad_norm_(params, 0.01),
 }
 
 
 @pytest.mark.parametrize("name", EDITS)
-def test_a_loop_that_edits_all_gradients_leaves_the_table_out(name):
-    def worker(job, first):
+def test_a_loop_that_edits_all_gradients_must_leave_the_table_out(name):
+    def step(model, optimizer, params):
+        model(IDS).square().mean().backward()
+        EDITS[name](params)
+        optimizer.step()
+
+    with ht.init() as job:
         model = make_model(ht.ServerEmbedding(NUM_ROWS, DIM, seed=5), is_dense=True)
         optimizer = ht.DistributedOptimizer(sgd(model), model, job)
-        model(IDS).square().mean().backward()
-        EDITS[name]([param for param in model[first:].parameters() if param.grad is not None])
-        optimizer.step()
-        job.finish()
-        return model[0].rows(torch.arange(NUM_ROWS)), list(model[1:].parameters())
-
-    found, expected = (run_ranks(partial(worker, first=each), num_workers=1).results[0] for each in (0, 1))
-    torch.testing.assert_close(found, expected)
+        first = model[0].rows(torch.arange(NUM_ROWS))
+        step(model, optimizer, [param for param in model.parameters() if param.numel()])
+        plain = make_model(nn.Embedding.from_pretrained(first, freeze=False), is_dense=True)
+        step(plain, sgd(plain), list(plain[1].parameters()))
+        torch.testing.assert_close(model.state_dict(), plain.state_dict())
+        optimizer.zero_grad()
+        with pytest.raises(ConfigError, match=r"cannot use the gradient of table '0'.* if p.numel\(\)"):
+            step(model, optimizer, list(model.parameters()))
 
 
 def test_an_evaluation_in_inference_mode_may_follow_a_break():

@@ -32,7 +32,7 @@ def resume_from(job: Job, *, num_epochs: int = 2, dies_at: int = -1) -> list[tor
             optimizer.zero_grad()
             (model(IDS[batch], WEIGHTS[batch]) - TARGETS[batch]).square().mean().backward()
             optimizer.step()
-    return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.parameters())]
+    return [model.table.rows(torch.arange(NUM_ROWS)), *(param.detach() for param in model.dense.parameters())]
 
 
 @pytest.mark.slow

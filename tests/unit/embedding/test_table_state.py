@@ -220,17 +220,15 @@ def test_an_average_by_hand_is_refused_at_its_first_update(update):
     with ht.init() as job, torch.no_grad():
         model, _ = build("large", job)
         for average in (copy.deepcopy(model), build("large")[0]):
-            with pytest.raises(ConfigError, match="cannot update a copy of table 'table'.*AveragedModel"):
+            with pytest.raises(ConfigError, match="cannot use the weight of .*AveragedModel"):
                 update(average.table.weight, model.table.weight)
 
 
-def test_a_copy_whose_weight_was_edited_is_refused():
+def test_an_edit_of_the_weight_of_a_copy_is_refused():
     with ht.init() as job:
         twin = copy.deepcopy(build("small", job)[0])
-    twin.table.weight.data.mul_(0.5)
-    for use in (outputs, nn.Module.state_dict):
-        with pytest.raises(ConfigError, match="changed its weight in place"):
-            use(twin)
+    with pytest.raises(ConfigError, match="cannot use the weight of table 'table' in mul_"):
+        twin.table.weight.data.mul_(0.5)
 
 
 @pytest.mark.slow

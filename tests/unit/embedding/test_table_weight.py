@@ -1,4 +1,4 @@
-"""Changes to a table's weight or state dict behave as in plain PyTorch, or produce an error or a warning."""
+"""Changes to a table's weight or state dict behave as in plain PyTorch, or are refused."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ BATCHES = torch.randint(NUM_ROWS, (6, 12), generator=torch.Generator().manual_se
 @pytest.fixture
 def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     reported: list[str] = []
-    for module in (contents, state, tables, table_weight):
+    for module in (contents, state, tables):
         monkeypatch.setattr(module.logger, "warning", lambda text, *values: reported.append(text % values))
     return reported
 
@@ -133,8 +133,11 @@ def test_other_loads_of_one_worker_are_refused(index: int, then: Callable[[Job],
 @pytest.mark.parametrize(
     ("habit", "message"),
     [
-        (lambda model: nn.init.normal_(model.table.weight, std=0.1), "by changing its weight in place"),
-        (lambda model: nn.init.xavier_uniform_(model.table.weight.data), "by changing its weight in place"),
+        (lambda model: nn.init.normal_(model.table.weight, std=0.1), "set them with std="),
+        (lambda model: nn.init.xavier_uniform_(model.table.weight.data), "set them with std="),
+        (lambda model: setattr(model.table.weight, "data", torch.zeros_like(model.table.weight)), "in data"),
+        (lambda model: setattr(model.table.weight, "data", torch.randn_like(model.table.weight)), "in randn_like"),
+        (lambda model: (GIVES["data"](model), model.table.weight.register_hook(torch.neg)), "cannot call the hooks"),
         (lambda model: setattr(model.table.weight, "data", FIRST[1:]), r"got a matrix of \(39, 5\)"),
         (lambda model: model.load_state_dict({"table.weight": FIRST[1:]}), r"got a matrix of \(39, 5\)"),
         (lambda model: setattr(model.table, "weight", model.out.weight), "cannot share the weight"),
@@ -148,17 +151,30 @@ def test_changes_that_would_have_no_effect_are_refused(habit: Callable[[Any], ob
         optimizer_of(model, job)
 
 
-def test_a_table_with_its_own_deviation_ignores_what_is_done_to_all_parameters() -> None:
-    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, std=0.0))
-    nn.init.ones_(model.table.weight)
+@pytest.mark.parametrize(
+    ("std", "init"),
+    [
+        (0.0, nn.init.zeros_),
+        (None, nn.init.normal_),
+        (0.1, lambda weight: weight.data.normal_(mean=0.0, std=0.1)),
+        ((2 / (NUM_ROWS + DIM)) ** 0.5, nn.init.xavier_normal_),
+    ],
+)
+def test_an_init_is_accepted_only_if_the_servers_generate_such_rows(std: float | None, init: Any) -> None:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, std=std, seed=0))
+    init(model.table.weight)
     with ht.init() as job:
         optimizer_of(model, job)
-        assert torch.equal(model.state_dict()["table.weight"], torch.zeros(NUM_ROWS, DIM))
+        assert model.state_dict()["table.weight"].std() == pytest.approx(1 if std is None else std, rel=0.2)
+        others = ht.ServerEmbedding(NUM_ROWS, DIM, std=0.5), ht.ServerEmbedding.from_pretrained(FIRST, std=std)
+        for table in (model.table, *others):
+            with pytest.raises(ConfigError, match="set them with std="):
+                init(table.weight)
 
 
 def test_a_penalty_on_the_weight_is_refused() -> None:
     model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
-    with pytest.raises(ConfigError, match="the loss uses it"), ht.init() as job:
+    with pytest.raises(ConfigError, match="cannot use the weight of table 'table' in square"), ht.init() as job:
         optimizer_of(model, job)
         (model.table(BATCHES).mean() + model.table.weight.square().sum()).backward()
 
@@ -226,9 +242,8 @@ def test_a_model_with_its_rows_predicts_without_a_job(way: str) -> None:
 def test_a_copy_is_refused_where_its_original_is(clone: Callable[[Any], Any]) -> None:
     model = model_of(ht.ServerEmbedding.from_pretrained(FIRST, freeze=False))
     ht.run(lambda job: optimizer_of(clone(model), job))
-    model.table.weight.data.mul_(0.1)
-    with pytest.raises(ConfigError, match="in place"):
-        ht.run(lambda job: optimizer_of(clone(model), job))
+    with pytest.raises(ConfigError, match="in mul_"):
+        clone(model).table.weight.data.mul_(0.1)
 
 
 def test_a_second_job_continues_with_the_rows_of_the_first() -> None:
@@ -336,41 +351,35 @@ def test_changing_the_weight_in_a_job_is_refused(way: str) -> None:
     with ht.init() as job, torch.no_grad():
         optimizer_of(model, job)
         for write in WRITES.values():
-            with pytest.raises(ConfigError, match="cannot change the weight of table 'table'.* load_state_dict"):
+            with pytest.raises(ConfigError, match="cannot use the weight of table 'table'.* load_state_dict"):
                 write(model.table.weight)
         for name in ("normal_", "xavier_uniform_", "kaiming_uniform_", "orthogonal_", "trunc_normal_", "zeros_"):
-            with pytest.raises(ConfigError, match="with nn.init: .* pass std="):
+            with pytest.raises(ConfigError, match="set them with std="):
                 getattr(nn.init, name)(model.table.weight)
         assert torch.equal(model.state_dict()["table.weight"], FIRST)
 
 
-@pytest.mark.filterwarnings("ignore:Initializing zero-element")
-@pytest.mark.parametrize("init", [nn.init.orthogonal_, nn.init.kaiming_uniform_])
-def test_an_init_that_skips_empty_tensors_is_refused_too(init: Callable[[Any], object]) -> None:
-    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM))
-    init(model.table.weight)
-    with ht.init() as job, pytest.raises(ConfigError, match="by changing its weight in place"):
-        optimizer_of(model, job)
+@pytest.mark.parametrize("num_rows", [NUM_ROWS, None])
+@pytest.mark.parametrize("init", [nn.init.orthogonal_, nn.init.kaiming_uniform_, nn.init.kaiming_normal_])
+def test_an_init_that_skips_empty_tensors_is_refused_too(init: Callable[[Any], object], num_rows: int | None) -> None:
+    with pytest.raises(ConfigError, match="set them with std="):
+        init(ht.ServerEmbedding(num_rows, DIM).weight)
 
 
 @pytest.mark.parametrize(
-    ("habit", "message"),
+    "habit",
     [
-        (lambda weight: weight.norm().item(), "norm leaves out the rows"),
-        (lambda weight: nn.utils.parameters_to_vector([weight, FIRST]), "cat leaves out the rows"),
-        (lambda weight: weight.register_hook(lambda _: None), "register_hook leaves out the rows"),
-        (pickle.dumps, "the saved weight of table 'table' has no rows"),
-        (lambda weight: pickle.dumps(weight.detach().cpu()), "the saved weight of table 'table' has no rows"),
-        (nn.init.normal_, "nn.init does not change the rows"),
+        lambda weight: weight.norm().item(),
+        lambda weight: nn.utils.parameters_to_vector([weight, FIRST]),
+        lambda weight: weight.register_hook(lambda _: None),
+        lambda weight: weight.register_post_accumulate_grad_hook(lambda _: None),
+        pickle.dumps,
+        lambda weight: pickle.dumps(weight.detach().cpu()),
     ],
 )
-def test_operations_on_all_parameters_warn_once(
-    warnings: list[str], habit: Callable[[Any], object], message: str
-) -> None:
-    with ht.init() as job:
-        table = joined(job, std=0.1)
-        habit(table.weight), habit(table.weight)
-    assert [message in each for each in warnings] == [True]
+def test_operations_on_all_parameters_that_would_leave_the_rows_out_are_refused(habit: Callable[[Any], object]) -> None:
+    with ht.init() as job, pytest.raises(ConfigError, match=r"can skip those whose numel\(\) is 0"):
+        habit(joined(job).weight)
 
 
 def test_operations_that_need_no_rows_work_silently(warnings: list[str]) -> None:
