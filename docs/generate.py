@@ -131,9 +131,8 @@ def _patches() -> Iterator[str]:
         "An [adapter](../how-to/ddp.md) without `--ddp` installs the same patches, except those for launchers.\n"
         "hpcps also sets `sys.excepthook` and registers global optimizer hooks, and in hybrid mode a global forward"
         " hook.\nDuring a DDP script's training pass, it stands in for the `forward` method of the served modules."
-        " In a native script, it"
-        " may add a kernel to the operator\nbehind `x.data = y`, to notice when `y` is a parameter or gradient that it"
-        " has yet to fill."
+        " With sharded gradients, it"
+        " may add a kernel to the operator\nbehind `x.data = y`, to refuse a `y` that is such a gradient."
     )
 
 

@@ -101,8 +101,6 @@ PATCHES = (
           "Notices a loss scale; weights a native loss, and includes the rows that a DDP worker has taken over"),
     Patch("torch.autograd", ("grad",), Use.BALANCING,
           "Keeps the rows of a module in place if the script asks for the local gradient of its parameters"),
-    Patch("torch:Tensor", ("numpy",), Use.NATIVE,
-          "Notices when numpy shares the memory of a parameter or a gradient, to move it out of hpcps's buffer"),
     Patch("torch.optim.swa_utils:AveragedModel", ("update_parameters",), Use.NATIVE,
           "Averages the rows of embedding tables; only in a job with tables"),
     Patch("torch.utils.data.dataloader:_BaseDataLoaderIter", ("__next__",), Use.DDP,

@@ -13,6 +13,7 @@ from hpcps.embedding.staging import RowGradient
 from hpcps.embedding.weight import is_gradient_cleared, mark_gradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
+from hpcps.torch.gradient.values import has_values
 from hpcps.worker.client import Array
 
 __all__ = ["RowGradients"]
@@ -105,10 +106,9 @@ class RowGradients(GradientHooks):
 
         return restore
 
-    def add_to_applied(self, params: Collection[int]) -> None:
+    def add_to_applied(self) -> None:
         if any(table.is_trained for table in self._tables):
-            dense = self._dense.reducer.params
-            self.incomplete = {index for index in params if dense[index].grad.any()}  # type: ignore[union-attr]
+            self.incomplete = {at for at, param in enumerate(self._dense.reducer.params) if has_values([param])}
 
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
         self._drop([number for number in self._numbers if self._tables[number].optimizer_index == optimizer_index])

@@ -139,7 +139,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             hook.check_grad_scaler()
         gradients = self._steps.gradients
         gradients.reducer.note_scaled()
-        if gradients.local.may_reduce:
+        if gradients.may_reduce:
             gradients.finish_backward()  # all members must find the same overflow
 
     # --- public API ------------------------------------------------------------------------------------

@@ -19,33 +19,42 @@ __all__ = ["StepAgreement", "check_same_batch", "check_same_branch"]
 
 _HISTORY_STEPS = 1000
 """A `StepDropped` message is assumed to arrive within this many steps."""
+_REMEDY = (
+    "all workers must take the same branch and make equally many backward passes, although their batch sizes may"
+    " differ: decide by job.any(flag), and to compute a batch in pieces, pass micro_batch= to the DistributedLoader"
+)
 
 
 def check_same_branch(rows: Rows, rank: int, members: Sequence[int]) -> None:
-    """Raise `DataError` if a summary shows that some members have skipped a batch which others have computed."""
+    """Raise `DataError` if a summary shows that the members have not computed the same batches equally often."""
     histories = list(zip((rows["computed"] == 0).tolist(), rows["skipped"].tolist(), strict=True))
     if len(set(histories)) > 1:
-        who = f"rank {members[histories.index(max(histories))]}" if members else "a worker"
         raise DataError(
-            f"cannot reduce gradients at rank {rank}: {who} has no gradient for a batch that other workers have"
-            " computed, because it skipped the batch, left its loop or caught an error in backward; all workers must"
-            " take the same branch: decide by job.any(flag)"
+            f"cannot reduce gradients at rank {rank}: rank {members[histories.index(max(histories))]} has no gradient"
+            " for a batch that other workers have computed, because it skipped the batch, left its loop or caught an"
+            f" error in backward; {_REMEDY}"
+        )
+    samples = rows["group_weight"].tolist()
+    if not histories[0][0] and min(samples) < (rows["group_weight"] - rows["idle_weight"]).max():
+        raise DataError(
+            f"cannot reduce gradients at rank {rank}: rank {members[samples.index(min(samples))]} has accumulated fewer"
+            f" backward passes than others, or has cleared them alone; {_REMEDY}"
         )
 
 
 def check_same_batch(rows: Rows, rank: int, members: Sequence[int]) -> None:
-    """Raise `DataError` if the rows of a summary belong to different batches. ``members`` are their ranks, if known."""
+    """Raise `DataError` if the rows of a summary belong to different batches. ``members`` are their ranks."""
     if len(set(rows["batch_id"].tolist())) == 1:
         return
     # The coordinator reports an early exit too, but the leaver's next gradient may arrive first.
-    left_after = dict(zip(members, rows["left_after"].tolist(), strict=True)) if members else {}
+    left_after = dict(zip(members, rows["left_after"].tolist(), strict=True))
     leavers = [member for member, num_batches in left_after.items() if num_batches]
     others = [member for member in members if member not in leavers]
     if leavers and others:
         raise early_exit_error(others[0], leaver=leavers[0], num_batches=left_after[leavers[0]])
     raise DataError(
         f"cannot reduce gradients at rank {rank}: workers are at different batches, because one skipped"
-        " the first or the last batch of a step; skip a batch on all workers with job.any(flag)"
+        f" the first or the last batch of a step, or made more backward passes; {_REMEDY}"
     )
 
 
@@ -86,7 +95,7 @@ class StepAgreement:
         if self._sums_after in self._skipped:
             raise DataError(
                 f"cannot step at rank {self._rank}: rank {self._skipped[self._sums_after]} skipped the last batch of"
-                " a gradient accumulation; skip it on all workers, using job.any(flag)",
+                f" a gradient accumulation; {_REMEDY}",
                 rank=self._rank,
             )
 
@@ -95,7 +104,6 @@ class StepAgreement:
         if dropped is not None and (dropped.generation, dropped.number) in self._committed:
             what = "adds another gradient to this one" if dropped.accumulates else "dropped it after backward"
             raise DataError(
-                f"cannot make this step at rank {self._rank}: rank {dropped.member} {what}; all members of a group must"
-                " step together: decide by p.grad, which is the same on all of them, or by job.any(flag)",
+                f"cannot make this step at rank {self._rank}: rank {dropped.member} {what}; {_REMEDY}",
                 rank=self._rank,
             )

@@ -15,6 +15,7 @@ With each gradient the members all-reduce a *summary*: a short vector that shows
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
@@ -32,7 +33,7 @@ Floats = npt.NDArray[np.float64]
 
 EMPTY_DENSITY = 2.0**-60
 """The density of a batch whose targets are all ignored. It is negligible, but a step of such batches is still made."""
-_SHARED_FIELDS = ("computed", "group_weight", "kept_weight")
+_SHARED_FIELDS = ("computed", "group_weight", "idle_weight", "kept_weight")
 """The fields of `_Gradient` that a member puts into its row of the summary."""
 
 
@@ -78,7 +79,6 @@ class LocalBatch:
         batch_id: identifies the global batch; 0 outside a loader.
         num_members: workers of the group.
         density: what the loss is a mean over, such as valid tokens, per sample.
-        is_counted: the density may differ in the next batch.
         is_sum: the loss of this batch is a sum.
         is_rescaled: the gradient of that sum has been scaled to that of a mean.
         micro: the micro-batch that the script is computing, if any.
@@ -90,7 +90,6 @@ class LocalBatch:
     batch_id: float = 0.0
     num_members: int = 1
     density: float = 1.0
-    is_counted: bool = False
     is_sum: bool = False
     is_rescaled: bool = False
     micro: MicroBatch | None = None
@@ -137,34 +136,33 @@ class _Gradient:
     """The gradient in progress.
 
     Args:
-        present: per parameter, whether this worker has a gradient.
         computed: this worker contributes.
         weight: the weight of its contribution.
         kept_weight: the step weight of the reduced gradient that it adds to.
         group_weight: the group's samples in the accumulated batches.
+        idle_weight: those of the first batches in which this worker had no weight. Its gradient was then zero, so
+            it cannot tell whether the script has cleared them.
         first_batch_id: the id of the first of those batches.
         micro: the micro-batch of the last backward pass, if it had one.
         is_custom: the script has set the weight of that pass.
         is_reweighted: some pass has a weight other than its number of samples.
         scale: the factor for the gradients of the last backward pass.
-        is_plain: all factors were 1, and the group has one member.
         is_sum: the loss of one of its batches was found to be a sum.
         is_scaled: the loss was scaled, so gradients may overflow where unscaled ones would not.
         is_discarded: they did, so the contribution has weight 0.
         applied: the optimizers that have stepped with it.
     """
 
-    present: list[bool]
     computed: bool = False
     weight: float = 0.0
     kept_weight: float = 0.0
     group_weight: float = 0.0
+    idle_weight: float = 0.0
     first_batch_id: float = 0.0
     micro: MicroBatch | None = None
     is_custom: bool = False
     is_reweighted: bool = False
     scale: float = 1.0
-    is_plain: bool = True
     is_sum: bool = False
     is_scaled: bool = False
     is_discarded: bool = False
@@ -202,7 +200,7 @@ class StepState:
         self._rank = rank
         self.sums_loss = sums_loss
         self.phase = Phase.EMPTY
-        self.gradient = _Gradient([])
+        self.gradient = _Gradient()
         self.last = GroupSum()
         self.num_gradients = self.num_reduced = 0
         self.is_lost = self.owes_reduction = False
@@ -273,10 +271,6 @@ class StepState:
 
     # --- events ----------------------------------------------------------------------------------------
 
-    def add_parameters(self, count: int) -> None:
-        """Track ``count`` more parameters."""
-        self.gradient.present += [False] * count
-
     def set_syncs(self, syncs: bool) -> None:
         """Record that the script enters or leaves ``no_sync``."""
         self.syncs = syncs
@@ -289,7 +283,7 @@ class StepState:
         """Begin the next gradient, which adds to a reduced one of ``kept_weight``."""
         self.phase = Phase.EMPTY
         self.is_lost = is_lost
-        self.gradient = _Gradient([False] * len(self.gradient.present), kept_weight=kept_weight)
+        self.gradient = _Gradient(kept_weight=kept_weight)
 
     def restore(self, step_weight: float, *, is_abandoned: bool) -> None:
         """Record that a gradient of this weight is restored, for the next one to add to."""
@@ -333,6 +327,8 @@ class StepState:
         self._aborted_syncs = None
         if not is_same_loop:  # a loop counts as one batch
             self.num_gradients += 1
+            if gradient.weight < math.sqrt(EMPTY_DENSITY):
+                gradient.idle_weight = gradient.group_weight
             gradient.group_weight += batch.group_samples
         if micro is None or micro != earlier or custom is not None:  # the losses of a micro-batch add up
             gradient.weight += batch.samples * batch.density if custom is None else custom
@@ -346,20 +342,10 @@ class StepState:
         gradient.is_sum |= batch.is_sum
         gradient.is_scaled |= is_scaled
         gradient.is_discarded = is_discarded
-        gradient.is_plain &= batch.num_members == 1 and custom is None and gradient.scale == 1.0 and micro is None
-        gradient.is_plain &= self.syncs or not batch.is_counted  # the next batch may need a factor of its own
-
-    def end_plain(self) -> None:
-        """Record that the gradient so far is in the reducer's buffer, and no longer in ``p.grad``."""
-        self.gradient.is_plain = False
 
     def enter_backward(self) -> None:
         """Record that the gradient comes from a backward pass."""
         self.phase = Phase.BACKWARD
-
-    def set_present(self, index: int, present: bool = True) -> None:
-        """Record whether this worker has a gradient for a parameter."""
-        self.gradient.present[index] = present
 
     def leave_backward(self, *, syncs: bool) -> None:
         """End the backward pass; ``syncs`` says whether a reduction follows."""
@@ -367,13 +353,13 @@ class StepState:
         if not syncs:
             self.custom_weight = None
 
-    def abort_backward(self, *, syncs: bool, num_started: int) -> None:
-        """Record that the backward pass raised after ``num_started`` buckets were sent. With 0, `reset` must follow."""
+    def abort_backward(self, *, syncs: bool, has_sent: bool) -> None:
+        """Record that the backward pass raised. Unless it has sent some buckets, `reset` must follow."""
         self.num_gradients -= 1
         self.gradient.computed = False
         self.gradient.weight = 0.0
         self._aborted_syncs = syncs
-        self.phase = Phase.FAILED if num_started else Phase.LOCAL
+        self.phase = Phase.FAILED if has_sent else Phase.LOCAL
 
     def skip_batch(self, batch_id: float) -> None:
         """Record a batch without a gradient, after which the group makes no reduction."""
@@ -392,15 +378,17 @@ class StepState:
             self.gradient.weight = 0.0
         return self.gradient.is_discarded
 
-    def summary(self, row: Fields, *, batch_id: float, member: int, num_members: int, num_shared: int) -> Floats:
+    def summary(
+        self, row: Fields, present: Sequence[bool], *, batch_id: float, member: int, num_members: int
+    ) -> Floats:
         """Return this member's contribution to the summary.
 
         Args:
             row: extra numbers for the other members, by name.
+            present: whether it has a gradient, for each parameter that all members are known to train.
             batch_id: the id of the current batch.
             member: index of this worker in its group.
             num_members: the size of the group.
-            num_shared: how many leading parameters all members are known to train.
         """
         gradient = self.gradient
         has_weight = self.gradient.weight > 0
@@ -419,25 +407,23 @@ class StepState:
         if not self._format.fits(fields):  # the facts change with the place of the optimizer and with the group
             self._format = RowFormat.of(fields)
         own = self._format.pack(fields)
-        head_elems = len(totals) + num_shared
+        head_elems = len(totals) + len(present)
         summary = np.zeros(head_elems + num_members * len(own))
-        summary[:head_elems] = [*totals, *gradient.present[:num_shared]]
+        summary[:head_elems] = [*totals, *present]
         begin = head_elems + member * len(own)
         summary[begin : begin + len(own)] = own
         return summary
 
-    def on_summary(
-        self, summary: Floats, *, num_members: int, num_shared: int, members: Sequence[int] = ()
-    ) -> GroupSum:
-        """Evaluate the all-reduced summary. With the ranks of the ``members``, an error names one that left a loop.
+    def on_summary(self, summary: Floats, *, members: Sequence[int], num_shared: int) -> GroupSum:
+        """Evaluate the all-reduced summary of the members with these ranks.
 
         Raises:
-            DataError: the members are at different batches, or only some of them skipped one or set a batch weight.
+            DataError: the members are at different batches, differ in their passes, or only some set a batch weight.
         """
         totals = _Totals(*summary[: len(_Totals._fields)].tolist())
         weight = totals.weight
         is_sum = self.sums_loss or totals.num_sums > 0
-        table = summary[len(totals) + num_shared :].reshape(num_members, -1)
+        table = summary[len(totals) + num_shared :].reshape(len(members), -1)
         rows = self._format.unpack(table)
         shared = dict(zip(_SHARED_FIELDS, table[:, : len(_SHARED_FIELDS)].T.tolist(), strict=True))
         check_same_batch(rows, self._rank, members)
@@ -447,7 +433,7 @@ class StepState:
                 f"cannot weight this step at rank {self._rank}: {totals.num_custom:g} of {totals.num_weighted:g}"
                 " workers called set_batch_weight; call it on all of them, in every step, or on none"
             )
-        full_weight = 1.0 if totals.num_custom else max(shared["group_weight"])
+        full_weight = 1.0 if totals.num_custom else min(shared["group_weight"])
         self.last = GroupSum(
             total_weight=weight,
             step_weight=weight + max(shared["kept_weight"]) if weight > 0 else 0.0,

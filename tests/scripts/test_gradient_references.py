@@ -1,4 +1,4 @@
-"""A reference to ``p.grad`` that a script keeps behaves as in one process, although hpcps reuses one buffer."""
+"""A reference to ``p.grad`` that a script keeps behaves as in one process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
-from hpcps.torch.gradient import aliases
 
 pytestmark = pytest.mark.slow
 
@@ -162,31 +161,8 @@ def check(*, num_workers=3, optimizer_on="auto", **options):
 @pytest.mark.parametrize(("num_workers", "optimizer_on"), [(3, "workers"), (3, "servers"), (1, "servers")])
 @pytest.mark.parametrize("reference", REFERENCES)
 @pytest.mark.parametrize("habit", HABITS)
-@pytest.mark.parametrize("is_old_torch", [False, True])
-def test_a_kept_reference_acts_as_in_one_process(
-    habit, reference, num_workers, optimizer_on, is_old_torch, monkeypatch
-):
-    if is_old_torch:
-        monkeypatch.setattr(aliases, "CAN_MOVE_STORAGE", False)
+def test_a_kept_reference_acts_as_in_one_process(habit, reference, num_workers, optimizer_on):
     check(habit=HABITS[habit], reference=reference, num_workers=num_workers, optimizer_on=optimizer_on)
-
-
-@pytest.mark.skipif(not aliases.CAN_MOVE_STORAGE, reason="this version of torch always needs the copy")
-@pytest.mark.parametrize("set_to_none", [True, False])
-@pytest.mark.parametrize(("num_workers", "optimizer_on"), [(3, "workers"), (3, "servers"), (1, "servers")])
-def test_a_script_that_keeps_nothing_causes_no_copy(num_workers, optimizer_on, set_to_none, monkeypatch):
-    def accumulate(script):
-        script.backward(syncs=False)
-        script.model.zero_grad(set_to_none)
-        script.backward(syncs=False)
-        script.backward()
-        script.optimizer.step()
-        script.model.zero_grad(set_to_none)
-
-    moved = []
-    monkeypatch.setattr(aliases._Alias, "move", lambda alias: moved.append(alias.view.shape))
-    check(habit=accumulate, num_workers=num_workers, optimizer_on=optimizer_on)
-    assert not moved
 
 
 def test_an_expanded_gradient_is_not_written():

@@ -22,7 +22,6 @@ import hpcps.torch as ht
 from hpcps.core.config import EmulateConfig, RunConfig, StalenessConfig
 from hpcps.runtime.job import Job
 from hpcps.torch.device.rng import WorkerRng
-from hpcps.torch.gradient.exposed import InflightGradient
 from hpcps.worker.client import WorkerClient
 
 pytestmark = pytest.mark.usefixtures("both_places")
@@ -221,7 +220,7 @@ class LateRequest:
     @property
     def done(self) -> bool:
         self._num_polls += 1
-        return self._num_polls > 2
+        return self._num_polls > 1
 
 
 @pytest.mark.slow
@@ -229,7 +228,7 @@ class LateRequest:
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 @pytest.mark.usefixtures("on_servers")
 def test_gradients_may_be_used_after_the_step(monkeypatch: pytest.MonkeyPatch, num_workers: int, is_late: bool) -> None:
-    """Also while a push still reads them."""
+    """Also while a push is still on its way."""
     push, seen = WorkerClient.push, set()
 
     def push_late(*args: Any, **options: Any) -> list[Any]:
@@ -242,7 +241,7 @@ def test_gradients_may_be_used_after_the_step(monkeypatch: pytest.MonkeyPatch, n
     if is_late:
         monkeypatch.setattr(WorkerClient, "push", push_late)
     compare(script, num_workers=num_workers, num_samples=96)
-    assert seen == {torch.Tensor, InflightGradient} if is_late else {torch.Tensor}
+    assert seen == {torch.Tensor}
 
 
 @pytest.mark.parametrize("mode", ["sync", "async"])

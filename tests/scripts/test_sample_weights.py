@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
+from hpcps.errors import DataError
 
 pytestmark = pytest.mark.slow
 
@@ -181,15 +182,14 @@ def test_each_accumulated_batch_counts_by_its_own_fraction(mode, reduction, no_s
 
 
 @pytest.mark.parametrize("mode", ["hybrid", "merged steps"])
-@pytest.mark.parametrize("tail", [1, 7])
 @pytest.mark.parametrize("worker", [0, 1])
-def test_a_batch_that_one_worker_clears_changes_no_other_batch(mode, tail, worker):
+def test_a_batch_that_one_worker_clears_is_refused(mode, worker):
     def loop(job):
         own = "c" if job and job.worker_index == worker else "b"
-        return accumulate(job, script=f"bs{own} bbs", tail=tail, reduction="sum", no_sync=(0, 1, 2))
+        return accumulate(job, script=f"bs{own} bbs", tail=7, reduction="sum", no_sync=(0, 1, 2))
 
-    got, expected = run(mode, loop)
-    torch.testing.assert_close(got[2 * BATCH + tail :], expected[2 * BATCH + tail :])
+    with pytest.raises(DataError, match=r"has cleared them alone.*job\.any"):
+        run(mode, loop)
 
 
 @pytest.mark.parametrize("mode", ["hybrid", "async"])

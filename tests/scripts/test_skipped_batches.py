@@ -50,27 +50,24 @@ def test_a_batch_that_one_worker_skips_is_refused_before_its_update(skipped: int
     assert [model.weight.item() for model in models] == pytest.approx([-0.1 * skipped] * 2)
 
 
-def test_a_step_without_its_last_backward_is_the_mean_of_what_was_accumulated() -> None:
-    """Worker 1 leaves it out. All samples are alike, so the mean gradient is the same whoever has a part in it."""
+@pytest.mark.parametrize("syncs", ["last", "always", "never"])
+def test_another_number_of_backward_passes_is_refused(syncs: str) -> None:
+    """The workers compute their local batches of 6 and 2 samples in pieces of 2."""
 
-    def worker(job: Job) -> torch.Tensor:
-        model = torch.nn.Linear(256, 3, bias=False)
-        torch.nn.init.zeros_(model.weight)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.3), model, job)
-        for index, (x,) in enumerate(ht.DistributedLoader(TensorDataset(torch.ones(16, 256)), 4, job)):
-            last = index % 2 == 1
-            with contextlib.nullcontext() if last else optimizer.no_sync():
-                if job.worker_index != 1 or index != 1:
-                    (model(x).mean() / 2).backward()
-            if last:
-                optimizer.step()
-                optimizer.zero_grad()
-        job.finish()
-        return model.weight.detach()
+    def worker(job: Job) -> None:
+        model, optimizer = made(job)
+        for (x,) in ht.DistributedLoader(ones(32), 8, job):
+            optimizer.zero_grad()
+            pieces = x.split(2)
+            for number, piece in enumerate(pieces, 1):
+                reduces = syncs == "always" or (syncs == "last" and number == len(pieces))
+                with contextlib.nullcontext() if reduces else optimizer.no_sync():
+                    (model(piece).mean() / len(pieces)).backward()
+            optimizer.step()
 
-    config = RunConfig(comm=CommConfig(shard_bytes=1024))
-    for weight in run_ranks(worker, num_workers=2, config=config, timeout_s=10).results:
-        torch.testing.assert_close(weight, torch.full((3, 256), -0.2))
+    config = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 1.0), rebalance=False))
+    with pytest.raises(DataError, match=r"equally many backward passes, .*batch sizes.*job\.any.*micro_batch="):
+        run_ranks(worker, num_workers=2, config=config, timeout_s=10)
 
 
 @pytest.mark.slow

@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.errors import DataError
-from hpcps.torch.gradient.exposed import InflightGradient
 
 pytestmark = pytest.mark.slow
 
@@ -50,6 +49,7 @@ CLEARS = {
     "zero in place": lambda model: model.zero_grad(set_to_none=False),
     "copy zeros": each(lambda param: param.grad.copy_(torch.zeros_like(param.grad))),
     "assign zeros": each(lambda param: setattr(param, "grad", torch.zeros_like(param.grad))),
+    "own zeros": each(lambda param: setattr(param, "grad", torch.zeros_like(param))),
     "assign to data": each(lambda param: setattr(param.grad, "data", param.grad * 0)),
     "multiply by zero": each(lambda param: setattr(param, "grad", param.grad.__imul__(0))),
     "initialize": each(lambda param: nn.init.constant_(param.grad, 0)),
@@ -59,7 +59,6 @@ CHANGES = CLEARS | {
     "read": each(lambda param: param.grad.norm().item()),
     "replace data": each(lambda param: setattr(param.grad, "data", param.grad.data / 2)),
     "set storage": each(lambda param: param.grad.set_(param.grad / 2)),
-    "own zeros": each(lambda param: setattr(param, "grad", torch.zeros_like(param))),
     "drop one layer": lambda model: model[0].zero_grad(),
     "zero one layer": lambda model: model[0].zero_grad(set_to_none=False),
     "scale": each(lambda param: param.grad.mul_(0.5)),
@@ -141,11 +140,6 @@ def test_clearing_discards_the_token_count_too(change):
     check(change=CLEARS[change], habit="ignored targets")
 
 
-def test_own_zeros_are_refused_where_the_token_count_matters():
-    with pytest.raises(DataError, match="overwritten it with zeros"):
-        run(partial(train, change=CHANGES["own zeros"], habit="ignored targets"))
-
-
 @pytest.mark.parametrize("change", ["set to None", "zero in place", "scale", "read"])
 def test_compiled_functions_see_the_gradient(change):
     """Dynamo does not support ranks as threads. Micro-batches give a single worker a weighted gradient too."""
@@ -184,19 +178,6 @@ def one_weight(job, **options):
     return model.weight, ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job, **options)
 
 
-def test_the_proxy_of_a_push_takes_keywords():
-    assert InflightGradient(held=torch.ones(3), wait=lambda: None).sum() == 3
-
-
-def test_another_tensor_gets_the_memory_of_a_gradient_only_after_its_push():
-    held, waits = torch.ones(3), []
-    other = torch.empty(0)
-    other.data = InflightGradient(held, lambda: waits.append(True))
-    assert waits
-    other.mul_(2)
-    assert held.tolist() == [2, 2, 2]
-
-
 def weigh_two_passes(job, weights):
     param, optimizer = one_weight(job)
     with optimizer.no_sync():
@@ -218,14 +199,15 @@ def test_a_weight_for_only_some_passes_is_refused(weights):
         run(partial(weigh_two_passes, weights=weights))
 
 
-def test_adding_to_a_reduced_sum_is_refused_in_a_group_of_one():
+@pytest.mark.parametrize("mode", ["sync", "async"])
+def test_a_backward_pass_adds_to_a_reduced_sum(mode):
     def worker(job):
         param, _optimizer = one_weight(job, loss="sum")
         param.sum().backward()
-        param.sum().backward()
+        (2 * param).sum().backward()
+        return param.grad.item()
 
-    with pytest.raises(DataError, match="cannot add to a gradient"):
-        run(worker, mode="async")
+    assert run(worker, mode=mode) == pytest.approx([3 * (1 + 2)] * 3)
 
 
 def test_a_debugger_on_one_worker_may_read_every_attribute_of_the_optimizer():

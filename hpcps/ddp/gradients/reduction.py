@@ -1,7 +1,6 @@
 """Averages the gradients of a DDP model through the hpcps exchange, in place of DDP's own all-reduce.
 
-``p.grad`` stays the tensor that autograd accumulates into. It is copied out during backward, and the average is copied
-back at the end. The exchange can compress, and can sum within one sync group, which DDP's all-reduce does not.
+The exchange can compress, and can sum within one sync group, which DDP's all-reduce does not.
 """
 
 from __future__ import annotations
@@ -18,12 +17,11 @@ from hpcps.core.layout import TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.devices import accelerator, available_memory
 from hpcps.torch.device.stage import copy_trial
-from hpcps.torch.intercept.autograd import add_weighted_
 from hpcps.torch.intercept.wait_patches import on_collectives
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.reducer import Reducer
-from hpcps.worker.buckets import Readiness
+from hpcps.torch.reduce.reduction import Reduction as Copies
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields, RowFormat, Rows
 from hpcps.worker.exchange import GroupExchange
@@ -122,9 +120,8 @@ class Reduction:
         self._client = client
         self._names = names
         self._reducer = reducer
-        self._readiness = Readiness()
+        self._copies = Copies(reducer, name_of=names.__getitem__, on_sparse=self._refuse_sparse)
         self._scale = 1 / len(client.roles.workers)
-        self._taken: set[int] = set()
 
     def begin(self) -> None:
         """Prepare for a backward pass.
@@ -132,35 +129,20 @@ class Reduction:
         Raises:
             DataError: the previous one failed after it had sent gradients.
         """
-        if self._readiness.num_started:
+        if self._copies.has_sent:
             raise DataError(
                 f"cannot reduce gradients at rank {self._client.rank}: an earlier backward pass failed after part of"
                 " its gradient was sent; restart the script from its checkpoint"
             )
-        self._readiness.reset(self._reducer.buckets)
-        self._taken.clear()
+        self._copies.reset()
 
     def note_scaled(self) -> None:
         """Record that the gradients are multiplied by a loss scale."""
         self._reducer.note_scaled()
 
     def on_gradient(self, index: int) -> None:
-        """Take a parameter's gradient, and send the chunks that are complete.
-
-        Raises:
-            DataError: part of that gradient has already been sent.
-        """
-        if self._reducer.buckets.count == 1 and self._reducer.may_overlap:
-            return  # a single chunk cannot overlap with backward, and one copy of all gradients is faster
-        if self._readiness.is_late(index):
-            raise DataError(
-                f"cannot reduce gradients at rank {self._client.rank}: {self._names[index]} got one more gradient than"
-                " in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
-            )
-        self._take(index)
-        stop = self._readiness.note(index)
-        if self._reducer.may_overlap:
-            self._start(stop)
+        """Take a parameter's gradient, and send the chunks that are complete."""
+        self._copies.on_gradient(index, self._scale)
 
     def average(self, *, batch_frac: float = 0.0, num_arrived: Sequence[float] = (), is_divided: bool = False) -> Rows:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the group.
@@ -174,10 +156,7 @@ class Reduction:
         """
         reducer = self._reducer
         workers = self._client.group.workers
-        self._take_rest()
-        self._readiness.end_backward()
-        reducer.prepare(self._readiness.arrivals)
-        self._start(reducer.buckets.count)
+        self._copies.send_rest(self._scale)
         present = [param.grad is not None for param in reducer.params]
         fields: Fields = {"batch_frac": batch_frac, "num_arrived": list(num_arrived), **reducer.facts()}
         row_format = RowFormat.of(fields)
@@ -189,59 +168,17 @@ class Reduction:
         divisor = self._scale * len(workers) if is_divided else float(rows["batch_frac"].sum()) or 1.0
         is_used = (summary[: len(present)] > 0).tolist()
         summed = GroupSum(present=is_used, facts=rows, divisor=divisor)
-        pairs: dict[torch.dtype, list[tuple[torch.Tensor, torch.Tensor]]] = {}
-        for index, is_present in enumerate(reducer.finish(summed)):
-            param = reducer.params[index]
-            if is_present and param.grad is None:
-                param.grad = torch.empty_like(param)
-            if (gradient := param.grad) is not None:
-                pairs.setdefault(gradient.dtype, []).append((gradient, reducer.view(index)))
-        with torch.no_grad():
-            for same in pairs.values():  # on CUDA, some versions of torch assume the first tensor's dtype for all
-                torch._foreach_copy_([own for own, _ in same], [average for _, average in same])
+        self._copies.copy_back(reducer.finish(summed))
         reducer.reset(discarded=False)
-        self._readiness.reset(reducer.buckets)
-        self._taken.clear()  # a backward pass that begins under no_sync may reduce in a nested one, without `begin`
+        self._copies.reset()  # a backward pass that begins under no_sync may reduce in a nested one, without `begin`
         return rows
 
     def close(self) -> None:
         """Release the resources after the last sum."""
         self._reducer.close()
 
-    def _take_rest(self) -> None:
-        """Take the gradients that `on_gradient` has not; even an unused parameter may have accumulated one."""
-        views: list[torch.Tensor] = []
-        gradients: list[torch.Tensor] = []
-        for index, param in enumerate(self._reducer.params):
-            if index in self._taken:
-                continue
-            gradient = param.grad
-            if gradient is None or gradient.is_sparse or gradient.dtype != torch.float32 or not gradient.is_cpu:
-                self._take(index)
-            elif gradient.numel():
-                views.append(self._reducer.view(index))
-                gradients.append(gradient)
-        if views:
-            with torch.no_grad():
-                torch._foreach_copy_(views, gradients)
-                torch._foreach_mul_(views, self._scale)
-
-    def _take(self, index: int) -> None:
-        gradient = self._reducer.params[index].grad
-        view = self._reducer.view(index)
-        self._taken.add(index)
-        if gradient is not None and gradient.is_sparse:
-            raise DataError(
-                f"cannot reduce the sparse gradient of {self._names[index]} through the hpcps exchange; pass --set"
-                " comm.reduce=torch"
-            )
-        if gradient is not None:
-            add_weighted_(view, gradient, self._scale, is_first=True)
-        elif view.numel():
-            view.zero_()
-
-    def _start(self, stop: int) -> None:
-        begin = self._readiness.num_started
-        if stop > begin:
-            self._readiness.start(stop)
-            self._reducer.start(begin, stop)
+    def _refuse_sparse(self, index: int) -> None:
+        raise DataError(
+            f"cannot reduce the sparse gradient of {self._names[index]} through the hpcps exchange; pass --set"
+            " comm.reduce=torch"
+        )

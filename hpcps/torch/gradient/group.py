@@ -1,14 +1,16 @@
-"""Connects autograd to the group: hooks collect the gradients, and after backward ``p.grad`` is the group's mean.
+"""Connects autograd to the group: after backward, ``p.grad`` is an ordinary tensor with the group's mean.
 
-    backward   each parameter's hook writes gradient * (local samples / group samples) to the reducer's buffer;
-               complete buckets are sent at once
-    its end    the remaining buckets and the summary are sent
+    a pass begins    `StepState` gives it a weight, such as local samples / group samples
+    backward         autograd accumulates into ``p.grad``; a `Reduction` copies that out and sends complete buckets
+    its end          the remaining buckets and the summary are sent, and the mean is copied back
 
-`StepState` decides, a `Collector` copies and a `Reducer` sums, so that ``p.grad`` is as plain PyTorch would have it.
+A worker's part of the group's gradient is always one number, its *scale*, times ``p.grad``. Passes of equal weight
+therefore accumulate as in plain PyTorch. Of two with different weights, the lighter is multiplied by their ratio.
 """
 
 from __future__ import annotations
 
+import itertools
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -19,19 +21,18 @@ import torch
 
 from hpcps.errors import DataError
 from hpcps.torch.device.precision import Precision
-from hpcps.torch.gradient.collector import Collector
-from hpcps.torch.gradient.exposed import Exposed, InflightGradient, SavedGradient
 from hpcps.torch.gradient.hooks import GradientHooks, Trainer
-from hpcps.torch.gradient.local import LocalGradients, is_buffered
-from hpcps.torch.gradient.parameter_hooks import ParameterHooks, scaled_gradients
+from hpcps.torch.gradient.parameter_hooks import ParameterHooks
+from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.gradient.sparse import SparseGradients
+from hpcps.torch.gradient.values import Fingerprint, has_gradient, is_finite, scale_
 from hpcps.torch.intercept.autograd import at_end_of_backward, scale_after_hooks, uncompiled, will_accumulate
 from hpcps.torch.loss.weights import LossWeights
 from hpcps.torch.reduce.reducer import Reducer
-from hpcps.worker.buckets import Readiness
+from hpcps.torch.reduce.reduction import Reduction
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_share import StepShare
-from hpcps.worker.step_state import Phase, StepState
+from hpcps.worker.step_state import GroupSum, LocalBatch, Phase, StepState
 
 __all__ = ["GroupGradients", "Trainer"]
 
@@ -50,10 +51,9 @@ class GroupGradients:
     Attributes:
         state: the state of the step. Other objects read it, and report the script's settings and optimizer steps to it.
         losses: finds the weight of each backward pass.
-        local: shows the script a gradient that is not reduced yet.
         hooks: the hooks of the features that hold further gradients.
-        present: per parameter, whether any member had a gradient in the last reduction.
-        waited_s: how long this worker waited for that reduction.
+        present: per parameter, whether any member had a gradient in the last reduction of computed ones.
+        waited_s: how long this worker waited for the last reduction.
         is_assigned: the last gradient came from `begin_assigned`.
         share: how much the last reduced gradient counts among those of all groups.
     """
@@ -71,11 +71,9 @@ class GroupGradients:
         self.reducer = reducer
         self.state = StepState(worker.rank, sums_loss=sums_loss)
         self.hooks: list[GradientHooks] = []
-        self.sparse = SparseGradients(worker.client)
-        self.collector = Collector(reducer, self.state, self.sparse, sharded)
         self.share = StepShare(worker)
-        self.local = LocalGradients(self.collector, self.hooks, self.start_step, self.share)
-        self.losses = LossWeights(worker, self.state, reducer, self.local.take_changes, is_buffered)
+        self.losses = LossWeights(worker, self.state, reducer, self.notice_clearing)
+        self.sparse = SparseGradients(worker.client, reducer.params)
         self.present: Sequence[bool] = ()
         self.waited_s = 0.0
         self.is_assigned = False
@@ -85,7 +83,22 @@ class GroupGradients:
         self._sharded = sharded
         self._may_split = worker.config.sync_mode != "sync" and worker.num_workers > 1
         """There may be several groups. Only then does it matter what weight a zeroed gradient has."""
-        self._readiness = Readiness()
+        self._reduction = Reduction(
+            reducer, name_of=lambda index: trainer.name_of(reducer.params[index]), on_sparse=self.sparse.note
+        )
+        self._scale = 0.0
+        """This worker's part of the group's gradient is this times ``p.grad``."""
+        self._factor = 1.0
+        """Multiplies the gradients of the running backward pass before autograd adds them to ``p.grad``."""
+        self._closed: set[int] = set()
+        """The ids of the parameters that this pass must not add to: the old and the new part need different weights."""
+        self._sums: dict[int, torch.Tensor | None] = {}
+        """With ``sums_loss``, the tensors that hold the group's sum and not this worker's term, by parameter index."""
+        self._unsharded: list[tuple[torch.Tensor, int]] = []
+        """With ``sharded``, what the script has seen in ``p.grad`` under ``no_sync``, and their versions."""
+        self._fingerprint = Fingerprint(())
+        self._is_local = False
+        """The script has control of an unreduced gradient, outside a loop over micro-batches."""
         self._lock = threading.RLock()  # autograd has a thread for each device
         self._by_job = False
         """The running backward pass was started by ``job.backward``."""
@@ -98,11 +111,18 @@ class GroupGradients:
     @property
     def is_between_steps(self) -> bool:
         """True if no gradient is waiting for a step."""
-        self.local.take_changes()
-        if self.state.phase is not Phase.RESTORED:
-            return self.state.is_between_steps
-        self._check_zeroed()
-        return not self._carries(bool(self._find_kept()))
+        self.notice_clearing()
+        return not self._carries() if self.state.phase is Phase.RESTORED else self.state.is_between_steps
+
+    @property
+    def may_reduce(self) -> bool:
+        """True between two accumulated batches, where all members can join a reduction."""
+        return self._is_local and not self.state.owes_reduction
+
+    @property
+    def is_changed(self) -> bool:
+        """True if the script has changed an unreduced gradient since its last backward pass, in a group of several."""
+        return self._is_local and self._is_shared and self._fingerprint.is_changed()
 
     def add_parameters(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         """Train more parameters, each with its compression rule."""
@@ -111,23 +131,19 @@ class GroupGradients:
 
     def hook_frozen(self, frozen: Sequence[torch.nn.Parameter]) -> None:
         """Hook frozen parameters, to detect a backward pass that reaches only parameters that were unfrozen since."""
-        self._parameter_hooks.add_frozen(frozen, self._on_unfrozen)
+        self._parameter_hooks.add_before(frozen, self._before_adding)
 
     def detach(self) -> None:
         """Remove all hooks from the parameters, so that another optimizer can train them."""
-        self.local.withdraw()
         self.reducer.close()
         self.losses.close()
         self._parameter_hooks.remove()
-        for param in self.reducer.params:
-            if isinstance(param.grad, InflightGradient):
-                param.grad = param.grad.held
 
     # --- between backwards -----------------------------------------------------------------------------
 
     def start_step(self, *, kept: bool = False, carries: bool = False, is_lost: bool = False) -> None:
         """Begin a new gradient, and discard an unapplied one unless it is ``kept``; see `GradientHooks.start_step`."""
-        self.local.withdraw()
+        self._take_back()
         is_dropped = self.state.phase is Phase.REDUCED
         if is_dropped:
             self._worker.client.drop_step(self.state.num_reduced, adds=kept)
@@ -135,11 +151,11 @@ class GroupGradients:
         kept_weight = self.share.kept_weight(self.state.last.step_weight) if carries else 0.0
         self.share.start(carries=carries)
         self.state.reset(kept_weight=kept_weight, is_lost=is_lost)
-        self._readiness.reset(self.reducer.buckets)
+        self._reduction.reset()
         for hook in self.hooks:
             hook.start_step(kept=kept, carries=carries)
         self.sparse.reset()
-        self._exposed = self.collector.exposed = Exposed()
+        self._unsharded = []
 
     def abort_failed_backward(self) -> bool:
         """Drop the batch of a backward pass that raised, e.g. an out-of-memory error that the script caught.
@@ -150,98 +166,97 @@ class GroupGradients:
             True if the group still waits for this member's part of the step.
         """
         if self.state.phase is Phase.BACKWARD:
-            num_started = self._readiness.num_started
-            self.state.abort_backward(syncs=self._syncs, num_started=num_started)
-            if num_started:
-                self.reducer.clear(num_started)
-            else:
+            self.state.abort_backward(syncs=self._syncs, has_sent=self._reduction.has_sent)
+            if not self._reduction.has_sent:
                 self.start_step()
         return self.state.phase is Phase.FAILED
 
-    def begin_assigned(self) -> None:
-        """Begin a gradient that consists of the values in ``p.grad``, which the script has set without a backward."""
-        self._check_zeroed()
+    def begin_assigned(self, *, only_fills: bool) -> None:
+        """Begin a gradient that consists of the values in ``p.grad``, which the script has set without a backward.
+
+        With ``only_fills``, a tensor that has replaced a reduced gradient holds the group's values too.
+        """
+        if only_fills:
+            self._sums = {index: self.reducer.params[index].grad for index in self._sums}
         self._begin(is_assigned=True)
         self._worker.metrics.end_compute()
 
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
-        """Drop the gradients of one of several optimizers, whose parameters have these indices."""
+        """Run when one of several optimizers has cleared the gradients of the parameters with these indices."""
         for hook in self.hooks:
             hook.zero_grad(optimizer_index, params)
-        for index in params:
-            if self.state.is_reduced or self.state.is_restored:
-                self._exposed.tensors.pop(index, None)
-            else:
-                self.state.set_present(index, False)
-        if not (self.state.is_reduced or self.state.is_restored or any(self.state.gradient.present)):
+        self.notice_clearing()
+
+    def forget_sums(self, params: Collection[torch.Tensor]) -> None:
+        """Take what the script assigns to these cleared gradients as this worker's term of a sum."""
+        cleared = set(map(id, params)) if self._sums else ()
+        self._sums = {at: each for at, each in self._sums.items() if id(self.reducer.params[at]) not in cleared}
+
+    def notice_clearing(self) -> None:
+        """Discard the weight of an unreduced gradient that the script has cleared."""
+        if not self._is_local:
+            return
+        is_kept = [hook.keeps_local() for hook in self.hooks]
+        # A sample count that outlasts its gradient cancels in the mean, so it is not worth a wait for the device.
+        if not (any(is_kept) or self._is_kept(may_wait=self._may_split or self.state.gradient.is_reweighted)):
             self.start_step()
 
     def expose_local(self) -> None:
-        """Let the script see the gradient of a batch that has ended without a reduction."""
-        # The factor of a later batch must not apply to this one, and a buffer of another dtype needs the proxies.
-        if self._may_split or len(self._exposed.tensors) < sum(self.state.gradient.present):
-            self.collector.take_plain()
-        self._parameter_hooks.add_before(self.reducer.params, self._before_adding)
-        self.local.expose()
+        """Make ``p.grad`` this worker's estimate of the group's gradient, after a batch without a reduction."""
+        if self._is_local:
+            return
+        self._is_local = True
+        self._rescale(self.state.local_factor * self.share.divisor)
+        params = self.reducer.params
+        is_watched = self._worker.num_workers > 1 or self.state.gradient.is_reweighted
+        self._fingerprint = Fingerprint(params, params if is_watched else ())
+        if self._sharded:
+            self._unsharded = [(param.grad, 0) for param in params if param.grad is not None]
+        for hook in self.hooks:
+            hook.expose_local()
 
-    def release_cleared(self) -> None:
-        """Release the references to gradients that the script has cleared."""
-        self._exposed.tensors = self._exposed.find_uncleared(self.reducer.params)
+    def check_not_outdated(self) -> None:
+        """Refuse a write that was meant for a sharded gradient."""
+        if any(gradient._version != version for gradient, version in self._unsharded):
+            raise DataError(
+                "cannot change a sharded gradient through a reference to p.grad from no_sync; change it before the"
+                " last backward pass, or use gradients='replicated'"
+            )
 
     def discard_reduced(self) -> None:
         """Discard a reduced gradient that no step has applied."""
         if self.state.phase is Phase.REDUCED:
             self.start_step(is_lost=True)
 
-    def save_unapplied(self) -> SavedGradient:
-        """Copy the unapplied ``p.grad`` that the script has not cleared, and take the features' part of it."""
+    @contextmanager
+    def keeping_unapplied(self, *, is_abandoned: bool = False, is_lost: bool = False) -> Iterator[None]:
+        """Keep a reduced gradient while the group's step ends without it, for the script to add to or step with."""
         state = self.state
-        is_unapplied = state.is_restored or not state.is_between_steps
-        uncleared = self._exposed.find_uncleared(self.reducer.params) if is_unapplied and not self._sharded else {}
-        self._check_zeroed()
-        is_kept = bool(uncleared) and not self._exposed.is_zeroed
-        carries = (state.phase is Phase.REDUCED or state.is_restored) and self._carries(is_kept)
-        with torch.inference_mode(False):  # an evaluation loop may end the step, and autograd must add to the copies
-            tensors = {index: grad.clone() for index, grad in uncleared.items()}
-        return SavedGradient(
-            tensors=tensors,
-            weight=state.last.step_weight if carries else 0.0,
-            features=[hook.save_unapplied() for hook in self.hooks] if carries else (),
-            is_zeroed=self._exposed.is_zeroed,
-            is_abandoned=state.phase is Phase.ABANDONED,
-        )
-
-    def restore(self, saved: SavedGradient, *, is_lost: bool = False) -> None:
-        """End the group's step and restore a saved gradient, for the script to add to, step with or clear."""
-        if self.state.phase is Phase.APPLIED:
+        carries = self._is_unapplied and self._carries()
+        is_abandoned |= state.phase is Phase.ABANDONED
+        weight = state.last.step_weight
+        restores = [hook.save_unapplied() for hook in self.hooks] if carries else []
+        yield
+        if state.phase is Phase.APPLIED:
+            if not carries:
+                return
             self.reducer.wait_free()
         self.start_step(is_lost=is_lost)
-        if saved.is_empty:
-            return
-        for index, grad in saved.tensors.items():
-            self.collector.expose(index, grad)
-        self._exposed.is_zeroed = saved.is_zeroed
-        if self._may_split:
-            self._exposed.watch()
-        saved.restore_features()
-        self.state.restore(saved.weight, is_abandoned=saved.is_abandoned)
+        if carries:
+            for restore in restores:
+                restore()
+            state.restore(weight, is_abandoned=is_abandoned)
 
     def abandon_step(self, *, is_lost: bool = False) -> None:
         """End the group's step without an update, and keep its gradient for a script that continues to add to it."""
-        self.restore(replace(self.save_unapplied(), is_abandoned=True), is_lost=is_lost)
+        with self.keeping_unapplied(is_abandoned=True, is_lost=is_lost):
+            pass
 
     def finish_backward(self) -> None:
         """Make sure that the gradient is reduced, even if this worker computed none."""
-        self.local.take_back()
-        if self.state.is_restored:
-            self._check_zeroed()
-            self._add_to_unapplied(self._find_kept())
-        elif self.state.phase is Phase.APPLIED:
-            self.reducer.wait_free()
-            self.start_step()
-        if not self.state.is_reduced:
+        if self.state.phase is not Phase.REDUCED:
+            self._continue()
             self._trainer.find_parameters()
-            self.collector.aliases.move_cleared(self.reducer.params)
             self.state.join_without_gradient(self.losses.local_batch().group_samples)
             self._reduce()
 
@@ -250,18 +265,15 @@ class GroupGradients:
     @contextmanager
     def scaled(self) -> Iterator[None]:
         """Unscale the gradients of a backward pass in this context before autograd accumulates them."""
-        self._trainer.find_parameters()
         self._by_job = True
         try:
-            with scaled_gradients(self.reducer.params, 1 / self._precision.scale):
-                yield
+            yield
         finally:
             self._by_job = False
 
     def add_external(self, add: Callable[[float], None]) -> None:
         """Report a feature's gradient from an autograd hook. ``add`` gets its scale factor, unless that is 0."""
         with self._lock:
-            self._before_adding(None)
             self._enter_backward()
             if (scale := self.state.gradient.scale) and self._worker.batch_frac:
                 add(scale * self.share.factor() / (self._precision.scale if self._by_job else 1.0))
@@ -272,10 +284,17 @@ class GroupGradients:
 
     def _hook_new(self) -> None:
         params = self.reducer.params
-        self.state.add_parameters(len(params) - len(self.state.gradient.present))
-        self._parameter_hooks.add_after(params, self._on_gradient)
-        if self._may_split:
-            self._parameter_hooks.add_before(params, self._before_adding)
+        self._parameter_hooks.add_before(params, self._before_adding)
+        if self._worker.num_workers > 1:
+            self._parameter_hooks.add_after(params, self._after_adding)
+
+    @property
+    def _is_shared(self) -> bool:
+        return len(self._worker.client.group.workers) > 1
+
+    @property
+    def _is_unapplied(self) -> bool:
+        return self.state.phase is Phase.REDUCED or self.state.is_restored
 
     def _begin(self, *, is_assigned: bool = False) -> None:
         """Prepare for the first gradient of a batch: free the buffers and fix its weight."""
@@ -295,22 +314,23 @@ class GroupGradients:
         self._trainer.find_parameters()
         state = self.state
         batch = self.losses.local_batch()
-        kept = self._find_kept()
+        is_same_loop = batch.micro is not None and batch.micro.shares_loop(state.gradient.micro)
+        if is_same_loop and state.phase is Phase.LOCAL and self._fingerprint.is_written:
+            raise DataError(
+                f"cannot add to the gradient at rank {self._worker.rank}: the script has changed p.grad inside the loop"
+                " over micro-batches, and workers differ in their number; clear it before that loop, and clip after it"
+            )
         was_applied = state.phase is Phase.APPLIED
-        is_discarded = state.gradient.is_discarded and not was_applied and bool(kept)
-        closes = state.sums_loss and (batch.num_members > 1 or batch.sum_scale != 1)
-        closes |= state.custom_weight is not None and not (was_applied or state.is_restored)
-        closes |= batch.micro is not None and batch.micro == state.gradient.micro
-        if was_applied:
-            self.reducer.wait_free()
-            self.start_step()
+        is_kept = self._is_unapplied and self._is_kept(may_wait=self._may_split)
+        is_discarded = is_kept and state.gradient.is_discarded
+        closes = state.custom_weight is not None or (is_same_loop and batch.micro == state.gradient.micro)
+        closes &= is_kept and state.phase is Phase.REDUCED
+        self._closed = set(map(id, filter(has_gradient, self.reducer.params))) if closes else set()
+        self._continue()
+        if was_applied and not is_assigned:
             for hook in self.hooks:
-                hook.add_to_applied(kept)
-        elif state.is_reduced or state.is_restored:
-            self._add_to_unapplied(kept)
-        self.collector.aliases.move_cleared(self.reducer.params)
-        self._exposed.kept = kept
-        self._exposed.closed = kept if closes else set()
+                hook.add_to_applied()
+        is_first = not state.gradient.computed
         self._syncs = state.syncs and (batch.micro is None or batch.micro.is_last)
         self.is_assigned = is_assigned
         if state.custom_weight is None and not state.sums_loss:
@@ -318,46 +338,58 @@ class GroupGradients:
         if batch.micro is None or not batch.micro.shares_loop(state.gradient.micro):
             self.share.add_batch(is_custom=state.custom_weight is not None, is_assigned=is_assigned)
         self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
+        scale = state.gradient.scale
+        if is_first:
+            self._scale = scale
+            self._divide_sums(batch)
+        else:
+            self._rescale(max(scale, self._scale))
+        self._factor = self.share.factor() * (scale / self._scale if self._scale else 1.0)
+        if self._by_job:
+            self._factor /= self._precision.scale
 
-    def _add_to_unapplied(self, kept: Collection[int]) -> None:
-        """Begin a gradient after a reduced or restored one that no step has applied."""
-        self.start_step(kept=bool(kept), carries=self._carries(bool(kept)))
+    def _continue(self) -> None:
+        """Continue an unreduced gradient, or begin one that adds to whatever the script has left in ``p.grad``."""
+        self.notice_clearing()
+        self._take_back()
+        if self.state.phase is Phase.APPLIED:
+            self.reducer.wait_free()
+            self.start_step()
+        elif self._is_unapplied:
+            self.start_step(kept=self._is_kept(may_wait=self._may_split), carries=self._carries())
 
-    def _find_kept(self) -> set[int]:
-        """Return the parameters whose gradient the script has left in ``p.grad`` to add to."""
-        return set() if self._exposed.is_zeroed else set(self._exposed.find_uncleared(self.reducer.params))
+    def _take_back(self) -> None:
+        if self._is_local:
+            self._is_local = False
+            for hook in self.hooks:
+                hook.withdraw_local()
 
-    @uncompiled
-    def _before_adding(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
-        """Run before autograd adds to ``p.grad``. The fillers of a group without samples must not change a kept one."""
-        self._check_zeroed()
-        if self.local.is_exposed and will_accumulate():
-            with self._lock:
-                self.local.take_back()
-        if gradient is None or not self._may_split:
-            return None
-        if self._worker.batch_frac or self._worker.batch.is_stale:
-            factor = self._batch_factor()
-            return scale_after_hooks(gradient, factor) if factor != 1 and will_accumulate() else None
-        may_keep = self.state.phase is Phase.REDUCED or self.state.is_restored or self.state.gradient.kept_weight
-        return gradient.clone().zero_() if may_keep else None  # the clone stays in the graph of ``create_graph``
+    def _is_kept(self, *, may_wait: bool) -> bool:
+        """Whether the script has left a gradient in ``p.grad`` to add to."""
+        return any(map(has_gradient, self.reducer.params)) and not self._fingerprint.is_zeroed(may_wait=may_wait)
 
-    def _batch_factor(self) -> float:
-        """Return `StepShare.factor` of the running backward pass, also before `_begin` has seen its first gradient."""
-        with self._lock:
-            is_unapplied = self.state.phase is Phase.REDUCED or self.state.is_restored
-            carries = is_unapplied and self._carries(bool(self._find_kept()))
-            return self.share.factor(carries=carries) if self.state.custom_weight is None else 1.0
+    def _carries(self) -> bool:
+        """Whether an unapplied gradient counts toward the next."""
+        return self._is_kept(may_wait=self._may_split) or any(hook.has_unapplied() for hook in self.hooks)
 
-    def _check_zeroed(self) -> None:
-        """Look whether the script has zeroed an unapplied gradient."""
-        if self.state.phase is Phase.REDUCED or self.state.is_restored:
-            with self._lock:
-                self._exposed.check_zeroed(self.reducer.params)
+    def _rescale(self, scale: float) -> None:
+        """Change the scale, but not this worker's part of the gradient."""
+        if scale:
+            scale_(self.reducer.params, self._scale / scale)
+            self._scale = scale
 
-    def _carries(self, is_kept: bool) -> bool:
-        """Whether an unapplied gradient counts toward the next, given whether its part in ``p.grad`` is kept."""
-        return is_kept or any(hook.has_unapplied() for hook in self.hooks)
+    def _divide_sums(self, batch: LocalBatch) -> None:
+        """Leave each member its part of a sum that all of them hold."""
+        sums, self._sums = self._sums, {}
+        params = self.reducer.params
+        if any(has_gradient(params[index]) and params[index].grad is not each for index, each in sums.items()):
+            raise DataError(
+                f"cannot sum the gradients at rank {self._worker.rank}: the script has replaced a p.grad that is"
+                " already the group's sum; change it in place, or call optimizer.zero_grad() before the assignment"
+            )
+        if sums:
+            frac = batch.samples / batch.group_samples if batch.group_samples else 1 / batch.num_members
+            scale_([params[index] for index in sums], frac / batch.sum_scale)
 
     def _enter_backward(self) -> None:
         """Begin a backward pass, unless one is already running."""
@@ -368,52 +400,36 @@ class GroupGradients:
                 f"cannot take a gradient at rank {self._worker.rank}: the script computes in job.autocast(), where some"
                 " devices need a scaled loss; write job.backward(loss) for loss.backward()"
             )
-        self.local.take_back()
         self._begin()
         self.state.enter_backward()
         at_end_of_backward(self._end_backward)
 
     @uncompiled
-    def _on_gradient(self, index: int, param: torch.nn.Parameter) -> None:
+    def _before_adding(self, param_id: int, gradient: torch.Tensor | None) -> torch.Tensor | None:
+        """Run before autograd adds to ``p.grad``, and also for ``torch.autograd.grad``."""
+        is_plain = self.state.phase is Phase.BACKWARD and self._factor == 1 and not self._closed
+        if is_plain or not will_accumulate():
+            return None
         with self._lock:
             self._enter_backward()
-            if param.grad is None:
-                return
-            if index in self._exposed.closed:
-                raise DataError(
-                    f"cannot add to a gradient at rank {self._worker.rank} that is the sum or the weighted mean of its"
-                    " group's; put all backward calls of a step but the last into optimizer.no_sync(), and clip only"
-                    " after the last"
-                )
-            if self._readiness.is_late(index):
-                raise DataError(
-                    f"cannot reduce gradients at rank {self._worker.rank}: {self._trainer.name_of(param)} got one more"
-                    " gradient than in earlier steps; use torch.utils.checkpoint with use_reentrant=False"
-                )
-            gradient = self.state.gradient
-            given = param.grad
-            self.collector.take(index, param, gradient.scale)
-            if self._syncs and not gradient.is_plain:
-                stop = self._readiness.note(index)
-                if not gradient.is_scaled and self.reducer.may_overlap:
-                    self._start(stop)
-            del given  # only now: freeing a large tensor would delay its chunks
+        if param_id in self._closed:
+            raise DataError(
+                f"cannot add to a gradient at rank {self._worker.rank} that is the weighted mean of its group's; put"
+                " all backward calls of a step but the last into optimizer.no_sync(), and clip only after the last"
+            )
+        return None if gradient is None or self._factor == 1 else scale_after_hooks(gradient, self._factor)
 
     @uncompiled
-    def _on_unfrozen(self, _: torch.Tensor) -> None:
-        with self._lock:
-            self._enter_backward()
-
-    def _start(self, stop: int) -> None:
-        begin = self._readiness.num_started
-        if stop > begin:
-            self._readiness.start(stop)
-            self.reducer.start(begin, stop)
+    def _after_adding(self, index: int, param: torch.nn.Parameter) -> None:
+        if self._syncs and self._is_shared and param.grad is not None:
+            with self._lock:
+                self._reduction.on_gradient(index, self._scale, may_send=not self.state.gradient.is_scaled)
 
     def _end_backward(self) -> None:
         """Reduce and expose the group's mean gradient, unless the script only accumulates."""
         self.state.leave_backward(syncs=self._syncs)
         if (micro := self.state.gradient.micro) is not None and not micro.is_last:
+            self._fingerprint = Fingerprint(self.reducer.params)
             return  # the local batch is timed as a whole
         self._worker.metrics.end_compute()
         if self._syncs:
@@ -433,47 +449,69 @@ class GroupGradients:
         state = self.state
         for hook in self.hooks:
             hook.before_reduce()
-        self._complete()
-        self._readiness.end_backward()
+        computed = state.gradient.computed
+        if self._sharded and computed:
+            for param in reducer.params:
+                if isinstance(param.grad, ShardedGradient):  # of an earlier step
+                    param.grad = None
+        scale = self._scale if computed and not self._discard_overflow() else 0.0
+        present = [computed and param.grad is not None for param in reducer.params]
         batch = self._worker.batch
         batch_id = batch.global_id
         client.sum_after(batch_id)
         self._worker.flow.begin_sum()
-        reducer.prepare(self._readiness.arrivals)
-        if len(members) > 1 or not state.gradient.is_plain or self._sharded:
-            self._start(reducer.buckets.count)
+        is_copied = len(members) > 1 or self._sharded
+        if is_copied:
+            self._reduction.send_rest(scale)
+        else:
+            reducer.prepare(())
         own = {**self._trainer.begin_reduce(), "batches": self.share.facts(), "left_after": batch.left_after}
         batch.left_after = 0
         facts = {**own, "losses": self.losses.facts(), "has_sparse": self.sparse.has_any, **reducer.facts()}
-        sizes = {"num_members": len(members), "num_shared": reducer.num_shared}
-        summary = state.summary(facts, batch_id=batch_id, member=members.index(client.rank), **sizes)
+        member = members.index(client.rank)
+        summary = state.summary(
+            facts, present[: reducer.num_shared], batch_id=batch_id, member=member, num_members=len(members)
+        )
         was_sent = reducer.wait([client.allreduce(summary)])
         lag_s = self._worker.metrics.sync_device() if was_sent else 0.0
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
-        summed = self.share.note_reduction(state.on_summary(summary, members=members, **sizes))
+        summed = self.share.note_reduction(state.on_summary(summary, members=members, num_shared=reducer.num_shared))
         self.losses.on_summary(summed.facts["losses"])
-        reducer.note_present(state.gradient.present)
-        self.present = reducer.finish(summed)
-        if not (state.gradient.is_plain and reducer.keeps_autograd_gradient):
-            self.collector.expose_means(self.present)
-        if summed.facts["has_sparse"].any():
-            self.collector.restore_sparse()
-        if self._may_split:
-            self._exposed.watch()
+        reducer.note_present(present)
+        any_present = reducer.finish(summed if is_copied or summed.divisor == 1 else replace(summed, divisor=1.0))
+        if computed:
+            self.present = any_present
+            self._set_means(summed, scale)
         for hook in self.hooks:
             hook.after_reduce()
 
-    def _complete(self) -> None:
-        """Fill in the parameters that got no gradient from a hook, and discard all if a scaled loss overflowed."""
-        gradient = self.state.gradient
-        reducer = self.reducer
-        self.collector.fill_missing(num_members=len(self._worker.client.group.workers), is_sent=self._readiness.is_late)
-        overflowed = gradient.is_scaled and self._precision.update_scale(
-            is_finite=reducer.is_finite() and all(hook.is_finite() for hook in self.hooks)
+    def _set_means(self, summed: GroupSum, scale: float) -> None:
+        """Give ``p.grad`` the group's mean."""
+        params = self.reducer.params
+        if self._sharded:
+            self._unsharded = [(gradient, gradient._version) for gradient, _ in self._unsharded]
+            for index in itertools.compress(range(len(params)), self.present):
+                params[index].grad = ShardedGradient(params[index], index, self.reducer.decisions.unscale)
+        elif self._is_shared:
+            self._reduction.copy_back(self.present)
+        else:
+            scale_(params, scale / summed.divisor)
+            self.sparse.densify_others()
+        if summed.facts["has_sparse"].any():
+            self.sparse.restore()
+        if self.state.sums_loss and self._worker.num_workers > 1:
+            self._sums = {index: param.grad for index, param in enumerate(params) if has_gradient(param)}
+        watched = list(filter(has_gradient, params)) if self._may_split else []
+        self._fingerprint = Fingerprint(params if watched else (), sorted(watched, key=torch.numel)[:1])
+
+    def _discard_overflow(self) -> bool:
+        """Return whether this worker's gradient is discarded, because a scaled loss overflowed."""
+        overflowed = self.state.gradient.is_scaled and self._precision.update_scale(
+            is_finite=(not self._scale or is_finite(self.reducer.params))
+            and all(hook.is_finite() for hook in self.hooks)
         )
-        if self.state.on_overflow(overflowed):
-            reducer.clear(self._readiness.num_started)
-            for hook in self.hooks:
-                hook.discard()
-            for exposed in self._exposed.tensors.values():
-                exposed.zero_()
+        if not self.state.on_overflow(overflowed):
+            return False
+        for hook in self.hooks:
+            hook.discard()
+        return True

@@ -64,8 +64,8 @@ class GradientHooks:
         """Remove the feature's part of the reduced gradient, and return a function that restores it."""
         return lambda: None
 
-    def add_to_applied(self, params: Collection[int]) -> None:
-        """Record that the script adds to the gradients of these parameters although a step has applied them."""
+    def add_to_applied(self) -> None:
+        """Run when a backward pass adds to what the script has left in ``p.grad`` after a step."""
 
     def zero_grad(self, optimizer_index: int, params: Collection[int]) -> None:
         """Clear the gradients of one of several optimizers, whose parameters have these indices."""

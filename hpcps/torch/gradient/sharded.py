@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
@@ -9,7 +11,7 @@ from typing import Any, NoReturn
 import torch
 
 from hpcps.errors import DataError
-from hpcps.torch.intercept.assignments import watch_assignments
+from hpcps.torch.intercept.autograd import uncompiled
 
 __all__ = ["ShardedGradient"]
 
@@ -18,6 +20,12 @@ _ZERO = torch.ops.aten.zero_.default
 _HARMLESS = (_ZERO, torch.ops.aten.detach.default)
 """The operations of ``Module.zero_grad``."""
 _ASSIGNMENT = "an assignment to .data"
+_CHECK_ASSIGNMENT = torch.ops.aten._has_compatible_shallow_copy_type.default
+"""The one operator that ``x.data = y`` calls. torch does not tell the class of y, and takes its memory as it is."""
+_KEY = torch._C.DispatchKey.PythonTLSSnapshot
+"""Plain tensors lack this dispatch key, so they never reach a kernel for it."""
+_library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
+_lock = threading.Lock()
 
 
 class ShardedGradient(torch.Tensor):
@@ -39,7 +47,8 @@ class ShardedGradient(torch.Tensor):
     def __new__(
         cls, param: torch.Tensor, number: int, unscale: Callable[[Sequence[int], float], bool]
     ) -> ShardedGradient:
-        watch_assignments(cls, lambda _: _refuse(_ASSIGNMENT))
+        with _lock:
+            _watch_assignments()
         made: ShardedGradient = torch.Tensor._make_wrapper_subclass(
             cls, param.shape, strides=param.stride(), dtype=param.dtype, device=param.device
         )
@@ -76,6 +85,19 @@ class ShardedGradient(torch.Tensor):
 
     def __repr__(self, **_: object) -> str:  # type: ignore[override]
         return f"ShardedGradient(shape={tuple(self.shape)})"
+
+
+@functools.cache
+def _watch_assignments() -> None:
+    def check(keys: Any, target: torch.Tensor, source: torch.Tensor) -> Any:
+        if isinstance(target, ShardedGradient):  # a script's assignment to it ends in its own setter
+            return True
+        if isinstance(source, ShardedGradient):
+            _refuse(_ASSIGNMENT)
+        with torch._C.DisableTorchFunction():
+            return _CHECK_ASSIGNMENT.redispatch(keys.remove(_KEY), target, source)
+
+    _library.impl(_CHECK_ASSIGNMENT, uncompiled(check), _KEY.name, with_keyset=True)  # type: ignore[no-untyped-call]
 
 
 def _refuse(operation: object) -> NoReturn:

@@ -30,43 +30,49 @@ class SparseGradients:
         kept: the ids of the parameters whose optimizer needs sparse gradients.
     """
 
-    def __init__(self, client: WorkerClient) -> None:
+    def __init__(self, client: WorkerClient, params: Sequence[torch.nn.Parameter]) -> None:
         self.kept: set[int] = set()
         self._client = client
-        self._rows: dict[int, list[torch.Tensor]] = {}
+        self._params = params
+        self._rows: dict[int, torch.Tensor] = {}
 
     @property
     def has_any(self) -> bool:
         """Whether this worker had a gradient that must stay sparse."""
         return bool(self._rows)
 
-    def note(self, index: int, param: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Record the rows of a sparse gradient."""
-        if id(param) in self.kept:
-            self._rows.setdefault(index, []).append(gradient._indices()[0])
+    def note(self, index: int) -> None:
+        """Record the rows of a parameter's sparse gradient."""
+        param = self._params[index]
+        if id(param) in self.kept and param.grad is not None:
+            self._rows[index] = param.grad._indices()[0]
+
+    def densify_others(self) -> None:
+        """Make the gradients that need not stay sparse dense, as the exchange of a larger group does."""
+        for param in self._params:
+            if param.grad is not None and param.grad.is_sparse and id(param) not in self.kept:
+                param.grad = param.grad.to_dense()
 
     def reset(self) -> None:
         """Start a new step."""
         self._rows = {}
 
-    def restore(self, params: Sequence[torch.nn.Parameter]) -> list[int]:
-        """Make ``p.grad`` sparse if it was on any member, and return those indices. Collective over the group."""
-        is_sparse = np.zeros(len(params), np.uint8)
+    def restore(self) -> None:
+        """Make ``p.grad`` sparse if it was on any member. Collective over the group."""
+        is_sparse = np.zeros(len(self._params), np.uint8)
         is_sparse[list(self._rows)] = 1
         self._join(is_sparse)
-        indices = [int(index) for index in is_sparse.nonzero()[0]]
-        for index in indices:
-            param = params[index]
+        for index in is_sparse.nonzero()[0].tolist():
+            param = self._params[index]
             marks = np.zeros(len(param), np.uint8)
-            for rows in self._rows.get(index, ()):
-                marks[rows.cpu().numpy()] = 1
+            if index in self._rows:
+                marks[self._rows[index].cpu().numpy()] = 1
             self._join(marks)
             if param.grad is not None:
                 rows = torch.from_numpy(marks.nonzero()[0]).to(param.device)
                 param.grad = torch.sparse_coo_tensor(
                     rows[None], param.grad[rows], param.shape, is_coalesced=True, check_invariants=False
                 )
-        return indices
 
     def _join(self, marks: np.ndarray[tuple[int], np.dtype[np.uint8]]) -> None:
         self._client.control.wait("the rows of sparse gradients", handles=(self._client.allreduce(marks),))

@@ -1,4 +1,4 @@
-"""Support for gradient hooks: opting out of torch.compile, end-of-backward callbacks, in-place accumulation."""
+"""Support for gradient hooks: opting out of torch.compile, and end-of-backward callbacks."""
 
 from __future__ import annotations
 
@@ -10,11 +10,8 @@ from typing import Any, TypeVar, cast
 
 import torch
 
-from hpcps import kernels
-
 __all__ = [
     "graph_nodes",
-    "add_weighted_",
     "at_end_of_backward",
     "operation",
     "scale_after_hooks",
@@ -23,8 +20,6 @@ __all__ = [
 ]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-_MIN_KERNEL_ELEMS = 1 << 18
-"""Below this size the conversion to arrays costs what the kernel's prefetching saves."""
 
 
 def uncompiled(function: _Function) -> _Function:
@@ -65,54 +60,19 @@ def will_accumulate() -> bool:
 def scale_after_hooks(gradient: torch.Tensor, factor: float) -> torch.Tensor:
     """In a parameter's hook, which returns the result, scale the gradient only after the script's hooks have run."""
     node: Any = torch._C._current_autograd_node()
+
+    def times(given: torch.Tensor) -> torch.Tensor:
+        return given * factor if factor else given.clone().zero_()  # 0 removes NaN, and a clone stays in the graph
+
     if node is None:  # compiled autograd
-        return gradient * factor
+        return times(gradient)
 
     def scale(gradients: tuple[torch.Tensor]) -> tuple[torch.Tensor]:
         hook.remove()
-        return (gradients[0] * factor,)
+        return (times(gradients[0]),)
 
     hook = node.register_prehook(scale)
     return gradient
-
-
-def add_weighted_(total: torch.Tensor, gradient: torch.Tensor, scale: float, *, is_first: bool) -> None:
-    """Add ``scale * gradient`` to ``total``, or assign it if ``is_first``. A scale of 0 ignores even NaN and inf."""
-    if gradient.requires_grad:
-        gradient = gradient.detach()
-    if gradient.is_sparse:
-        gradient = gradient.to_dense()
-    if scale == 0.0:
-        if is_first:
-            total.zero_()
-    elif gradient.data_ptr() == total.data_ptr() and gradient.numel():
-        if scale != 1.0:
-            total.mul_(scale)
-    elif not is_first:
-        total.add_(gradient.to(total.device, total.dtype), alpha=scale)
-    elif scale == 1.0 or gradient.dtype != total.dtype or gradient.device != total.device:
-        total.copy_(gradient)
-        if scale != 1.0:
-            total.mul_(scale)
-    elif _suits_kernel(total, gradient):
-        payload = gradient.numpy().reshape(-1).view("uint8")
-        kernels.decode_accumulate(total.numpy().reshape(-1), [payload], [0], [scale], assign=True)
-        torch.autograd.graph.increment_version(total)
-    else:
-        torch.mul(gradient, scale, out=total)
-
-
-def _suits_kernel(total: torch.Tensor, gradient: torch.Tensor) -> bool:
-    """Whether the exchange's own kernel can scale a gradient. It gives torch's bits in two thirds of the time."""
-    if gradient.numel() < _MIN_KERNEL_ELEMS or not gradient.is_cpu or gradient.dtype != torch.float32:
-        return False
-    is_plain = all(
-        type(each) is torch.Tensor
-        and each.is_contiguous()
-        and not (each.requires_grad or each.is_neg() or each._is_zerotensor())
-        for each in (total, gradient)
-    )
-    return is_plain and kernels.available() and kernels.num_threads() >= torch.get_num_threads()
 
 
 def graph_nodes(roots: Iterable[Any]) -> Iterator[Any]:

@@ -14,10 +14,9 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from hpcps.core.patching import is_patched, patch
 from hpcps.torch.intercept.autograd import uncompiled
-from hpcps.torch.intercept.sites import is_own_call
 from hpcps.torch.nested import tensors_in
 
-__all__ = ["watch_arrays", "watch_backward", "watch_ddp", "watch_exhaustion", "watch_grad", "watch_loaders"]
+__all__ = ["watch_backward", "watch_ddp", "watch_exhaustion", "watch_grad", "watch_loaders"]
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], list[torch.Tensor] | None]
 """Gets the roots of a backward pass and their gradients. It may return further scalar roots."""
@@ -27,7 +26,6 @@ class _Watchers(threading.local):
     """A thread's own watcher; the class attribute holds that of all other threads."""
 
     current: BackwardWatcher | None = None
-    on_array: frozenset[Callable[[torch.Tensor], None]] = frozenset()
     on_batch: Callable[[int], None] | None = None
     on_exhausted: Callable[[], None] | None = None
 
@@ -74,26 +72,6 @@ def watch_grad(watcher: Callable[[list[torch.Tensor], list[torch.Tensor]], None]
         return original(outputs, inputs, *args, **kwargs)
 
     patch(torch.autograd, "grad", lambda _: uncompiled(grad))
-
-
-@functools.cache
-def watch_arrays(watcher: Callable[[torch.Tensor], None]) -> None:
-    """Call ``watcher(tensor)`` when the script views a tensor as a numpy array."""
-    _Watchers.on_array |= {watcher}
-    patch(torch.Tensor, "numpy", _watched_export)
-
-
-def _watched_export(original: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(original)
-    def export(tensor: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-        if _watchers.on_array and not is_own_call():
-            for watcher in _watchers.on_array:
-                watcher(tensor)
-        return original(tensor, *args, **kwargs)
-
-    export.__module__ = "torch"  # for pickle, which finds a function by its name
-    export.__qualname__ = f"Tensor.{original.__name__}"
-    return uncompiled(export)
 
 
 def watch_loaders(watcher: Callable[[int], None]) -> None:

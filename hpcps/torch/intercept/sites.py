@@ -10,7 +10,7 @@ from types import FrameType
 
 import torch
 
-__all__ = ["is_own_call", "script_site"]
+__all__ = ["script_site"]
 
 _PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 _PLUMBING = tuple(each + os.sep for each in (_PACKAGE, os.path.dirname(torch.__file__)))
@@ -33,14 +33,6 @@ def script_site() -> str:
             in_library = f"{path}:{frame.f_lineno}"
         frame = frame.f_back
     return in_library
-
-
-def is_own_call() -> bool:
-    """Return whether hpcps itself has called the patch that asks this."""
-    frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PLUMBING[1]):
-        frame = frame.f_back
-    return frame.f_code.co_filename.startswith(_PLUMBING[0])
 
 
 @functools.cache

@@ -71,18 +71,9 @@ class LossWeights:
         state: the state of its step.
         reducer: sums its gradients.
         refresh: updates ``state`` if the script has cleared its gradients.
-        is_buffered: whether a ``p.grad`` only stands for the reducer's buffer, so that autograd will not add to it.
     """
 
-    def __init__(
-        self,
-        worker: WorkerContext,
-        state: StepState,
-        reducer: Reducer,
-        refresh: Callable[[], None],
-        is_buffered: Callable[[torch.Tensor], bool],
-    ) -> None:
-        self._is_buffered = is_buffered
+    def __init__(self, worker: WorkerContext, state: StepState, reducer: Reducer, refresh: Callable[[], None]) -> None:
         self._refresh = refresh
         self._worker = worker
         self._state = state
@@ -165,7 +156,6 @@ class LossWeights:
         return dataclasses.replace(
             batch,
             density=reading.density,
-            is_counted=reading.report.kind == LossKind.COUNTED,
             is_sum=reading.is_sum,
             is_rescaled=reading.is_rescaled,
         )
@@ -270,8 +260,8 @@ class LossWeights:
         """Weight a sum. Penalties and a gradient in ``p.grad`` are equal on all members, and must count only once."""
         factor = batch.sum_scale * batch.group_samples / batch.samples
         is_sum = earlier is None or earlier.is_sum
-        held = (param.grad for param in self._reducer.params if param.numel() and param.grad is not None)
-        is_rescaled = not is_sum or not all(map(self._is_buffered, held))
+        is_held = any(param.numel() and param.grad is not None for param in self._reducer.params)
+        is_rescaled = not is_sum or (is_held and self._state.phase is not Phase.LOCAL)
         scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
         if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer.params):
             factor = 1.0  # the script trains something of its own, such as a probe

@@ -82,7 +82,6 @@ class ChunkReducer(Reducer):
         super().__init__([], client)
         self._exchange = exchange
         self._segments: list[_Segment] = []
-        self._views: list[torch.Tensor] = []
         self._transfers: ChunkTransfers | None = None
         self._libraries = GroupLibraries(client, exchange)
         self._responses: DeviceResponses | None = None
@@ -100,9 +99,6 @@ class ChunkReducer(Reducer):
     def may_overlap(self) -> bool:
         # Two NCCL communicators that run at once may deadlock, and a DDP script may use its own during backward.
         return self._is_planned and not (self._client.config.ddp and self._libraries.nccl is not None)
-
-    def view(self, index: int) -> torch.Tensor:
-        return self._views[index]
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         first = len(self.params)
@@ -143,16 +139,6 @@ class ChunkReducer(Reducer):
         if not self._libraries.stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
             self._exchange.submit(batch, is_host_only=transfers is None, is_node_sum=nccl is not None, target=target)
-
-    def clear(self, begin: int) -> None:
-        plan = self._exchange.plan
-        for segment in self._segments[self._num_planned if begin else 0 :]:
-            segment.flat.zero_()
-        for chunk in plan.chunks[begin:] if begin and plan is not None else ():
-            self._segments[chunk.segment].flat[chunk.begin : chunk.end].zero_()
-
-    def is_finite(self) -> bool:
-        return all(read_together([segment.flat.isfinite().all() for segment in self._segments]))
 
     def facts(self) -> Fields:
         return {"new_params": self._new_params_digest(), "exchange": self._exchange.facts()}

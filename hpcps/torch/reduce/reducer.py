@@ -7,8 +7,6 @@ from collections.abc import Sequence
 
 import torch
 
-from hpcps.torch.device.arrays import read_together
-from hpcps.torch.model.flat import wire_dtype
 from hpcps.torch.reduce.group_decisions import ShardedDecisions
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import RequestHandle, WorkerClient
@@ -27,8 +25,6 @@ class Reducer(abc.ABC):
         buckets: the bucket layout from the next step on.
     """
 
-    keeps_autograd_gradient = False
-    """Whether a gradient that needs no weighting stays in ``p.grad`` as autograd produced it."""
     decisions: ShardedDecisions
     """Only a reducer that can shard the gradient has them."""
 
@@ -37,23 +33,16 @@ class Reducer(abc.ABC):
         self.num_shared = len(self.params)
         self.buckets = Buckets()
         self._client = client
+        self._views: list[torch.Tensor] = []
 
     @property
     def may_overlap(self) -> bool:
         """Whether buckets may be sent during backward."""
         return False
 
-    @abc.abstractmethod
     def view(self, index: int) -> torch.Tensor:
-        """Return the buffer that accumulates a parameter's weighted gradient and later holds the group's."""
-
-    def visible_gradient(self, index: int) -> torch.Tensor:
-        """Return the tensor for ``p.grad``: the view, or a copy with the parameter's dtype, device and strides."""
-        param = self.params[index]
-        view = self.view(index)
-        if param.dtype == view.dtype and param.device == view.device and param.stride() == view.stride():
-            return view
-        return torch.empty_like(param, requires_grad=False).copy_(view)
+        """Return the buffer that takes a parameter's weighted gradient and later holds the group's."""
+        return self._views[index]
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         """Add trainable parameters, each with a compression rule. The other members learn of it in the next sum."""
@@ -64,14 +53,6 @@ class Reducer(abc.ABC):
 
     def start(self, begin: int, stop: int) -> None:  # noqa: B027
         """Start summing the next buckets, from ``begin`` up to ``stop``."""
-
-    @abc.abstractmethod
-    def clear(self, begin: int) -> None:
-        """Zero the buckets from ``begin`` on. None of them may have started."""
-
-    @abc.abstractmethod
-    def is_finite(self) -> bool:
-        """Whether all of this worker's gradients are finite."""
 
     def facts(self) -> Fields:
         """Return values to share with the other members. They come back in `GroupSum.facts`."""
@@ -103,37 +84,11 @@ class Reducer(abc.ABC):
 
 
 class LocalReducer(Reducer):
-    """The reducer of a single-worker job. It allocates buffers only if a batch needs a weight."""
-
-    keeps_autograd_gradient = True
-
-    def __init__(self, params: Sequence[torch.nn.Parameter], client: WorkerClient) -> None:
-        super().__init__(params, client)
-        self._views: dict[int, torch.Tensor] = {}
-
-    def view(self, index: int) -> torch.Tensor:
-        if index not in self._views:
-            param = self.params[index]
-            dtype = param.dtype if param.is_complex() else wire_dtype(param.dtype)
-            self._views[index] = torch.zeros_like(param, dtype=dtype, requires_grad=False)
-        return self._views[index]
+    """The reducer of a single-worker job. It has no buffers."""
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         self.params += params
         self.num_shared = len(self.params)
 
-    def clear(self, begin: int) -> None:
-        for view in self._views.values():
-            view.zero_()
-
-    def is_finite(self) -> bool:
-        held = [*self._views.values(), *(param.grad for param in self.params if param.grad is not None)]
-        return all(
-            read_together([(each.coalesce().values() if each.is_sparse else each).isfinite().all() for each in held])
-        )
-
     def finish(self, summed: GroupSum) -> Sequence[bool]:
-        if summed.divisor != 1.0:
-            for view in self._views.values():
-                view.div_(summed.divisor)
         return summed.present

@@ -69,19 +69,10 @@ class ShardReducer(ChunkReducer):
         self._push_wait_s = 0.0
 
     @property
-    def has_inflight_pushes(self) -> bool:
-        """Whether a push may still read the gradients."""
-        return not all(handle.done for handle in self.pushes)
-
-    @property
     def may_have_residuals(self) -> bool:
         """Whether the sums of a group of all workers may be compressed; the same on all of them."""
         is_lossy = any(segment.rule.codec != "none" for segment in self._segments)
         return is_lossy and len(self._client.grouping.groups) == 1
-
-    def visible_gradient(self, index: int) -> torch.Tensor:
-        param = self.params[index]
-        return self.view(index).to(param.device, param.dtype)
 
     @property
     def device(self) -> torch.device | None:

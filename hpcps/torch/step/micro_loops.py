@@ -5,6 +5,7 @@ from __future__ import annotations
 from hpcps.errors import DataError
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.sharded import ShardedGradient
+from hpcps.torch.gradient.values import has_values
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.step_state import Phase
@@ -28,15 +29,12 @@ class MicroLoops:
         gradients = self._gradients
         if self._is_auto and self._worker.num_workers == 1 and not self._num_loops:
             gradients.losses.start(only_micro=True)
-        gradients.collector.take_plain()
+        gradients.notice_clearing()
         if gradients.state.phase is not Phase.LOCAL:
-            self._uncleared = set()
-        self._uncleared |= {
-            id(param)
-            for index, param in enumerate(gradients.reducer.params)
-            if param.grad is not None and gradients.collector.is_exposed(index)
-            if isinstance(param.grad, ShardedGradient) or param.grad.any()
-        }
+            held = (param for param in gradients.reducer.params if param.grad is not None)
+            self._uncleared = {
+                id(each) for each in held if isinstance(each.grad, ShardedGradient) or has_values([each])
+            }
         self._num_loops += 1
         return self._num_loops
 

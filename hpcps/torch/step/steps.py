@@ -18,14 +18,13 @@ import torch
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.device.devices import DeviceClock
 from hpcps.torch.device.precision import Precision
-from hpcps.torch.gradient.exposed import SavedGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
-from hpcps.torch.step.assigned_gradients import AssignedGradients, has_gradient
+from hpcps.torch.step.assigned_gradients import AssignedGradients
 from hpcps.torch.step.micro_loops import MicroLoops
 from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.columns import Fields
@@ -99,13 +98,12 @@ class Steps:
         """Reset the step's state after the script cleared a model's gradients."""
         gradients = self.gradients
         self.micro_loops.zero_grad(model)
-        gradients.local.take_changes()
+        gradients.notice_clearing()
         if len(self.models) == 1:
             self._drop_gradients()
         elif not gradients.abort_failed_backward():
             gradients.zero_grad(self.models.index(model), self.indices_of(model))
-        if gradients.state.phase is Phase.APPLIED:
-            gradients.release_cleared()
+        gradients.forget_sums(model.all_params)
         self.assigned.after_zero_grad(self.models.index(model))
         self.find_parameters()
 
@@ -236,7 +234,7 @@ class Steps:
     def end_batch(self, gradients_before: int) -> None:
         """End a batch. If `num_gradients` has not grown since it began, all members must have skipped it."""
         self.gradients.abort_failed_backward()
-        self.gradients.local.take_changes()
+        self.gradients.notice_clearing()
         if self.num_gradients <= gradients_before or self.gradients.state.owes_reduction:
             for hook in self.hooks:
                 hook.skip_batch()
@@ -247,7 +245,7 @@ class Steps:
     def leave_loop(self) -> None:
         """End the step of a loop that the script has left, unless its gradient is still being accumulated."""
         self.site.leave_loop()
-        self.gradients.local.take_changes()
+        self.gradients.notice_clearing()
         state = self.gradients.state
         if state.may_abandon:
             self.gradients.abandon_step()
@@ -266,7 +264,7 @@ class Steps:
             DataError: the membership changes during gradient accumulation.
         """
         gradients = self.gradients
-        gradients.local.take_changes()
+        gradients.notice_clearing()
         if gradients.state.accumulating and not stays:
             raise DataError(
                 f"cannot change groups at rank {self._rank}: gradient accumulation is in progress; accumulate the same"
@@ -334,7 +332,7 @@ class Steps:
     def _take_gradient(self, model: TrainedModel, *, is_explicit: bool = False) -> bool:
         """Take any assigned gradients; return True if another optimizer has stepped with the model's gradient."""
         if not self.gradients.abort_failed_backward():
-            self.gradients.local.take_changes()
+            self.gradients.notice_clearing()
             self.micro_loops.check_complete(model)
             self.assigned.take(model, is_explicit=is_explicit)
         return self.gradients.state.can_apply(self.models.index(model))
@@ -346,35 +344,15 @@ class Steps:
         """
         gradients = self.gradients
         state = gradients.state
-        params = gradients.reducer.params
-        saved = SavedGradient()
-        if not gradients.abort_failed_backward():
-            if not state.awaits_sum:
-                state.skip_batch(self.worker.batch.global_id)
-                gradients.share.skip_batch()
-                self._client.skip_batch(state.num_reduced, self.worker.batch.global_id)
-                return
-            saved = gradients.save_unapplied()
-        uncleared = [
-            (index, param.grad, gradients.collector.is_exposed(index))
-            for index, param in enumerate(params)
-            if state.phase in (Phase.APPLIED, Phase.EMPTY) and param.grad is not None and has_gradient(param)
-        ]
-        for index, _, _ in uncleared:
-            params[index].grad = None
-        self._drop_gradients()
-        gradients.finish_backward()
-        self._apply(0, None)
-        for param in params:
-            param.grad = None
-        if not saved.is_empty:
-            gradients.restore(saved)
+        if not (gradients.abort_failed_backward() or state.awaits_sum):
+            state.skip_batch(self.worker.batch.global_id)
+            gradients.share.skip_batch()
+            self._client.skip_batch(state.num_reduced, self.worker.batch.global_id)
             return
-        for index, gradient, is_exposed in uncleared:
-            if is_exposed:
-                gradients.collector.expose(index, gradient)
-            else:
-                params[index].grad = gradient
+        with gradients.keeping_unapplied():
+            self._drop_gradients()
+            gradients.finish_backward()
+            self._apply(0, None)
         state.forget_applied()  # a further optimizer must not step with the empty reduction instead
 
     def _drop_gradients(self) -> None:
@@ -391,9 +369,12 @@ class Steps:
         is_first = gradients.state.phase is Phase.REDUCED
         exchange_s = self.site.update.apply(gradients, index, num_steps=self.num_steps, run=run)
         gradients.state.apply(index)
-        for param in self.models[index].all_params if gradients.state.sums_loss else ():
-            param.grad = None  # a member cannot accumulate its own gradient onto the group's sum
-        self.assigned.after_step(index)
+        if run is not None:
+            self.assigned.after_step(index)
+            if gradients.state.sums_loss:  # what the script assigns next is then known to be this worker's term
+                for param in self.models[index].all_params:
+                    param.grad = None
+                gradients.forget_sums(self.models[index].all_params)
         fields: dict[str, float] = {}
         waited_s = is_first * gradients.waited_s  # counted once, even if several optimizers apply the gradient
         for hook in self.hooks:
@@ -410,6 +391,7 @@ class Steps:
         )
 
     def _check_step(self, index: int) -> None:
+        self.gradients.check_not_outdated()
         if self.gradients.losses.is_misweighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"

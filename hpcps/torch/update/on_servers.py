@@ -19,7 +19,6 @@ from hpcps.core.layout import TensorSpec
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import TensorArray
 from hpcps.torch.device.encoder import choose_encoder, is_encoded
-from hpcps.torch.gradient.exposed import InflightGradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.gradient.sparse import densify_
@@ -102,7 +101,8 @@ class ServerUpdate:
 
     def facts(self) -> Fields:
         self._downloaded.clear()
-        return {"was_edited": self._has_found_edits or self._replicas.was_edited()}
+        checksum = self._replicas.due_checksum() if self._has_replicas else 0
+        return {"was_edited": self._has_found_edits, "checksum": checksum}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -113,11 +113,10 @@ class ServerUpdate:
         summed = self._last = gradients.state.last
         self._client.commit_step(gradients.state.num_reduced)
         if self._has_replicas:
-            self._replicas.before_step(was_edited=bool(summed.facts["was_edited"].any()))
+            self._replicas.before_step(summed.facts["checksum"], may_differ=bool(summed.facts["was_edited"].any()))
         edits = self._client.overwrite(self._take_edits(), self._options())
         self._has_pushed = True
-        gradients.collector.aliases.move_cleared(self._params)
-        present = self._gather(summed.present, computed=gradients.state.gradient.computed)
+        present = self._gather(summed.present, optimizer_index)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
         encoded = self._encode(optimizer_index)
         contribution = Contribution(
@@ -136,8 +135,6 @@ class ServerUpdate:
         for hook in self._hooks:
             hook.push(optimizer_index, share_frac=contribution.share_frac, num_steps=num_steps)
         self._take_responses(optimizer_index)
-        if reducer.has_inflight_pushes:
-            self._wrap_inflight(gradients, optimizer_index)
         return time.monotonic() - began_s + reducer.take_push_wait_s()
 
     def state_of(self, model: TrainedModel) -> State:
@@ -198,24 +195,17 @@ class ServerUpdate:
     # --- gradient --------------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def _gather(self, present: Sequence[bool], *, computed: bool) -> Sequence[bool]:
-        """Copy the gradients that the script has changed or replaced back into the flat buffer.
+    def _gather(self, present: Sequence[bool], optimizer_index: int) -> Sequence[bool]:
+        """Copy ``p.grad`` into the shards that this member pushes for an optimizer.
 
         Returns: per parameter, whether it is updated; it is not if the script removed its gradient.
         """
-        if computed:
-            present = [each and param.grad is not None for each, param in zip(present, self._params, strict=True)]
-        for index, param in enumerate(self._params if not self._sharded else ()):
-            view = self.reducer.view(index)
-            if not present[index]:
-                continue
-            if param.grad is None:
-                view.zero_()
-            elif param.grad.is_sparse:
-                densify_(view, param.grad)
-            elif param.grad.data_ptr() != view.data_ptr():
-                view.copy_(param.grad)
-        return present
+        client = self._client
+        own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
+        for index in () if self._sharded else {piece.tensor for shard in own for piece in shard.pieces}:
+            if present[index] and (gradient := self._params[index].grad) is not None:
+                (densify_ if gradient.is_sparse else torch.Tensor.copy_)(self.reducer.view(index), gradient)
+        return [each and param.grad is not None for each, param in zip(present, self._params, strict=True)]
 
     def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:
         """Return the payloads that the device encodes, by shard key, and copy the other own shards to the host."""
@@ -232,15 +222,6 @@ class ServerUpdate:
         }
         self.reducer.download(shard for shard in own if shard.key not in on_device)
         return client.compression.encode_on_device(on_device)
-
-    def _wrap_inflight(self, gradients: GroupGradients, optimizer_index: int) -> None:
-        """Wrap the gradients that a push is still reading, because the script may use them after the step."""
-        first = self._first_tensor(self._models[optimizer_index])
-        for index, param in enumerate(self._models[optimizer_index].params, first):
-            grad = param.grad
-            is_on_host = type(grad) is torch.Tensor and grad.is_cpu and not grad.is_sparse
-            if grad is not None and is_on_host and grad.data_ptr() == self.reducer.view(index).data_ptr():
-                gradients.collector.expose(index, InflightGradient(grad, self.reducer.wait_free))
 
     # --- values ----------------------------------------------------------------------------------------
 

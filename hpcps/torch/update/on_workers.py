@@ -72,7 +72,7 @@ class WorkerUpdate:
         """Return the extra numbers for each summary."""
         if self._is_alone:
             return {}
-        return {"options_digest": zlib.crc32(repr(self._options()).encode()), "was_edited": self._replicas.was_edited()}
+        return {"options_digest": zlib.crc32(repr(self._options()).encode()), "checksum": self._replicas.due_checksum()}
 
     def apply(
         self, gradients: GroupGradients, optimizer_index: int, *, num_steps: int, run: Callable[[], object] | None
@@ -122,8 +122,7 @@ class WorkerUpdate:
             return 0.0
         began_s = time.monotonic()
         replicas = self._replicas
-        was_edited = bool(summed.facts["was_edited"].any())
-        replicas.before_step(was_edited=was_edited)
+        replicas.before_step(summed.facts["checksum"])
         self._after_repair()
         with self._options_of(summed.lead) if np.ptp(summed.facts["options_digest"]) else contextlib.nullcontext():
             waited_s = time.monotonic() - began_s

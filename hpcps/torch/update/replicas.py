@@ -4,6 +4,9 @@ All workers apply the same gradient, so replicas diverge only if hardware rounds
 workers differently. Checksums are compared at steps 1, 2, 4, 8 and every 16th, and whenever the script writes to a
 parameter. A rounding difference is repaired at most every 256 steps. Any other difference is repaired at once, with a
 warning, and from then on every step is checked. A repair broadcasts the first worker's parameters and optimizer state.
+
+The checksums travel in the gradient's summary. A collective of the step would pair with the reduction of a member that
+makes one more backward pass by mistake, and fail before that mistake is named.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ _AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 @dataclass(eq=False, repr=False)
 class Replicas:
-    """The replicas in this worker's group. All methods but ``was_edited`` and ``note_step`` are collective.
+    """The replicas in this worker's group. All methods but ``due_checksum`` and ``note_step`` are collective.
 
     Args:
         client: this worker's client.
@@ -55,7 +58,7 @@ class Replicas:
     everyone: bool = False
 
     def __post_init__(self) -> None:
-        self._num_steps = 0
+        self._num_steps = self._next_check = 0
         self._repaired = -REPAIR_STEPS
         self._versions = 0
         self._warned = False
@@ -66,33 +69,30 @@ class Replicas:
 
     def restart_checks(self) -> None:
         """Begin the schedule of checks anew, because the members of a new group have counted different steps."""
-        self._num_steps = 0
+        self._num_steps = self._next_check = 0
         self._repaired = -REPAIR_STEPS
         self.have_diverged = bool(self._gather(self.have_diverged).any())
 
-    def was_edited(self) -> bool:
-        """Whether torch has seen the script write to a parameter since the last step."""
-        return self._versions != self._count_versions()
+    def due_checksum(self) -> int:
+        """Return the checksum if a check is due or torch has seen the script write to a parameter, and else 0."""
+        is_due = self._num_steps >= self._next_check or self._versions != self._count_versions()
+        return self._checksum() if is_due else 0
 
     def note_step(self) -> None:
         """Record the parameter versions after an optimizer step."""
         self._versions = self._count_versions()
 
-    def before_step(self, *, was_edited: bool) -> None:
-        """Compare the replicas, and repair them, if a check is due or the script has written to a parameter."""
+    def before_step(self, checksums: Array, *, may_differ: bool = False) -> None:
+        """Repair the replicas if they differ, which the members' `due_checksum` or ``may_differ`` must suggest."""
+        if self._num_steps >= self._next_check and checksums.all():
+            self._next_check = self._num_steps + min(self._num_steps + 1, CHECK_STEPS)
         self._num_steps += 1
-        number = self._num_steps
-        is_due = number % CHECK_STEPS == 0 or (number < CHECK_STEPS and number & (number - 1) == 0)
-        if (is_due or was_edited or self.have_diverged) and self.differ():
+        if (may_differ or self.have_diverged or checksums.min() != checksums.max()) and self.differ():
             self.repair()
 
     def differ(self) -> bool:
         """Whether the checksum of any parameter differs between workers."""
-        words = [_real(param.detach()) for param in self.trained]
-        sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
-        self._checksums = read_together(sums)
-        checksum = hash(tuple(self._checksums)) % (1 << 52)
-        return bool(np.ptp(self._gather(checksum)))
+        return bool(np.ptp(self._gather(self._checksum())))
 
     def repair(self) -> None:
         """Make the replicas equal after `differ` returned True, unless it is rounding and the last repair is recent."""
@@ -117,6 +117,13 @@ class Replicas:
                 own = {name: each for name, each in vars(model.optimizer).items() if type(each) in (bool, int, float)}
                 vars(model.optimizer).update(unpack_tree(self._broadcast_bytes(pack_tree(own))))
         self.note_step()
+
+    def _checksum(self) -> int:
+        """Return a positive number that a float holds exactly."""
+        words = [_real(param.detach()) for param in self.trained]
+        sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
+        self._checksums = read_together(sums)
+        return 1 + hash(tuple(self._checksums)) % (1 << 52)
 
     def _differing(self) -> list[torch.Tensor]:
         theirs = np.array(self._checksums, np.int64)

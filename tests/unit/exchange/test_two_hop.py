@@ -153,7 +153,7 @@ def test_chunks_are_sent_during_backward_in_its_order(monkeypatch: pytest.Monkey
     def worker(job: Job) -> list[int]:
         layers = torch.nn.ModuleList(torch.nn.Linear(32, 32, bias=False) for _ in range(3))
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(layers.parameters(), lr=0.1), layers, job)
-        readiness, started = job.loop.stepper.gradients._readiness, []
+        readiness, started = job.loop.stepper.gradients._reduction._readiness, []
         for _ in range(2):
             x = torch.ones(2, 32)
             for index in (1, 2, 0):  # not the order in which they were made

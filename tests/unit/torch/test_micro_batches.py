@@ -131,9 +131,11 @@ def test_a_faster_worker_runs_more_micro_batches_and_only_its_last_reduces() -> 
     def body(model: nn.Module, optimizer: Any, step: Any, job: Any) -> None:
         optimizer.zero_grad()
         own = []
+        state = job.loop.stepper.gradients.state
+        before = state.num_reduced
         for (ids,) in step:
             labels(model, ids).backward()
-            own.append((len(ids), model.weight.grad is not None))
+            own.append((len(ids), state.num_reduced > before))
         seen.setdefault(job.worker_index, (own, len(step), step.num_samples))
         optimizer.step()
 
@@ -142,9 +144,22 @@ def test_a_faster_worker_runs_more_micro_batches_and_only_its_last_reduces() -> 
     counts = [len(seen[index][0]) for index in range(3)]
     assert counts[0] > counts[2] and sum(total for _, _, total in seen.values()) == BATCH
     for own, length, total in seen.values():
-        assert [has_gradient for _, has_gradient in own] == [False] * (length - 1) + [True]
+        assert [is_reduced for _, is_reduced in own] == [False] * (length - 1) + [True]
         assert max(size for size, _ in own) <= 2 and sum(size for size, _ in own) == total
     assert sum(job.num_samples for job in outcome.jobs) == len(X)
+
+
+@pytest.mark.parametrize("change", [nn.Module.zero_grad, lambda model: nn.utils.clip_grad_norm_(model.parameters(), 1)])
+def test_a_change_of_the_gradient_inside_the_loop_is_refused(change: Any) -> None:
+    def body(model: nn.Module, optimizer: Any, step: Any, job: Job) -> None:
+        optimizer.zero_grad()
+        for (ids,) in step:
+            labels(model, ids).backward()
+            change(model)
+        optimizer.step()
+
+    with pytest.raises(DataError, match="changed p.grad inside the loop over micro-batches"):
+        run_ranks(lambda job: train(job, body), num_workers=3, config=UNEVEN)
 
 
 def by_token_weights(model: nn.Module, optimizer: Any, step: Any, job: Job | None) -> None:

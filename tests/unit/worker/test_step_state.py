@@ -10,23 +10,27 @@ from hpcps.worker.step_state import GroupSum, LocalBatch, Phase, StepState
 
 
 def members(*samples: int, sums_loss: bool = False) -> list[StepState]:
-    """Each in a backward over its samples, with a gradient for the first of two parameters."""
+    """Each in a backward over its samples."""
     states = [StepState(rank, sums_loss=sums_loss) for rank in range(len(samples))]
     for state, own in zip(states, samples, strict=True):
-        state.add_parameters(2)
         state.begin_gradient(LocalBatch(samples=own, group_samples=sum(samples), batch_id=1, num_members=len(samples)))
         state.enter_backward()
-        state.set_present(0)
     return states
 
 
 def summed(states: list[StepState], batch_ids: tuple[int, ...] = (1, 1, 1)) -> GroupSum:
-    sizes = {"num_members": len(states), "num_shared": 2}
+    """Each has a gradient for the first of two parameters."""
     total = sum(
-        state.summary({"num_steps": 7.0 + at, "list": [at, 2]}, batch_id=batch_ids[at], member=at, **sizes)
+        state.summary(
+            {"num_steps": 7.0 + at, "list": [at, 2], "left_after": 0},
+            [True, False],
+            batch_id=batch_ids[at],
+            member=at,
+            num_members=len(states),
+        )
         for at, state in enumerate(states)
     )
-    return [state.on_summary(total, **sizes) for state in states][-1]
+    return [state.on_summary(total, members=range(len(states)), num_shared=2) for state in states][-1]
 
 
 def test_a_step_goes_through_its_phases() -> None:
@@ -41,12 +45,12 @@ def test_a_step_goes_through_its_phases() -> None:
     first.apply(0)
     assert (first.is_between_steps, first.can_apply(0), first.can_apply(1)) == (True, False, True)
     first.reset()
-    assert (first.phase, first.gradient.present, first.num_gradients) == (Phase.EMPTY, [False, False], 1)
+    assert (first.phase, first.gradient.computed, first.num_gradients) == (Phase.EMPTY, False, 1)
 
 
 def test_a_member_without_a_gradient_is_refused() -> None:
     states = members(2, 2, 4)
-    states[2].abort_backward(syncs=True, num_started=0)
+    states[2].abort_backward(syncs=True, has_sent=False)
     states[2].reset()
     states[2].join_without_gradient(8)
     with pytest.raises(DataError, match=r"has no gradient for a batch .* job\.any"):
@@ -55,8 +59,8 @@ def test_a_member_without_a_gradient_is_refused() -> None:
 
 def test_a_backward_that_fails_on_all_members_has_no_weight() -> None:
     states = members(2, 4)
-    states[0].abort_backward(syncs=True, num_started=5)
-    states[1].abort_backward(syncs=True, num_started=3)
+    states[0].abort_backward(syncs=True, has_sent=True)
+    states[1].abort_backward(syncs=True, has_sent=True)
     assert states[1].phase is Phase.FAILED and states[1].awaits_sum
     assert summed(states).total_weight == 0
 
@@ -79,6 +83,14 @@ def test_members_that_disagree_get_an_error() -> None:
     states = members(1, 1)
     states[0].set_weight(2.0)
     with pytest.raises(DataError, match="1 of 2 workers called set_batch_weight"):
+        summed(states)
+
+
+def test_a_member_that_has_accumulated_more_passes_is_refused() -> None:
+    states = members(1, 1)
+    states[0].leave_backward(syncs=False)
+    states[0].begin_gradient(LocalBatch(samples=1, group_samples=2, batch_id=1, num_members=2))
+    with pytest.raises(DataError, match="rank 1 has accumulated fewer backward passes"):
         summed(states)
 
 
