@@ -19,20 +19,20 @@ constexpr int64_t HUGE_PAGE = int64_t{1} << 21;
 constexpr int64_t MAX_MAPPED_BYTES = int64_t{1} << 44;  // of the 2^47 bytes of address space
 constexpr int64_t TMPFS = 0x01021994;             // its f_type, see statfs(2)
 constexpr int64_t MIN_SHARED_BYTES = 4096;  // keeps a small table's index off huge pages
+constexpr int64_t MIN_HUGE_BYTES = HUGE_PAGE / 16;  // keeps its rows off them
+constexpr int COLLAPSE = 25;  // MADV_COLLAPSE, which older headers lack and kernels before 6.1 refuse
 
 // With huge pages, a random access costs one cache miss and no additional page-table misses.
-void advise_huge_pages([[maybe_unused]] void* memory, [[maybe_unused]] size_t num_bytes) {
-#if defined(MADV_HUGEPAGE)
-    madvise(memory, num_bytes, MADV_HUGEPAGE);
-#endif
+void advise_pages(void* memory, size_t num_bytes, bool is_huge) {
+    madvise(memory, num_bytes, is_huge ? MADV_HUGEPAGE : MADV_NOHUGEPAGE);
 }
 
-void* allocate(int64_t num_bytes) {
+void* allocate(int64_t num_bytes, bool is_huge = true) {
     const int64_t unit = num_bytes < HUGE_PAGE ? 64 : HUGE_PAGE;
     const size_t whole = static_cast<size_t>((num_bytes + unit - 1) / unit * unit);
     void* const memory = std::aligned_alloc(static_cast<size_t>(unit), whole);
     if (memory == nullptr) throw std::bad_alloc();
-    if (unit == HUGE_PAGE) advise_huge_pages(memory, whole);
+    if (unit == HUGE_PAGE) advise_pages(memory, whole, is_huge);
     return memory;
 }
 
@@ -124,12 +124,18 @@ void Slabs::clear() {
         if (memory != nullptr) memory->release_slab(slab);
         else std::free(slab);
     slabs_.clear();
+    is_huge_ = false;
 }
 
 void Slabs::reserve(int64_t num_rows) {
+    const bool grows_huge = num_rows * width * 4 >= MIN_HUGE_BYTES && !std::exchange(is_huge_, true);
+    if (grows_huge && memory == nullptr && !slabs_.empty()) {
+        advise_pages(slabs_[0], static_cast<size_t>(width * 4 << bits_), true);
+        madvise(slabs_[0], HUGE_PAGE, COLLAPSE);
+    }
     while (static_cast<int64_t>(slabs_.size()) << bits_ < num_rows) {
         slabs_.reserve(slabs_.size() + 1);
-        void* const slab = memory != nullptr ? memory->acquire_slab() : allocate(width * 4 << bits_);
+        void* const slab = memory != nullptr ? memory->acquire_slab() : allocate(width * 4 << bits_, is_huge_);
         slabs_.push_back(static_cast<float*>(slab));
     }
 }
@@ -144,7 +150,7 @@ std::shared_ptr<void> SharedPages::take(int64_t num_bytes, bool shares) {
         if (mapped == MAP_FAILED) throw std::bad_alloc();
         pages.reset(mapped, [whole](void* address) { munmap(address, whole); });
         newest_ = pages;
-        advise_huge_pages(mapped, whole);
+        advise_pages(mapped, whole, true);
         next_ = static_cast<char*>(mapped) + -reinterpret_cast<uintptr_t>(mapped) % HUGE_PAGE;
         end_ = next_ + whole - HUGE_PAGE;
     }

@@ -73,6 +73,7 @@ public:
 
 private:
     int64_t bits_ = 0;  // a slab has 2^bits_ rows
+    bool is_huge_ = false;  // the rows are many enough for huge pages
     std::vector<float*> slabs_;
 };
 

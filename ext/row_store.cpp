@@ -11,7 +11,7 @@ namespace hpcps {
 namespace {
 
 constexpr uint64_t IDS_PER_ROW = 6;    // at which both kinds of index take the same memory
-constexpr uint64_t FEW_IDS = 1 << 19;  // their direct index fits the one huge page that the ids of any rows take
+constexpr uint64_t FEW_IDS = 1 << 19;  // their direct index takes at most 2 MiB
 
 }  // namespace
 

@@ -212,3 +212,15 @@ def test_a_full_disk_is_an_error_before_any_effect(tmp_path):
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert all(np.array_equal(a, b) for a, b in zip(before, read(table, "sgd", 64), strict=True))
+
+
+@needs_built
+def test_a_small_table_takes_no_huge_page():
+    def resident_bytes():
+        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+
+    before = resident_bytes()
+    tables = [native.RowTable(1000, 16, seed=1, scale=1, rule="adagrad") for _ in range(200)]
+    for table in tables:
+        table.step([np.arange(100)], [np.ones(100 * 16, np.float32)], 1.0, NUMBERS["adagrad"])
+    assert resident_bytes() - before < len(tables) * 200_000

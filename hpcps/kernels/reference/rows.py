@@ -49,9 +49,9 @@ class RowMemory:
 class RowTable:
     """One server's rows of a large float32 embedding table, with their optimizer state.
 
-    Only updated or restored rows take memory (2 MiB for the first one, with huge pages). The initial values of all
-    other rows are computed on demand from the seed, the id and the column. They are near-normal (a sum of four uniform
-    fields of a hash) with mean 0. The table is thread-safe; a step waits for readers.
+    Only updated or restored rows take memory. The initial values of all other rows are computed on demand from the
+    seed, the id and the column. They are near-normal (a sum of four uniform fields of a hash) with mean 0. The table
+    is thread-safe; a step waits for readers.
 
     Args:
         num_rows: ids are in [0, num_rows), at most 2^63; up to 2^32 - 1 rows can be stored.
