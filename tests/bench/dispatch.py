@@ -96,6 +96,9 @@ BENCHMARKS = {
         path="tests/support",
         one_thread=True,
     ),
+    "overhead": Benchmark(
+        "overhead.py", "a native script's CPU time and memory beside plain torch and DDP; 10 minutes", one_thread=True
+    ),
     "cpu": Benchmark("exchange_cpu.py", "CPU seconds per GB of the gradient exchange, beside gloo", needs_root=True),
     "steps": Benchmark(
         "steps.py",
