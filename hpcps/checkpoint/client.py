@@ -157,7 +157,7 @@ class CheckpointClient(LoopHooks):
             keep=given.keep if given.keep != default.keep else keep or default.keep,
             start_from=given.start_from or absolute_path(start_from),
         )
-        self.objects = objects
+        self.objects = self.loop.worker.registered = objects
         if not self.config.dir:
             logger.info("nothing is saved: neither job.checkpoint nor --checkpoint-dir names a directory")
 

@@ -30,6 +30,8 @@ class WorkerContext:
         num_servers = 0 if roles.is_single_process else len(roles.servers)
         self.metrics = StepMetrics(client, events, self.batch, num_servers=num_servers, device=emulated)
         self.flow = ControlFlow(client, self.batch, self.metrics)
+        self.registered: dict[str, object] = {}
+        """The objects that the script has passed to ``job.checkpoint``, by name."""
 
     @property
     def batch_frac(self) -> float:

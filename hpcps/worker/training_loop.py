@@ -121,6 +121,9 @@ class TrainingLoop:
         if last is not None and trains and last in self._epochs and self.only_peeked(last):
             last.exited = True  # an assumption: its iterator may still exist
         self.leave_epochs(lambda each: each.exited and each.trains <= trains)
+        if not trains and self.stepper is not None and self.stepper.groups_differ():
+            with self._collective("begins an evaluation, for which the groups merge"):
+                self.stepper.merge_groups()
         number = last.number + (not last.peeked) if last is not None else 0
         for hook in self.hooks:
             number = max(number, hook.begin_epoch(loader, trains=trains, is_first=last is None))

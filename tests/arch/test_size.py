@@ -32,7 +32,7 @@ BUDGETS = {
     "runtime": 2050,
     "server": 2030,
     "telemetry": 2090,
-    "torch": 12240,
+    "torch": 12190,
     "transport": 2440,
     "worker": 4620,
 }

@@ -1,4 +1,4 @@
-"""What local steps leave equal on all ranks, in processes of their own: buffers, other state, and torch's ZeRO."""
+"""What local steps leave equal on all ranks, in processes of their own: buffers and torch's ZeRO."""
 
 from __future__ import annotations
 
@@ -16,21 +16,14 @@ from torch.utils.data import DataLoader, DistributedSampler
 torch.manual_seed(0)
 data = torch.randn(640, 12)
 model = nn.Sequential(nn.Linear(12, 20), nn.BatchNorm1d(20), nn.utils.parametrizations.spectral_norm(nn.Linear(20, 12)))
-weight = model[0].weight
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-fisher = torch.zeros(20, 12)
-model[0].importance = torch.zeros(20)
 
 def train(rank, wrapped, optimizer, loader, finish):
-    own = torch.full([12], float(rank))
     for x in loader:
         (wrapped(x) - x).square().mean().backward()
-        norm = nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        fisher.add_(weight.grad.square())
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
-        model[0].importance += weight.data.norm(dim=1)
-        own += x.sum(0)
     finish()
     torch.save(model.state_dict(), f"{sys.argv[2]}/{rank}.pt")
 
@@ -51,14 +44,12 @@ else:
 
 @pytest.mark.parametrize("size", [1, 2])
 @pytest.mark.parametrize("kind", ["ddp", "native"])
-def test_buffers_are_equal_and_a_warning_names_only_the_state_of_groups(run_mpi, tmp_path, kind, size):
+def test_buffers_are_equal_and_the_log_says_what_each_group_keeps(run_mpi, tmp_path, kind, size):
     flags = ["--sync-mode=hybrid", f"--sync-group-size={size}", "--compression=*=int8", *["--ddp"] * (kind == "ddp")]
     flags.append("--capacity-prior=" + ":".join("2" * size + "1" * size))
     job = run_mpi.launch(2 * size + 1, *flags, run_mpi.script(STATE), kind, str(tmp_path), timeout_s=100)
     assert job.rc == 0, job.output
-    until_broadcast = "_SpectralNorm._u, _SpectralNorm._v, " * (kind == "ddp" and size == 1)
-    named = f"Linear.importance (with {until_broadcast}a tensor of shape [20, 12]) differs between the groups"
-    assert named in job.output and "optimizer state" in job.output, job.output
+    assert "optimizer state" in job.output and "from weights or gradients" in job.output, job.output
     first, *others = (torch.load(tmp_path / f"{rank}.pt") for rank in range(2 * size))
     assert first["1.num_batches_tracked"] >= 20
     for each in others:

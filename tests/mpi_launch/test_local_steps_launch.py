@@ -58,19 +58,17 @@ params = list(model.parameters())
 def train(rank, wrapped, optimizer, loader, finish):
     slow = copy.deepcopy(model).requires_grad_(False)
     own = [torch.randn(each.shape, generator=torch.Generator().manual_seed(7 + rank)) for each in params]
-    alone = params[0].detach().clone()
     for step, x in zip(range(30), loader):
         optimizer.zero_grad()
         (wrapped(x) - x).square().mean().backward()
         optimizer.step()
         if step == 10:
-            late = {str(at): each.detach().clone() for at, each in enumerate(params)}
+            late = copy.deepcopy(model)
         for at, each in enumerate(slow.parameters()):
             each.lerp_(params[at].data, 0.01)
             if step > 10:
-                late[str(at)].lerp_(params[at].data, 0.2)
-        alone.lerp_(params[0].data, 0.1)
-    read = lambda: [each.flatten().tolist() for each in (slow[1].bias, late["0"], own[0])]
+                list(late.parameters())[at].data.lerp_(params[at].data, 0.2)
+    read = lambda: [each.flatten().tolist() for each in (slow[1].bias, late[0].weight, own[0])]
     before = read()
     finish()
     torch.save([before, read()], f"{sys.argv[2]}/{rank}.pt")
@@ -94,7 +92,7 @@ else:
 def test_moving_averages_get_the_groups_mean_and_state_of_a_rank_stays(run_mpi, tmp_path, kind):
     flags = ["--sync-mode=hybrid", "--sync-group-size=1", "--heterogeneous=off", *["--ddp"] * (kind == "ddp")]
     job = run_mpi.launch(3, *flags, run_mpi.script(AVERAGES), kind, str(tmp_path), timeout_s=100)
-    assert job.rc == 0 and "a tensor of shape [12, 12] differs between the groups" in job.output, job.output
+    assert job.rc == 0, job.output
     before, after = zip(*(torch.load(tmp_path / f"{rank}.pt") for rank in range(2)), strict=True)
     for at in range(2):
         assert before[0][at] != before[1][at] and after[0][at] == after[1][at]

@@ -381,7 +381,7 @@ class LocalSteps:
         if self._merger is None:
             self._parameters = ShardParameters(params, self._optimizers.own)
             self._merger = Merger(client, self._parameters)
-            self._derived = DerivedState(client, params, untrained=self._untrained, warn=self._notices.warn)
+            self._derived = DerivedState(self._worker, params, untrained=self._untrained, warn=self._notices.warn)
         self._merger.begin_generation()
         self._batch_frac = len(client.group.workers) / self._worker.num_workers
         if not self._has_optimizer_stepped:  # the groups may form between two micro-batches

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import threading
 import warnings
+import weakref
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
@@ -18,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["watch_reads"]
+__all__ = ["note_reads", "watch_reads"]
 
 ReadWatcher: TypeAlias = Callable[[torch.nn.Module, str], None]
 
@@ -29,6 +30,7 @@ _METHODS = ("state_dict", "load_state_dict", "named_parameters", "train", "_appl
 class _Watchers(threading.local):
     current: ReadWatcher | None = None
     hook: RemovableHandle | None = None
+    note: weakref.WeakMethod[Callable[[torch.nn.Module], None]] | None = None
 
 
 _watchers = _Watchers()
@@ -48,6 +50,18 @@ def watch_reads(watcher: ReadWatcher | None) -> None:
         _install()
 
 
+def note_reads(note: Callable[[torch.nn.Module], None]) -> None:
+    """Call a method with each module that this thread reads, apart from forward passes, while its object lives."""
+    _watchers.note = weakref.WeakMethod(note)
+    _install()
+
+
+@uncompiled
+def _note(module: torch.nn.Module) -> None:
+    if _watchers.note is not None and (note := _watchers.note()) is not None:
+        note(module)
+
+
 @functools.cache
 def _install() -> None:
     for name in _METHODS:
@@ -64,7 +78,10 @@ def _before_forward(module: torch.nn.Module, _: object) -> None:
 def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
     @functools.wraps(original)
     def method(module: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        watcher = None if torch.compiler.is_compiling() else _watchers.current
+        if torch.compiler.is_compiling():
+            return original(module, *args, **kwargs)
+        _note(module)
+        watcher = _watchers.current
         if watcher is None or (name == "train" and (args[0] if args else kwargs.get("mode", True))):
             return original(module, *args, **kwargs)
         watcher(module, name)

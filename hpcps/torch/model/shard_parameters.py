@@ -136,7 +136,7 @@ class ShardParameters:
 
     def read(self, shard: Shard) -> Array:
         """Return a copy of a shard's values on the host."""
-        values = np.empty(shard.numel, shard.dtype)  # `ModelCopies` would take a lasting tensor for the script's
+        values = np.empty(shard.numel, shard.dtype)
         for piece, part in _pieces(shard, values):
             part.copy_(self._range(piece))
         return values

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
+from torch.nn.modules.batchnorm import _NormBase
 
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.device.devices import DeviceClock
@@ -72,6 +73,8 @@ class Steps:
         self._client = worker.client
         self._metrics = worker.metrics
         self._warned_unused = False
+        self._num_merged = 0
+        """`num_gradients` when all workers last got the same parameters."""
         self._frozen: list[torch.nn.Parameter] = []
         self._num_listed = -1
         """Parameters that the optimizers had when ``_frozen`` was collected."""
@@ -309,15 +312,31 @@ class Steps:
     def finish(self, *, merges_buffers: bool) -> None:
         """Flush all pushes and give every worker the final parameters. Collective over the workers."""
         self._drop_gradients()
+        self._merge(self.buffers if merges_buffers else None)
+
+    def groups_differ(self) -> bool:
+        """Return whether several groups have trained since their last merge; the same on all workers."""
+        return len(self._client.grouping.groups) > 1 and self.num_gradients != self._num_merged
+
+    def merge_groups(self) -> None:
+        """Give every worker the same parameters and BatchNorm statistics during training. Collective over them."""
+        if not self.site.has_edits_to_keep():
+            layers = (layer for model in self.models for layer in model.module.modules())
+            norms = torch.nn.ModuleList(each for each in layers if isinstance(each, _NormBase))
+            with torch.inference_mode(False):
+                self._merge(BufferSync(norms, (), self.worker))
+
+    def _merge(self, buffers: BufferSync | None) -> None:
         if self.site.may_push_gradients:  # a merge waits for its responses, once no window waits for this group
             self._client.wait_responses()
         self._settle()
         for hook in self.hooks:
             hook.invalidate()
         self.site.update.finish()
-        if merges_buffers:
-            self.buffers.finish()
+        if buffers is not None:
+            buffers.finish()
         self._client.barrier()
+        self._num_merged = self.num_gradients
 
     def close(self) -> None:
         """Detach from the models."""

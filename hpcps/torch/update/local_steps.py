@@ -29,8 +29,8 @@ logger = logging.getLogger(__name__)
 _FRAC_STEPS = 16
 """Steps over which the group's fraction of the batch is averaged: an epoch's last batch is split differently."""
 _OWN_STATE = (
-    "the groups merge the model and its copies; each keeps its own optimizer state, and all else that the script"
-    " computes from weights or gradients"
+    "the groups merge the model, modules that copy it, and registered state; each keeps its own optimizer state, and"
+    " all else that the script computes from weights or gradients"
 )
 
 
@@ -60,9 +60,8 @@ class LocalUpdate(WorkerUpdate):
         parameters = ShardParameters(params, lambda: [model.optimizer for model in models])
         self.merger = Merger(worker.client, parameters, num_optimizers=len(models))
         untrained = BufferSync(torch.nn.ModuleList([model.module for model in models]), params, worker)
-        self._untrained = untrained
         self._derived = DerivedState(
-            worker.client, params, untrained=lambda: untrained.tensors, warn=self._warn, may_merge=self._is_derived
+            worker, params, untrained=lambda: untrained.tensors, warn=self._warn, may_merge=self._is_derived
         )
         worker.client.report(ScriptEvent(text=_OWN_STATE))
         self.may_be_behind = False
@@ -128,14 +127,14 @@ class LocalUpdate(WorkerUpdate):
             self.merger.flush()
         else:  # its state may hold a copy of the parameters, which must equal the saved ones
             self.merger.merge()
-        self._derived.merge(self._batch_frac, checks=False)
+        self._derived.merge(self._batch_frac)
 
     def finish(self) -> None:
         """Merge the groups."""
         self._level_replicas()
         self.merger.merge()
         self.may_be_behind = False
-        self._derived.merge(self._batch_frac, merged_later=self._untrained.persistent.values())
+        self._derived.merge(self._batch_frac)
 
     def close(self, *, is_interrupted: bool) -> None:
         """Stop pushing, and warn if a script that has run to its end lacks the merged model."""

@@ -174,6 +174,12 @@ class UpdateSite:
         if isinstance(self.update, LocalUpdate):
             self.update.flush()
 
+    def has_edits_to_keep(self) -> bool:
+        """Whether a pull would overwrite weights that a script has swapped in. Collective over the workers."""
+        if not isinstance(self.update, ServerUpdate):
+            return False
+        return bool(self._client.gather([self.update.has_edits()], "the other workers to evaluate").any())
+
     def leave_loop(self) -> None:
         """Run when the script has left a training loop early."""
         if isinstance(self.update, LocalUpdate):

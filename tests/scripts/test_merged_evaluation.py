@@ -1,0 +1,163 @@
+"""With several groups, an evaluation sees one model, and merges cover the script's copies of it."""
+
+from __future__ import annotations
+
+import copy
+
+import pytest
+import torch
+from local_step_scripts import BATCH, adam, flat, groupings, make_data, make_model, settings, sgd, step
+from ranks import run_ranks
+from torch import nn
+
+import hpcps.torch as ht
+from hpcps.errors import DataError
+
+DATA = make_data(7 * BATCH)
+MODES = {
+    "local steps": settings(),
+    "gradients": settings(local_steps="off"),
+    "async": settings(sync_mode="async", sync_group_size=None, local_steps=None),
+}
+
+
+def prepare(job, model):
+    optimizer = ht.DistributedOptimizer(adam(model.parameters()), model, job)
+    return optimizer, ht.DistributedLoader(DATA, BATCH, job), ht.DistributedLoader(DATA, 40, job, train=False)
+
+
+def score(model, batches):
+    return sum(nn.functional.cross_entropy(model(x), y, reduction="sum").item() for x, y in batches)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_validation_scores_the_model_that_is_saved(mode):
+    def worker(job):
+        model = nn.Sequential(nn.BatchNorm1d(6).double(), make_model())
+        optimizer, train, test = prepare(job, model)
+
+        def validate():
+            with torch.inference_mode():
+                found.append((job.sum(score(model.eval(), test)), copy.deepcopy(model.state_dict())))
+            model.train()
+
+        found = []
+        for _ in job.epochs(2):
+            for index, (x, y) in enumerate(train):
+                step(model, optimizer, x, y)
+                if index == 4:
+                    validate()
+            validate()
+        return found
+
+    outcome = run_ranks(worker, num_workers=4, config=MODES[mode])
+    saved = nn.Sequential(nn.BatchNorm1d(6).double(), make_model()).eval()
+    assert len({reported for reported, _ in outcome.results[0]}) == 4
+    for (reported, state), *others in zip(*outcome.results, strict=True):
+        torch.testing.assert_close([each for _, each in others], [state] * 3, rtol=0, atol=0)
+        saved.load_state_dict(state)
+        assert reported == pytest.approx(score(saved, [DATA.tensors]))
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_weights_that_are_swapped_in_for_an_evaluation_stay(mode):
+    def worker(job):
+        model = make_model()
+        other = copy.deepcopy(model.state_dict())
+        optimizer, train, test = prepare(job, model)
+        for _ in job.epochs(2):
+            for x, y in train:
+                step(model, optimizer, x, y)
+            trained = copy.deepcopy(model.state_dict())
+            model.load_state_dict(other)
+            reported = job.sum(score(model, test))
+            model.load_state_dict(trained)
+        return reported, flat(model)
+
+    for reported, params in run_ranks(worker, num_workers=4, config=MODES[mode]).results:
+        assert reported == pytest.approx(score(make_model(), [DATA.tensors]))
+        assert params.dist(flat(make_model())) > 0.1
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_all_workers_evaluate_the_same_rows_of_a_table(mode):
+    def worker(job):
+        model = nn.Sequential(ht.ServerEmbedding(3, 6), nn.Linear(6, 3))
+        optimizer = ht.DistributedOptimizer(sgd(model.parameters()), model, job)
+        train, test = (ht.DistributedLoader(DATA, BATCH, job, train=each) for each in (True, False))
+        outputs = []
+        for _ in job.epochs(2):
+            for _, y in train:
+                step(model, optimizer, y, y)
+            with torch.no_grad():
+                outputs += [model(torch.arange(3)) for _ in test]
+        return outputs
+
+    first, *others = run_ranks(worker, num_workers=4, config=MODES[mode]).results
+    torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
+
+
+def test_a_worker_that_evaluates_alone_is_named():
+    def worker(job):
+        model = make_model()
+        optimizer, train, test = prepare(job, model)
+        for _ in job.epochs(2):
+            for x, y in train:
+                step(model, optimizer, x, y)
+            if job.is_first:
+                score(model, test)
+
+    with pytest.raises(DataError, match="begins an evaluation, for which the groups merge"):
+        run_ranks(worker, num_workers=4, config=settings())
+
+
+class Average:
+    """Its ``state_dict`` holds copies."""
+
+    def __init__(self, model):
+        self.values = [each.detach().clone() for each in model.parameters()]
+
+    def state_dict(self):
+        return {"values": [each.clone() for each in self.values]}
+
+    def load_state_dict(self, state):
+        self.values = state["values"]
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_copies_get_the_mean_and_what_one_worker_keeps_stays(size):
+    def worker(job):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        module, best, average = copy.deepcopy(model), copy.deepcopy(model), Average(model)
+        noise = torch.randn(40, 6, generator=torch.Generator().manual_seed(job.rank))
+        state = {"own": [noise], "squares": {"first": torch.zeros(40, 6)}}
+        job.checkpoint(average=average, best=best, state=state)
+        for x, y in train:
+            step(model, optimizer, x, y)
+            for param, *copies in zip(model.parameters(), module.parameters(), average.values, strict=True):
+                for each in copies:
+                    each.data.lerp_(param.data, 0.3)
+            state["squares"]["first"] += model[0].weight.grad.square()
+            noise.add_(0.01)
+            if job.is_first:
+                best.load_state_dict(model.state_dict())
+
+        def read():
+            return [
+                each.clone() for each in (flat(module), average.values[0], state["squares"]["first"], noise, flat(best))
+            ]
+
+        before = read()
+        job.finish()
+        return before, read()
+
+    config = settings(sync_group_size=size, capacity={"prior": [1] * 2 * size, "rebalance": False})
+    outcome = run_ranks(worker, num_workers=2 * size, config=config)
+    assert groupings(outcome) == [[size, size]]
+    num_merged = 3 if size > 1 else 2  # groups of one do not show that the squares should be equal
+    for before, after in outcome.results:
+        torch.testing.assert_close(after[num_merged:], before[num_merged:], rtol=0, atol=0)
+        for at in range(num_merged):
+            assert not torch.equal(after[at], before[at])
+            torch.testing.assert_close(after[at], torch.stack([each[at] for each, _ in outcome.results]).mean(0))
