@@ -27,9 +27,20 @@ class SampleChecks:
         self._num_workers = num_workers
         self._arrived: dict[tuple[int, int, int, bool], dict[int, SampleSketch]] = defaultdict(dict)
         """By place and by rank, until all workers have reported."""
+        self._own_batches: dict[bytes, int] = {}
+        """The first rank with each digest."""
 
     def check(self, sketch: SampleSketch) -> None:
-        """Raise `DataError` if another worker has reported other samples for the same place."""
+        """Raise `DataError` if another worker has other samples at the same place, or the same own batches."""
+        if sketch.must_differ:
+            if (rank := self._own_batches.setdefault(sketch.fields["inputs"], sketch.rank)) != sketch.rank:
+                raise DataError(
+                    f"cannot train without a DistributedLoader: ranks {rank} and {sketch.rank} give their models the"
+                    " same batches, so one worker would learn as much; use ht.DistributedLoader, or give each worker"
+                    " its own samples, as with torch.manual_seed(seed + job.worker_index) before the loop",
+                    rank=sketch.rank,
+                )
+            return
         place = sketch.loader, sketch.epoch, sketch.start, sketch.is_early
         arrived = self._arrived[place]
         arrived[sketch.rank] = sketch

@@ -61,6 +61,7 @@ class SampleSketch(ControlMessage, frozen=True, kw_only=True):
         fields: by field of a sample, a little-endian float64 for each bucket of samples.
         is_early: only the count is valid; the fields follow unless the script only peeks at the batch.
         is_stream: False for a map-style dataset, which has one sketch.
+        must_differ: the fields are digests of batches that the script has made without a loader.
     """
 
     rank: Natural
@@ -71,3 +72,4 @@ class SampleSketch(ControlMessage, frozen=True, kw_only=True):
     fields: dict[str, bytes]
     is_early: bool = False
     is_stream: bool = True
+    must_differ: bool = False

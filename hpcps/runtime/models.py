@@ -17,6 +17,7 @@ from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.portability import check_max_norm, for_servers
 from hpcps.torch.model.trained_model import Sharding, TrainedModel, describe_model
 from hpcps.torch.step.first_gradient import FirstGradient
+from hpcps.torch.step.own_batches import OwnBatches
 from hpcps.torch.step.steps import Steps
 from hpcps.torch.step.sync_batch_norm import SyncBatchNorms
 from hpcps.torch.update.site import UpdateSite
@@ -111,6 +112,7 @@ def _attach(job: Job, steps: Steps) -> None:
     """Attach to the script's losses and layers, once earlier `Steps` have released them."""
     if job.num_workers == 1:
         return
+    steps.hooks.append(OwnBatches(job.loop.worker))
     steps.gradients.losses.start(is_auto=all(model.loss == "auto" for model in steps.models))
     modules = torch.nn.ModuleList([model.module for model in steps.models]).modules()
     if layers := [module for module in modules if isinstance(module, torch.nn.SyncBatchNorm)]:

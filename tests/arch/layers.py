@@ -44,7 +44,7 @@ MAY_IMPORT = {
     "torch.gradient": "worker torch.intercept torch.device torch.reduce torch.loss",
     "torch.update": "policy compression protocol worker torch.device torch.state torch.server torch.model torch.reduce"
     " torch.intercept torch.gradient",
-    "torch.step": "worker torch.intercept torch.device torch.model torch.gradient torch.update",
+    "torch.step": "protocol worker torch.nested torch.intercept torch.device torch.model torch.gradient torch.update",
     "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
     "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.nested"

@@ -19,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["note_reads", "watch_reads"]
+__all__ = ["allow_global_hooks", "note_reads", "watch_reads"]
 
 ReadWatcher: TypeAlias = Callable[[torch.nn.Module, str], None]
 
@@ -66,7 +66,11 @@ def _note(module: torch.nn.Module) -> None:
 def _install() -> None:
     for name in _METHODS:
         patch(torch.nn.Module, name, functools.partial(_watched, name=name))
-    # torch warns that a global hook also runs for the wrapper that torch.compile returns, which is harmless here.
+    allow_global_hooks()
+
+
+def allow_global_hooks() -> None:
+    """Silence torch's warning that a global hook also runs for the wrapper that ``torch.compile`` returns."""
     warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global hooks")
 
 

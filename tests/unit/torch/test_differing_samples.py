@@ -192,6 +192,30 @@ def test_a_stream_that_agrees_is_accepted(make: Callable[[int], Any]) -> None:
     assert run_ranks(lambda job: count(job, make(job.worker_index), train=False), num_workers=3).results == [300] * 3
 
 
+def train_without_loader(job: Job, batches: Iterable[torch.Tensor]) -> int:
+    model = torch.nn.Sequential(torch.nn.Linear(5, 3), torch.nn.Linear(3, 1)).double()
+    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.01), model, job)
+    for x in batches:
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+    return job.num_steps
+
+
+def test_equal_batches_without_a_loader_are_refused() -> None:
+    with pytest.raises(DataError, match="ranks . and . give their models the same batches.* job.worker_index"):
+        run_ranks(lambda job: train_without_loader(job, torch.utils.data.DataLoader(POINTS, 30)), num_workers=2)
+
+
+@pytest.mark.parametrize("is_split", [True, False], ids=["own batches", "one constant batch"])
+def test_other_inputs_without_a_loader_are_accepted(is_split: bool) -> None:
+    def worker(job: Job) -> int:
+        points = torch.from_numpy(POINTS)
+        return train_without_loader(job, points[job.worker_index :: 2].split(15) if is_split else [points] * 30)
+
+    assert run_ranks(worker, num_workers=2).results == [30, 30]
+
+
 def test_the_digest_of_odd_samples_does_not_depend_on_their_batches() -> None:
     samples = [
         *(None, True, -(2**70), float("nan"), "/\0", b"x", [], [2**70] * 9, ["a"] * 9, [1] * 9, [0.5] * 9, object()),
