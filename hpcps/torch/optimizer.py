@@ -57,8 +57,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             work.
         loss: ``"mean"`` if the loss is a mean over the local samples. ``"sum"`` if it is a sum, possibly divided by a
             constant; the step's gradient is then a sum too. ``"auto"`` defers to the setting ``loss``. By default the
-            autograd graph then decides: it shows class weights, ignored targets and ``reduction="sum"``, and a loss
-            that it does not explain is weighted as a mean, with one warning.
+            autograd graph then decides: it shows class weights, ignored targets and ``reduction="sum"``, and `step`
+            refuses a loss that it does not explain.
         sharding: pins parameters to servers. It gets a parameter's name, element count and updates per step, and
             returns a server index, or None to let hpcps place and migrate it. It must be the same on every worker. A
             single-process job does not call it.

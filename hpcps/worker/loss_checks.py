@@ -1,4 +1,4 @@
-"""Compares what the members of a group found out about their losses, and names the weights that are wrong.
+"""Compares what the members of a group found out about their losses, and refuses weights that may be wrong.
 
 Each member puts a `LossReport` into the step's summary, so all reach the same conclusions without a further collective.
 """
@@ -6,13 +6,13 @@ Each member puts a `LossReport` into the step's summary, so all reach the same c
 from __future__ import annotations
 
 import enum
+import functools
 import math
+import operator
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hpcps.errors import DataError
-
-__all__ = ["MISFIT_FRAC", "WARNINGS", "Finding", "LossChecks", "LossReport", "is_misfit"]
+__all__ = ["MISFIT_FRAC", "REFUSALS", "WARNINGS", "Finding", "LossChecks", "LossReport"]
 
 MISFIT_FRAC = 1e-4
 """Relative error of a weight below which it counts as right; counts are rounded to float32."""
@@ -23,34 +23,45 @@ _NUM_EQUAL_COUNTS = 3
 class Finding(enum.IntFlag):
     """Something that the user must know about the weight of a loss."""
 
+    OTHER_BATCH = enum.auto()
     UNKNOWN = enum.auto()
+    BY_SIZE = enum.auto()
     TIMES_SAMPLES = enum.auto()
-    MISFIT = enum.auto()
-    ACCUMULATED = enum.auto()
-    LATE = enum.auto()
     DISAGREEMENT = enum.auto()
     GLOBAL_COUNT = enum.auto()
-    BY_SIZE = enum.auto()
+    MISFIT = enum.auto()
+    ASSIGNED = enum.auto()
+    ACCUMULATED = enum.auto()
+    LATE = enum.auto()
 
 
 _REMEDY = (
-    'Pass loss="sum" to DistributedOptimizer (or --loss sum) if it is a sum or is normalized over all workers, or'
-    ' loss="mean" if it is a mean over the local samples; for any other mean call optimizer.set_batch_weight(count)'
+    'pass loss="mean" to DistributedOptimizer (or --loss mean) if it is a mean over the local samples, or loss="sum" if'
+    " it is a sum or is normalized over all workers; for any other mean call optimizer.set_batch_weight(count)"
 )
+REFUSALS = {
+    Finding.OTHER_BATCH: "local batch sizes differ, and the script may train on another batch than the loader's latest,"
+    " as with a prefetcher or list(loader); fetch each batch after the previous optimizer.step(), or pass the"
+    " prefetcher to BalancedBatchSampler.iterate. If every worker has samples in every batch,"
+    " optimizer.set_batch_weight(len(x)) before backward works too",
+    Finding.UNKNOWN: f"the graph of the loss does not show how it is reduced over the batch; {_REMEDY}",
+    Finding.BY_SIZE: "the loss divides a sum by a number that fits the local batch of {samples:.0f}, and may be len(x)"
+    ' or a constant; pass loss="mean" to DistributedOptimizer if it follows the batch, as in reduction="batchmean", or'
+    ' loss="sum" if it is a constant',
+    Finding.TIMES_SAMPLES: f"a factor of the loss equals the local batch size, and may make it a sum; {_REMEDY}",
+    Finding.DISAGREEMENT: f"the workers reduce the loss in different ways; {_REMEDY}",
+    Finding.GLOBAL_COUNT: f"the loss is divided by a tensor that is equal on all workers, unlike a count; {_REMEDY}",
+    Finding.MISFIT: "the loss has terms that need different weights, a factor of the script's own, or a mean over a"
+    f" number of values that varies by worker; {_REMEDY}",
+}
+"""Why a step is refused. The first that applies is the most specific."""
 WARNINGS = {
-    Finding.UNKNOWN: f"cannot tell how the loss is reduced over the batch, so it is weighted as a mean. {_REMEDY}",
-    Finding.TIMES_SAMPLES: f"the loss is multiplied by the local batch size, but is weighted as a mean. {_REMEDY}",
-    Finding.MISFIT: "the gradient differs from that of one process: the loss has terms that need different weights, a"
-    f" factor of the script's own, or a mean over a number of values that varies by worker. {_REMEDY}",
+    Finding.ASSIGNED: f"the loss of an assigned gradient is unknown, so it is weighted as a mean; {_REMEDY}",
     Finding.ACCUMULATED: "the batches of a step differ in their counted targets per sample, so the gradient is the mean"
     " over all targets of the step, whereas one process takes the mean of the batches' means; call"
     " optimizer.set_batch_weight(count) to choose the weights",
     Finding.LATE: "the loss has begun to ignore or weight targets, which the last step did not account for. From now on"
     " each backward pass waits for the device to count them; optimizer.set_batch_weight(count) avoids that",
-    Finding.DISAGREEMENT: "the workers' losses are reduced in different ways, so this step's weights were wrong, and"
-    f" from now on the loss is weighted as a mean. {_REMEDY}",
-    Finding.GLOBAL_COUNT: "the loss is divided by a tensor that is equal on all workers, so it is not a local count,"
-    f" and from now on the loss is weighted as a mean. {_REMEDY}",
 }
 
 
@@ -66,8 +77,7 @@ class LossReport(NamedTuple):
         count_value: the tensor by which the script divided a sum; 0 if there is none.
         num_elems: elements of that sum.
         samples: the local batch size.
-        held_misfit: its ``misfit`` with the weight of `LoaderUse.held_size`; NaN if the loss cannot be of that batch.
-        size_misfit: the sum of `LoaderUse.size_misfit` over its losses.
+        unproven_elems: the sum of `LoaderUse.unproven_elems` over its backward passes.
     """
 
     kind: float = 0.0
@@ -77,65 +87,40 @@ class LossReport(NamedTuple):
     count_value: float = 0.0
     num_elems: float = 0.0
     samples: float = 0.0
-    held_misfit: float = math.nan
-    size_misfit: float = math.nan
-
-
-def is_misfit(misfits: Sequence[float], *, of_all: bool = False) -> bool | None:
-    """Whether the members' misfits differ; None unless two of them have one, or with ``of_all`` every member."""
-    known = [each for each in misfits if math.isfinite(each)]
-    return max(known) - min(known) > MISFIT_FRAC if len(known) >= max(2, of_all * len(misfits)) else None
+    unproven_elems: float = 0.0
 
 
 class LossChecks:
-    """The checks of one job.
-
-    Attributes:
-        is_trusted: the graph of the loss may decide its weight. Once False, it stays False.
-    """
+    """The checks of one job."""
 
     def __init__(self) -> None:
-        self.is_trusted = True
-        self._found = Finding(0)
         self._num_equal_counts = 0
         self._has_local_counts = False
         self._divisors: set[float] = set()
         """The local batch sizes by which sums were divided. Two of them show that the divisor is no constant."""
 
-    def decide(self, reports: Sequence[LossReport]) -> list[Finding]:
-        """Return the findings of a step that no earlier step had, given the reports of all members.
-
-        Raises:
-            DataError: the loss may be a mean or a scaled sum, which need different weights.
-        """
+    def decide(self, reports: Sequence[LossReport]) -> Finding:
+        """Return the findings of a step, given the reports of all members."""
+        found = Finding(functools.reduce(operator.or_, (int(each.findings) for each in reports)))
+        unproven = {each.unproven_elems for each in reports} - {0.0}
+        if len(unproven) > 1 or math.inf in unproven:
+            found |= Finding.OTHER_BATCH
         reports = [each for each in reports if each.kind]
-        own = [Finding(int(each.findings)) for each in reports]
-        found = Finding(0)
-        for each in own:
-            found |= each & ~Finding.BY_SIZE
-        if own and all(Finding.BY_SIZE in each for each in own):
+        for finding in (Finding.BY_SIZE, Finding.TIMES_SAMPLES):  # a constant may equal one member's batch size
+            if finding in found and not all(int(each.findings) & finding for each in reports):
+                found ^= finding
+        if Finding.BY_SIZE in found:
             self._divisors |= {each.samples for each in reports}
-        if len(self._divisors) == 1:
-            raise DataError(
-                "cannot weight the loss: it divides a sum by a number that fits the local batch of"
-                f' {min(self._divisors):.0f}, and may be len(x) or a constant; pass loss="mean" to DistributedOptimizer'
-                ' if it follows the batch, as in reduction="batchmean", or loss="sum" if it is a constant'
-            )
-        if not all(Finding.TIMES_SAMPLES in each for each in own):  # a constant may equal one member's batch size
-            found &= ~Finding.TIMES_SAMPLES
+            if len(self._divisors) > 1:
+                found ^= Finding.BY_SIZE
         if len({each.kind for each in reports}) > 1 and any(each.is_weighted for each in reports):
-            found = Finding.DISAGREEMENT
-            self.is_trusted = False
-        elif self._is_count_global(reports):
-            found = Finding.GLOBAL_COUNT
-            self.is_trusted = False
-        elif is_misfit([each.misfit for each in reports]):
+            found |= Finding.DISAGREEMENT
+        if self._is_count_global(reports):
+            found |= Finding.GLOBAL_COUNT
+        misfits = [each.misfit for each in reports if math.isfinite(each.misfit)]
+        if misfits and max(misfits) - min(misfits) > MISFIT_FRAC:
             found |= Finding.MISFIT
-        if (found | self._found) & (Finding.UNKNOWN | Finding.TIMES_SAMPLES):  # their warnings have the same remedy
-            found &= ~Finding.MISFIT
-        new = found & ~self._found
-        self._found = found | self._found
-        return [each for each in Finding if each in new]
+        return found
 
     def _is_count_global(self, reports: Sequence[LossReport]) -> bool:
         """Whether the members have always divided by the same count, where local counts would hardly be equal."""

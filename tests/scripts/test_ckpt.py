@@ -193,7 +193,7 @@ def test_tables_become_plain_embeddings(
 
     def worker(job: Job) -> tuple[torch.Tensor, torch.Tensor]:
         model = nn.Sequential(ht.ServerEmbedding(30, 4, std=0.1), nn.Linear(4, 1), ht.ServerEmbedding(None, 2))
-        optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters()), model, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.Adagrad(model.parameters()), model, job, loss="mean")
         for (ids,) in ht.DistributedLoader(TensorDataset(torch.arange(5, 17)), 4, job):
             (model[:2](ids).square().mean() + model[2](ids + 2**50).sum()).backward()
             optimizer.step()

@@ -207,7 +207,7 @@ def test_assigned_gradients_cannot_be_sharded() -> None:
 # --- the loader -------------------------------------------------------------------------------------------
 
 
-UNTRAINED, KEPT = "Each worker saw only its part of the data", "no longer weighted by their samples"
+UNTRAINED = "Each worker saw only its part of the data"
 
 
 @pytest.mark.slow
@@ -224,11 +224,11 @@ def test_a_pass_without_backward_is_warned_of(caplog: pytest.LogCaptureFixture, 
         list(ht.DistributedLoader(DATA, 12, job, train=False))
 
     run(worker)
-    assert (caplog.text.count(UNTRAINED), caplog.text.count(KEPT)) == (when not in ("peek", "never"), 0)
+    assert caplog.text.count(UNTRAINED) == (when not in ("peek", "never"))
 
 
 @pytest.mark.parametrize("follows_advice", [False, True])
-def test_kept_batches_need_a_weight(caplog: pytest.LogCaptureFixture, follows_advice: bool) -> None:
+def test_kept_batches_need_a_weight(follows_advice: bool) -> None:
     def script(job: Job | None) -> list[torch.Tensor]:
         model = make_model()
         optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
@@ -245,7 +245,6 @@ def test_kept_batches_need_a_weight(caplog: pytest.LogCaptureFixture, follows_ad
     else:
         with pytest.raises(DataError, match="set_batch_weight"):
             run(script)
-    assert caplog.text.count(KEPT) == (not follows_advice)
 
 
 @pytest.mark.parametrize("place", PLACES)

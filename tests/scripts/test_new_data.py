@@ -65,7 +65,7 @@ def run(
 
     def worker(job: Any) -> int:
         model = torch.nn.Linear(1, 1)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters()), model, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters()), model, job, loss="mean")
         job.checkpoint(folder, every=every, keep=9)
         before = job.num_steps
 

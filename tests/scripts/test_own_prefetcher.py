@@ -66,8 +66,8 @@ LOSSES = {
     "mean": {},
     "classes": {"criterion": classes},
     "not inspected": {"loss": "mean"},
-    "unknown": {"criterion": lambda *pair: mse_loss(*pair).abs()},
     "flattened": {"views": 16},
+    "flattened, not inspected": {"views": 16, "loss": "mean"},
     "accumulated": {"loss": "mean", "every": 2},
 }
 
@@ -79,7 +79,6 @@ LOSSES = {
         pytest.param(fetch, loss, id=f"{name}-{loss}")
         for name, fetch in (FETCHES | {"across epochs": across_epochs}).items()
         for loss in LOSSES
-        if not (name in ("list", "cycle") and loss == "unknown")  # that loss may weight kept batches itself
     ],
 )
 def test_the_job_ends_before_its_first_wrong_update(fetch, loss):
@@ -95,7 +94,7 @@ def test_the_job_ends_before_its_first_wrong_update(fetch, loss):
     "options",
     [
         pytest.param({"loss": "mean"}, id="not inspected"),
-        pytest.param({"criterion": lambda *pair: mse_loss(*pair).abs()}, id="unknown loss"),
+        pytest.param({"fetch": list, "loss": "mean", "views": 3, "batch": 20}, id="kept, not inspected"),
         pytest.param({"every": 2, "batch": 11}, id="accumulated"),
         pytest.param({"batch": 29, "sets_weight": True}, id="a worker without samples"),
     ],
@@ -139,9 +138,9 @@ def filtered(outputs, y):
         pytest.param({"fetch": skipping, "loss": "mean", "batch": 29}, id="skips, not inspected"),
         pytest.param({"fetch": skipping, "criterion": filtered, "batch": 20}, id="skips and filters"),
         pytest.param({"fetch": after_a_pass_without_gradients, "loss": "mean", "batch": 29}, id="evaluates"),
-        pytest.param({"fetch": skipping, "criterion": by_class, "batch": 7}, id="skips, reduced by class"),
+        pytest.param({"fetch": skipping, "criterion": by_class, "loss": "mean", "batch": 7}, id="skips, by class"),
         pytest.param({"fetch": skipping, "loss": "mean", "every": 2}, id="skips and accumulates"),
-        pytest.param({"fetch": skipping, "loss": "mean", "views": 2, "batch": 7}, id="skips, with two views"),
+        pytest.param({"fetch": skipping, "sets_weight": True, "views": 2, "batch": 7}, id="skips, with two views"),
         pytest.param({"fetch": peeking}, id="peeks"),
         pytest.param({"fetch": lambda loader: itertools.chain(skipping(loader), [DATA[:6]])}, id="own batch"),
     ],
@@ -157,8 +156,7 @@ def test_so_does_one_with_equal_batch_sizes(fetch):
 
 
 def test_a_script_may_weight_kept_batches_itself():
-    def script(job):
-        factor = job.num_workers if job else 1
-        return train(job, list, batch=20, criterion=lambda *pair: mse_loss(*pair, reduction="sum") * factor / 40)
+    def criterion(outputs, y):
+        return mse_loss(outputs, y, reduction="sum") / 40
 
-    check(script)
+    check(partial(train, fetch=list, batch=20, loss="sum", criterion=criterion))

@@ -79,7 +79,7 @@ def test_an_overflow_is_discarded_on_that_worker_alone(num_workers: int, moved: 
     def worker(job: Job) -> list[float]:
         model = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(model.weight)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job, loss="mean")
         seen = []
         for (x,) in ht.DistributedLoader(TensorDataset(torch.ones(12, 1)), 6, job):
             with job.autocast():

@@ -215,7 +215,7 @@ def test_workers_free_the_pretrained_matrix() -> None:
     def worker(job: Any) -> None:
         table = ht.ServerEmbedding.from_pretrained(torch.arange(200_000.0)[:, None], freeze=False)
         matrix = weakref.ref(table.first_values)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(table.parameters(), lr=1.0), table, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(table.parameters(), lr=1.0), table, job, loss="mean")
         assert (matrix() is not None) == job.is_first
         table(ALL_IDS[:1]).sum().backward()
         optimizer.step()

@@ -122,7 +122,9 @@ class Script:
         self.model = Net(case.habits)
         self.average = torch.optim.swa_utils.AveragedModel(self.model)
         wrapped = torch.compile(self.model, backend="eager") if is_later and self.has("compiles later") else self.model
-        self.optimizer = ht.DistributedOptimizer(OPTIMIZERS[case.optimizer](wrapped.parameters()), wrapped, job)
+        self.optimizer = ht.DistributedOptimizer(
+            OPTIMIZERS[case.optimizer](wrapped.parameters()), wrapped, job, loss="mean"
+        )
         self.no_moments = copy.deepcopy(self.optimizer.state_dict()) if self.has("resets the optimizer") else None
         self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.95)
         self.state: dict[str, Any] = {"coefficient": 1.0, "total": 0.0, "totals": [], "sum": torch.zeros(())}

@@ -333,11 +333,10 @@ class GroupGradients:
         is_first = not state.gradient.computed
         self._syncs = state.syncs and (batch.micro is None or batch.micro.is_last)
         self.is_assigned = is_assigned
-        if state.custom_weight is None and not state.sums_loss:
-            self._worker.metrics.loader_use.check_samples_known()
         if batch.micro is None or not batch.micro.shares_loop(state.gradient.micro):
             self.share.add_batch(is_custom=state.custom_weight is not None, is_assigned=is_assigned)
-        self.losses.begin_gradient(is_scaled=self._by_job and self._precision.scales, is_discarded=is_discarded)
+        is_scaled = self._by_job and self._precision.scales
+        self.losses.begin_gradient(is_assigned=is_assigned, is_scaled=is_scaled, is_discarded=is_discarded)
         scale = state.gradient.scale
         if is_first:
             self._scale = scale

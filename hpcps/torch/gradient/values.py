@@ -83,7 +83,8 @@ def _versions(params: Iterable[torch.Tensor]) -> list[tuple[int, int]]:
 
 
 def _norms(params: Iterable[torch.Tensor]) -> dict[int, torch.Tensor]:
-    gradients = _gradients(params)
+    if not (gradients := _gradients(params)):
+        return {}
     with torch.no_grad():
-        norms = torch._foreach_norm(list(map(_elements, gradients.values()))) if gradients else ()
+        norms = torch._foreach_norm(list(map(_elements, gradients.values())))
     return dict(zip(gradients, norms, strict=True))

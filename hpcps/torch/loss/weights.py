@@ -2,10 +2,11 @@
 
     before backward   `LossWeights.inspect` classifies the loss (``form.py``) and reads its counts
     first gradient    `LossWeights.begin_gradient` gives `StepState` the result
-    summary           the members compare their results (``worker/loss_checks.py``), and the first worker warns
+    summary           the members compare their results (``worker/loss_checks.py``)
+    step              `LossWeights.check` refuses a gradient whose weight may be wrong
 
 The *density* of a batch is its count, such as its targets that are not ignored, per sample. No member waits for another
-here, so members may skip batches.
+here.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from contextlib import contextmanager
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from hpcps.errors import DataError
 from hpcps.torch.device.arrays import read_together
 from hpcps.torch.device.devices import record_event
 from hpcps.torch.intercept.patches import watch_backward
@@ -29,7 +31,7 @@ from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, 
 from hpcps.torch.loss.graph import activation_shapes, reaches, read_terms
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.loss_checks import MISFIT_FRAC, WARNINGS, Finding, LossChecks, LossReport
+from hpcps.worker.loss_checks import MISFIT_FRAC, REFUSALS, WARNINGS, Finding, LossChecks, LossReport
 from hpcps.worker.step_state import EMPTY_DENSITY, Floats, LocalBatch, MicroBatch, Phase, StepState
 
 __all__ = ["LossWeights"]
@@ -78,14 +80,18 @@ class LossWeights:
         self._worker = worker
         self._state = state
         self._reducer = reducer
-        self._is_started = self._only_micro = False
+        self._is_started = self._only_micro = self._is_auto = False
         self._checks = LossChecks()
         self._counts = _CountReader()
-        self.is_misweighted = False
-        """`LoaderUse.is_misweighted` of the last reduced gradient, or of one that it adds to."""
-        self._size_misfits: list[float] = []
-        """`LoaderUse.size_misfit` of each backward pass of ``_gradient``."""
-        self._next_size_misfit = math.nan
+        self._refusal = ""
+        """Why no step may apply the last reduced gradient."""
+        self._warned = Finding(0)
+        self._first_samples = 0.0
+        """The size of the first batch whose loss was read. A factor that equals only other sizes is a constant."""
+        self._next_unproven: float | None = None
+        """`LoaderUse.unproven_elems` of the backward pass that has started."""
+        self._unproven = 0.0
+        """Their sum for ``_gradient``."""
         self._unscaled: torch.Tensor | None = None
         self._handles: list[RemovableHandle] = []
         self._next: _Reading | None = None
@@ -106,7 +112,7 @@ class LossWeights:
         A single worker passes ``only_micro``: only its micro-batches need weights. Without ``is_auto``, losses are
         not reweighted, but only checked for a prefetched batch.
         """
-        self._checks.is_trusted &= is_auto
+        self._is_auto = is_auto
         self._is_started = True
         self._only_micro = only_micro
         watch_backward(self.inspect)
@@ -169,8 +175,7 @@ class LossWeights:
             self._handles.pop().remove()
         batch = self.local_batch()
         self._next = None
-        if self._state.custom_weight is None:  # the script's own weight needs no check, which walks the graph
-            self._next_size_misfit = self._worker.metrics.loader_use.size_misfit(lambda: activation_shapes(losses))
+        self._next_unproven = self._unproven_elems(lambda: activation_shapes(losses))
         if not self._inspects(batch):
             return
         try:
@@ -190,7 +195,7 @@ class LossWeights:
         read = self._read_sum if form.kind is LossKind.SUM else self._read_mean
         self._next = read(form, batch, earlier)
 
-    def begin_gradient(self, *, is_scaled: bool, is_discarded: bool) -> None:
+    def begin_gradient(self, *, is_assigned: bool, is_scaled: bool, is_discarded: bool) -> None:
         """Call `StepState.begin_gradient` with the weight of the running backward pass."""
         batch = self._weighted_batch()
         reading = self._next
@@ -198,12 +203,14 @@ class LossWeights:
         if self._gradient is not self._state.gradient:
             self._gradient = self._state.gradient
             self._last = None
-            self._size_misfits = []
-        self._size_misfits.append(self._next_size_misfit)
-        self._next_size_misfit = math.nan
+            self._unproven = 0.0
+        unproven, self._next_unproven = self._next_unproven, None
+        if not (batch.is_sum or (is_assigned and self._state.gradient.kept_weight)):  # these need no weight
+            self._unproven += self._unproven_elems(None) if is_assigned or unproven is None else unproven
         if self._inspects(batch):
-            if reading is None or reading.batch_id != batch.batch_id:  # e.g. the script has assigned p.grad
-                report = LossReport(kind=LossKind.UNKNOWN, findings=Finding.UNKNOWN)
+            if reading is None or reading.batch_id != batch.batch_id:
+                finding = Finding.ASSIGNED if is_assigned else Finding.UNKNOWN
+                report = LossReport(kind=LossKind.UNKNOWN, findings=finding)
                 reading = _Reading(report=report, batch_id=batch.batch_id, micro=batch.micro)
             self._last = reading if self._last is None else _joined(self._last, reading)
         if batch.density > EMPTY_DENSITY and not 1 / _LARGE_DENSITY <= batch.density <= _LARGE_DENSITY:
@@ -217,30 +224,43 @@ class LossWeights:
         """Return this member's numbers for the summary, the same count on all members."""
         has_gradient = self._gradient is self._state.gradient and self._state.gradient.computed
         report = self._last.report if has_gradient and self._last is not None else LossReport()
-        if has_gradient and (known := [*filter(math.isfinite, self._size_misfits)]):
-            report = report._replace(size_misfit=sum(known))
+        if has_gradient and self._worker.metrics.loader_use.may_keep_fillers:
+            self._unproven = math.inf
+        if has_gradient and self._unproven:
+            report = report._replace(unproven_elems=self._unproven)
         return [*report] if self._is_started else []
 
     def on_summary(self, rows: Floats) -> None:
         """Compare the members' `facts`, and warn of what is new."""
+        if not self._state.gradient.kept_weight:
+            self._refusal = ""
         reports = [LossReport(*row) for row in rows.tolist()]
-        gradient = self._state.gradient
-        last = self._state.last
-        self.is_misweighted &= gradient.kept_weight > 0
-        self.is_misweighted |= gradient.computed and self._worker.metrics.loader_use.is_misweighted(
-            reports, by_samples=not (gradient.is_custom or last.is_sum), accumulates=last.accumulates
-        )
-        if self._is_started:
-            for finding in self._checks.decide(reports):
-                if self._worker.worker_index == 0:
-                    logger.warning(WARNINGS[finding])
+        if not (self._is_started and (found := self._checks.decide(reports))):
+            return
+        for finding, text in REFUSALS.items():
+            if finding in found and not self._refusal:
+                self._refusal = text.format(samples=reports[0].samples)
+        for finding, text in WARNINGS.items():
+            if finding in found and finding not in self._warned and self._worker.worker_index == 0:
+                logger.warning(text)
+        self._warned |= found
+
+    def check(self) -> None:
+        """Raise `DataError` if the reduced gradient, or one that it adds to, may have wrong weights."""
+        if self._refusal:
+            raise DataError(f"cannot weight this step at rank {self._worker.rank}: {self._refusal}")
 
     # --- internals -------------------------------------------------------------------------------------
 
     def _inspects(self, batch: LocalBatch) -> bool:
         if self._only_micro and batch.micro is None:
             return False
-        return self._is_started and self._checks.is_trusted and self._state.custom_weight is None and batch.samples > 0
+        return self._is_auto and self._state.custom_weight is None and batch.samples > 0
+
+    def _unproven_elems(self, shapes: Callable[[], list[tuple[int, ...]]] | None) -> float:
+        if self._state.custom_weight is not None or self._state.sums_loss:
+            return 0.0
+        return self._worker.metrics.loader_use.unproven_elems(shapes)
 
     def _multiplier(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Return the factor that the argument of ``backward`` stands for. A tensor on a device is not read."""
@@ -300,7 +320,8 @@ class LossWeights:
                 findings |= Finding.ACCUMULATED
         if form.kind is LossKind.UNKNOWN:
             findings |= Finding.UNKNOWN
-        if form.is_times_samples:
+        self._first_samples = self._first_samples or batch.samples
+        if form.is_times_samples and batch.samples == self._first_samples:
             findings |= Finding.TIMES_SAMPLES
         if batch.batch_id and not self._only_micro and any(each.is_by_size for each in form.terms):
             findings |= Finding.BY_SIZE
@@ -310,8 +331,6 @@ class LossWeights:
         ):
             findings |= Finding.MISFIT
         is_divided = form.kind is LossKind.COUNTED and form.terms[0].is_divided
-        held = self._worker.metrics.loader_use.held_size
-        may_be_held = held and all(math.prod(each.term.shape) % held == 0 for each in form.terms)
         report = LossReport(
             kind=form.kind,
             is_weighted=density != 1,
@@ -320,7 +339,6 @@ class LossWeights:
             count_value=counts[0] if is_divided else 0.0,
             num_elems=form.terms[0].num_elems if is_divided else 0.0,
             samples=batch.samples,
-            held_misfit=_misfit(form.terms, counts, held) if may_be_held else math.nan,
         )
         return _Reading(
             report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro

@@ -149,6 +149,7 @@ class Steps:
         gradients = self.gradients
         self._take_gradient(model)
         gradients.finish_backward()
+        gradients.losses.check()
         if max_grad_norm is not None:
             self.clip(model, max_grad_norm)
         if loss is None or self.worker.num_workers == 1:
@@ -411,13 +412,7 @@ class Steps:
 
     def _check_step(self, index: int) -> None:
         self.gradients.check_not_outdated()
-        if self.gradients.losses.is_misweighted:
-            raise DataError(
-                f"cannot weight this step at rank {self._rank}: local batch sizes differ, and the script trains on"
-                " another batch than the loader's latest, as with a prefetcher or list(loader); fetch each batch after"
-                " the previous optimizer.step(), or pass the prefetcher to BalancedBatchSampler.iterate. If every"
-                " worker has samples in every batch, optimizer.set_batch_weight(len(x)) before backward works too"
-            )
+        self.gradients.losses.check()
         if self.site.has_fixed_layout:
             num_trained = sum(param.requires_grad for each in self.models for param in each.all_params)
             if num_trained > sum(param.requires_grad for param in self.gradients.reducer.params):
@@ -447,8 +442,7 @@ class Steps:
         if not self._warned_unused:
             logger.warning(
                 "the script computed no gradient for a batch, so that batch makes no update. A script that"
-                " prefetches must fetch after optimizer.step(), or its gradients get the weight of the wrong batch,"
-                " and it is saved only between epochs"
+                " prefetches is saved only between epochs"
             )
             self._warned_unused = True
 

@@ -298,7 +298,7 @@ def test_a_job_pads_its_steps_and_server_updates_to_the_emulated_time(monkeypatc
 
     def worker(job: Job) -> None:
         model = torch.nn.Linear(numel, 1, bias=False)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job, loss="mean")
         dataset = torch.utils.data.TensorDataset(torch.ones(8 * steps, numel))
         for _ in job.epochs(1):
             for (inputs,) in ht.DistributedLoader(dataset, global_batch=8, job=job):

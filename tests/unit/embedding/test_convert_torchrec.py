@@ -55,7 +55,7 @@ def loss_of(library, model, seed):
 def train(job, library, original, make):
     model = copy.deepcopy(original)
     optimizer = make((ht.convert_embeddings(model, 100) if job else model).parameters())
-    optimizer = ht.DistributedOptimizer(optimizer, model, job) if job else optimizer
+    optimizer = ht.DistributedOptimizer(optimizer, model, job, loss="mean") if job else optimizer
     for step in range(4):
         optimizer.zero_grad()
         losses = [loss_of(library, model, 2 * step + worker) for worker in ([job.worker_index] if job else [0, 1])]

@@ -316,7 +316,7 @@ def test_a_table_begins_with_given_rows(frozen: bool) -> None:
 
     def worker(job: Job) -> None:
         model = Net(ht.ServerEmbeddingBag.from_pretrained(given, freeze=frozen, mode="sum"))
-        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job)
+        optimizer = ht.DistributedOptimizer(optimizer_of("Adagrad", model), model, job, loss="mean")
         assert torch.equal(model.table.rows(torch.arange(NUM_ROWS)), given)
         model(IDS[:4], WEIGHTS[:4]).sum().backward()
         optimizer.step()

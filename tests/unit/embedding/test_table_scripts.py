@@ -114,7 +114,7 @@ def test_prefetched_ids_may_be_a_superset_and_of_any_type() -> None:
     def worker(job: Job) -> None:
         table, other = ht.ServerEmbedding(NUM_ROWS, DIM), ht.ServerEmbedding(9, 2)
         model = nn.ModuleList([table, other])
-        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job)
+        optimizer = ht.DistributedOptimizer(optimizer_of("SGD", model), model, job, loss="mean")
         loader = ht.DistributedLoader(
             torch.utils.data.TensorDataset(torch.arange(len(IDS))),
             BATCH,

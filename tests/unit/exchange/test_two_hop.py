@@ -59,7 +59,7 @@ def exchange(
 ) -> tuple[torch.Tensor, Any]:
     """The gradients that a worker saw in each step, and its residuals at the end."""
     model = torch.nn.ParameterList([torch.zeros(NUMEL // 3) for _ in range(3)])
-    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job)
+    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job, loss="mean")
     seen = []
     for step in range(NUM_STEPS):
         before(job, step)
@@ -152,7 +152,7 @@ def test_the_bytes_of_a_worker_are_those_of_the_plan(codec: str, frac: float) ->
 def test_chunks_are_sent_during_backward_in_its_order(monkeypatch: pytest.MonkeyPatch) -> None:
     def worker(job: Job) -> list[int]:
         layers = torch.nn.ModuleList(torch.nn.Linear(32, 32, bias=False) for _ in range(3))
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(layers.parameters(), lr=0.1), layers, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(layers.parameters(), lr=0.1), layers, job, loss="mean")
         readiness, started = job.loop.stepper.gradients._reduction._readiness, []
         for _ in range(2):
             x = torch.ones(2, 32)
@@ -196,7 +196,7 @@ def test_scaled_gradients_travel_as_bf16(caplog: pytest.LogCaptureFixture) -> No
 def test_a_script_that_discards_every_other_gradient_gets_a_dense_codec(caplog: pytest.LogCaptureFixture) -> None:
     def worker(job: Job) -> torch.Tensor:
         model = torch.nn.Linear(NUMEL, 1, bias=False)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job, loss="mean")
         for number in range(10):
             optimizer.zero_grad()
             model(gradient_of(0, 0)).backward()
@@ -224,7 +224,7 @@ def test_a_damaged_payload_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_server_that_is_freed_sums_nothing() -> None:
     def worker(job: Job) -> None:
         model = torch.nn.Linear(NUMEL, 1)
-        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job)
+        optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, job, loss="mean")
         for step in range(14):
             if step == 2:
                 job.use_servers([0])

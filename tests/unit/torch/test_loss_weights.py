@@ -1,10 +1,11 @@
-"""With ``loss="auto"``, uneven batches give the gradient of one process on the pooled batch, or one warning."""
+"""With ``loss="auto"``, uneven batches give the gradient of one process on the pooled batch, or an error."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
 import logging
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -20,7 +21,7 @@ from hpcps.core.config import CapacityConfig, RunConfig, StalenessConfig, Window
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
-from hpcps.worker.loss_checks import WARNINGS, Finding
+from hpcps.worker.loss_checks import REFUSALS, WARNINGS, Finding
 
 BATCH, LENGTH, CLASSES = 12, 10, 3
 UNEVEN = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 2.0, 1.0), warmup_steps=1000))
@@ -108,6 +109,10 @@ def findings(caplog: pytest.LogCaptureFixture) -> list[Finding]:
     return [by_text[each.getMessage()] for each in caplog.records if each.getMessage() in by_text]
 
 
+def refused(finding: Finding) -> Any:
+    return pytest.raises(DataError, match=re.escape(REFUSALS[finding]))
+
+
 EXACT: dict[str, Loss] = {
     "class weights": lambda m, x, y: labels(m, x, y, weight=WEIGHTS),
     "ignore_index": tokens,
@@ -162,7 +167,7 @@ def test_the_declarations_that_this_refusal_names_are_exact(kind: str, divisor: 
     assert_exact(lambda m, x, y: summed(m, x, y) / divisor(x), RunConfig(), options={"loss": kind})
 
 
-WARNED: dict[str, tuple[Loss, Finding]] = {
+REFUSED: dict[str, tuple[Loss, Finding]] = {
     "generic sum": (lambda m, x, y: m(x).square().sum() / 1000, Finding.UNKNOWN),
     "sum over the global batch": (lambda m, x, y: summed(m, x, y) / BATCH, Finding.UNKNOWN),
     "sum times a small tensor": (lambda m, x, y: summed(m, x, y) * (1 / (y >= 0).sum()), Finding.UNKNOWN),
@@ -177,13 +182,27 @@ WARNED: dict[str, tuple[Loss, Finding]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", WARNED)
-def test_another_loss_is_weighted_as_a_mean_with_one_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
-    loss, finding = WARNED[name]
-    declared = distributed(loss, options={"loss": "mean"})
-    assert findings(caplog) == []
-    assert torch.equal(distributed(loss), declared)
-    assert findings(caplog) == [finding]
+@pytest.mark.parametrize("name", REFUSED)
+def test_another_loss_is_refused_at_the_first_step_unless_it_is_declared(name: str) -> None:
+    loss, finding = REFUSED[name]
+    assert 'loss="mean"' in REFUSALS[finding] and 'loss="sum"' in REFUSALS[finding]
+    with refused(finding):
+        distributed(loss, num_samples=BATCH)
+    distributed(loss, num_samples=BATCH, options={"loss": "mean"})
+
+
+@pytest.mark.parametrize("config", [RunConfig(), RunConfig(sync_mode="async")], ids=["sync", "async"])
+def test_a_loss_that_cannot_be_read_is_refused_with_equal_batches_too(config: RunConfig) -> None:
+    with refused(Finding.UNKNOWN):
+        distributed(REFUSED["generic sum"][0], config, num_samples=BATCH)
+
+
+def test_a_gradient_that_no_step_applies_is_not_refused() -> None:
+    distributed(REFUSED["generic sum"][0], every=100)
+
+
+def test_a_factor_that_equals_only_the_last_batch_size_is_a_constant() -> None:
+    assert_exact(lambda m, x, y: 2 * labels(m, x, y), RunConfig(), num_samples=BATCH + 6)
 
 
 @pytest.mark.slow
@@ -210,7 +229,7 @@ def test_auto_has_the_bits_of_the_right_declaration(loss: Loss, declared: str) -
 
 @pytest.mark.slow
 def test_the_setting_decides_unless_the_script_does(caplog: pytest.LogCaptureFixture) -> None:
-    config, loss = UNEVEN.replace(loss="sum"), WARNED["sum over the global batch"][0]
+    config, loss = UNEVEN.replace(loss="sum"), REFUSED["sum over the global batch"][0]
     assert_exact(loss, config)
     assert_exact(labels, config, options={"loss": "mean"})
     declared = distributed(tokens, options={"loss": "mean"})
@@ -219,7 +238,7 @@ def test_the_setting_decides_unless_the_script_does(caplog: pytest.LogCaptureFix
 
 
 def test_a_single_worker_is_plain_pytorch(caplog: pytest.LogCaptureFixture) -> None:
-    for loss in (tokens, WARNED["root"][0]):
+    for loss in (tokens, REFUSED["root"][0]):
         (found,) = run_ranks(lambda job, loss=loss: train(job, loss), num_workers=1).results
         assert torch.equal(found, train(None, loss))
     assert findings(caplog) == []
@@ -238,12 +257,12 @@ def test_a_script_that_weights_its_loss_is_not_weighted_twice(caplog: pytest.Log
     assert findings(caplog) == []
 
 
-def test_a_count_of_all_workers_is_noticed(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_count_of_all_workers_is_refused() -> None:
     def worker(job: Job) -> torch.Tensor:
         return train(job, lambda m, x, y: summed(m, x, y) / torch.tensor(job.sum(int((y >= 0).sum()))))
 
-    run_ranks(worker, num_workers=3, config=UNEVEN)
-    assert findings(caplog) == [Finding.GLOBAL_COUNT]
+    with refused(Finding.GLOBAL_COUNT):
+        run_ranks(worker, num_workers=3, config=UNEVEN)
 
 
 @pytest.mark.slow
@@ -299,10 +318,9 @@ def test_two_backward_passes_of_a_step_keep_their_proportions(order: Any, caplog
     assert findings(caplog) == []
 
 
-def test_workers_that_disagree_fall_back(caplog: pytest.LogCaptureFixture) -> None:
-    results = run_ranks(lambda job: train(job, summed if job.worker_index else labels), num_workers=3).results
-    assert findings(caplog) == [Finding.DISAGREEMENT]
-    assert torch.equal(results[0], results[2])
+def test_workers_that_disagree_are_refused() -> None:
+    with refused(Finding.DISAGREEMENT):
+        run_ranks(lambda job: train(job, summed if job.worker_index else labels), num_workers=3)
 
 
 @pytest.mark.parametrize("loss", [tokens, summed])
@@ -340,9 +358,9 @@ def test_changing_groups_push_the_counts_of_all_targets(
     assert findings(caplog) == []
 
 
-def test_a_group_of_one_notices_a_wrong_weight(caplog: pytest.LogCaptureFixture) -> None:
-    distributed(WARNED["own factor"][0], UNEVEN.replace(sync_mode="async"))
-    assert findings(caplog) == [Finding.MISFIT]
+def test_a_group_of_one_refuses_a_wrong_weight() -> None:
+    with refused(Finding.MISFIT):
+        distributed(REFUSED["own factor"][0], UNEVEN.replace(sync_mode="async"))
 
 
 def test_own_batches_are_weighted_by_their_valid_fraction(caplog: pytest.LogCaptureFixture) -> None:

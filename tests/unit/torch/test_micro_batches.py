@@ -19,7 +19,6 @@ import hpcps.torch as ht
 from hpcps.core.config import CapacityConfig, RunConfig
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
-from hpcps.worker.loss_checks import WARNINGS, Finding
 
 BATCH, LENGTH, CLASSES = 14, 6, 3
 UNEVEN = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(4.0, 2.0, 1.0), warmup_steps=1000))
@@ -121,10 +120,10 @@ def test_a_step_is_that_of_the_pooled_batch(name: str, num_workers: int, caplog:
     assert warnings(caplog) == []
 
 
-def test_a_mean_over_a_varying_number_of_values_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_mean_over_a_varying_number_of_values_is_refused() -> None:
     body = plain(lambda model, ids: model(X[ids])[Y[ids] >= 0].square().mean())
-    run_ranks(lambda job: train(job, body), num_workers=1)
-    assert warnings(caplog) == [WARNINGS[Finding.MISFIT]]
+    with pytest.raises(DataError, match="a mean over a number of values that varies"):
+        run_ranks(lambda job: train(job, body), num_workers=1)
 
 
 def test_a_faster_worker_runs_more_micro_batches_and_only_its_last_reduces() -> None:

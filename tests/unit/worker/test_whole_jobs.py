@@ -119,7 +119,7 @@ def test_gradients_has_two_spellings_of_each_value(gradients: Any, is_sharded: b
         optimizer = ht.DistributedOptimizer(
             torch.optim.SGD(model.parameters(), lr=0.1), model, job, gradients=gradients
         )
-        model(torch.ones(1)).sum().backward()
+        model(torch.ones(1)).mean().backward()
         gradient = model.weight.grad
         optimizer.step()
         return isinstance(gradient, ShardedGradient)
