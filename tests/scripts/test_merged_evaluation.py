@@ -6,7 +6,7 @@ import copy
 
 import pytest
 import torch
-from local_step_scripts import BATCH, adam, flat, groupings, make_data, make_model, settings, sgd, step
+from local_step_scripts import AT_ONCE, BATCH, adam, flat, groupings, make_data, make_model, settings, sgd, step
 from ranks import run_ranks
 from torch import nn
 
@@ -161,3 +161,32 @@ def test_copies_get_the_mean_and_what_one_worker_keeps_stays(size):
         for at in range(num_merged):
             assert not torch.equal(after[at], before[at])
             torch.testing.assert_close(after[at], torch.stack([each[at] for each, _ in outcome.results]).mean(0))
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_an_unregistered_average_is_as_good_as_the_mean_of_the_groups(size):
+    points = make_data(120 * BATCH).tensors[0]
+    x, y = points[-400:], points[-400:, :3].argmax(1)
+    data = torch.utils.data.TensorDataset(points[:-400], points[:-400, :3].argmax(1))
+
+    def worker(job):
+        model = make_model()
+        optimizer = ht.DistributedOptimizer(adam(model.parameters()), model, job)
+        average = flat(model)
+        for batch in ht.DistributedLoader(data, BATCH, job):
+            step(model, optimizer, *batch)
+            average.lerp_(flat(model), 0.1)
+        job.finish()
+        return average
+
+    def loss(values):
+        model = make_model()
+        nn.utils.vector_to_parameters(values, model.parameters())
+        return score(model, [(x, y)])
+
+    config = settings(sync_group_size=size, capacity={"prior": [1] * 2 * size, "rebalance": False}, merge=AT_ONCE)
+    averages = run_ranks(worker, num_workers=2 * size, config=config).results
+    assert not torch.equal(averages[0], averages[-1])
+    merged = loss(torch.stack(averages).mean(0))
+    assert merged < 0.5 * loss(flat(make_model()))
+    assert max(map(loss, averages)) < 1.1 * merged
