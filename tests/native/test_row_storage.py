@@ -216,11 +216,11 @@ def test_a_full_disk_is_an_error_before_any_effect(tmp_path):
 
 @needs_built
 def test_a_small_table_takes_no_huge_page():
-    def resident_bytes():
-        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+    def huge_bytes():
+        return 1024 * int(re.search(r"AnonHugePages:\s*(\d+)", Path("/proc/self/smaps_rollup").read_text())[1])
 
-    before = resident_bytes()
+    before = huge_bytes()
     tables = [native.RowTable(1000, 16, seed=1, scale=1, rule="adagrad") for _ in range(200)]
     for table in tables:
         table.step([np.arange(100)], [np.ones(100 * 16, np.float32)], 1.0, NUMBERS["adagrad"])
-    assert resident_bytes() - before < len(tables) * 200_000
+    assert huge_bytes() - before < len(tables) * 2**20  # the heap may have got some

@@ -266,7 +266,8 @@ def test_every_script_variant_stops_and_resumes(
     def worker(job: Job, *, num_epochs: int, stop: str = "") -> tuple[list[tuple[int, int, int]], object]:
         _, optimizer, model = made(job)
         batch = NUM_SAMPLES if habit == "one batch" else BATCH
-        make = DataLoader if habit == "own loader" else partial(ht.DistributedLoader, job=job)
+        own = partial(DataLoader, sampler=range(NUM_SAMPLES)[:: 1 if job.is_first else -1])
+        make = own if habit == "own loader" else partial(ht.DistributedLoader, job=job)
         loaders = [make(Points(0.0), batch) for _ in range(num_loaders)]
         seen = []
         job.checkpoint()
