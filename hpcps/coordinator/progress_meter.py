@@ -82,7 +82,7 @@ class ProgressMeter:
             if self._num_unsettled[rank] < 0:
                 self._steps[rank].append(_ROW.pack(*request.step))
 
-    def show(self, progress: Progress, *, is_async: bool, guard_level: int, is_last: bool = False) -> None:
+    def show(self, progress: Progress, *, is_async: bool, is_last: bool = False) -> None:
         """Show the progress, if there was any, and reset the averages for the next line."""
         self.due_s = time.monotonic() + self._interval_s
         advanced = [rank for rank, count in self._counts.items() if count != self._marks[rank][-1]]
@@ -109,7 +109,6 @@ class ProgressMeter:
             if total > progress.num_samples and mean_rate and not is_last
             else None,
             staleness=progress.staleness if is_async else 0,
-            guard_level=guard_level,
             ideal_samples_per_s=diagnosis.possible_samples_per_s if diagnosis else 0.0,
             s_star=diagnosis.s_star if diagnosis else 1.0,
             verdict=diagnosis.findings[0].brief if diagnosis else "",

@@ -78,7 +78,6 @@ class Regrouping:
         self._policy = Regroup(config.grouping, config.sync_group_size)
         self._decision = self._together.decide(dict.fromkeys(workers, 1.0), generation=0)
         self._is_formed = config.sync_mode == "sync" or config.ddp
-        self._want_together = self._are_together = False
         self._restart_reason = ""
         """The reason for starting a new generation of the same groups; empty: none is requested."""
         self._speeds_changed = self._fixed = False
@@ -199,10 +198,6 @@ class Regrouping:
         """Record that a worker's speed has changed."""
         self._speeds_changed = True
 
-    def request_single_group(self, together: bool) -> None:
-        """Request a single group of all workers from the next safe point on, or return to the configured mode."""
-        self._want_together = together
-
     def request_restart(self, reason: str) -> None:
         """Request a new generation at the next safe point, to change something that all workers use."""
         self._restart_reason = reason
@@ -224,11 +219,11 @@ class Regrouping:
         before = self.grouping
         if self._fixed or num_steps == 0 or index % self.batches_per_step:
             return False
-        if self._local is not None and not self._want_together:
+        if self._local is not None:
             self._consider_local(facts if measured else early, num_steps, measured=measured)
         elif self._due(num_steps, measured):
             self._next_check = num_steps + self._check_steps
-            self._adopt(self._decide(facts(), num_steps, measured=measured))
+            self._adopt(self._decide(facts(), num_steps))
         if self._restart_reason and self.grouping.generation == before.generation:
             self._restart()
         self._restart_reason = ""
@@ -242,11 +237,11 @@ class Regrouping:
         # In a DDP script each group has state that hpcps cannot see, such as a scheduler that has skipped a step.
         may_change = self._config.grouping.regroup and not (self._config.ddp and is_split)
         is_final = self._is_formed and not may_change and (is_split or self._is_timed)
-        keeps_members = (is_held or is_final) and not self._are_together
-        if (keeps_members and self._is_measured) or (num_steps < self._next_check and not self._are_together):
+        keeps_members = is_held or is_final
+        if (keeps_members and self._is_measured) or num_steps < self._next_check:
             return
         found = facts() if facts is not None else None
-        if found is None and (self._are_together or not self._config.heterogeneous):
+        if found is None and not self._config.heterogeneous:
             found = {rank: WorkerFacts(speed=1.0) for rank in self._given}
         if found is not None:
             self._next_check = num_steps + min(num_steps, self._check_steps)
@@ -273,9 +268,7 @@ class Regrouping:
     def _due(self, num_steps: int, measured: bool) -> bool:
         if self._config.ddp:
             return len(self.grouping.groups) > 1
-        if self._want_together != self._are_together:
-            return True
-        if self._are_together or self._config.sync_mode != "hybrid" or not measured:
+        if self._config.sync_mode != "hybrid" or not measured:
             return False
         ask_step = self._decision.ask_step
         again = self._speeds_changed or (ask_step is not None and num_steps >= ask_step)
@@ -284,22 +277,20 @@ class Regrouping:
             again = bool(self._by_speed or self.cluster.hosts or self.stalls.recent())
         return not self._is_formed or (self._config.grouping.regroup and again)
 
-    def _decide(self, facts: Facts, num_steps: int, *, measured: bool) -> GroupingDecision:
-        if self._config.ddp or (self._want_together and not self._are_together):
+    def _decide(self, facts: Facts, num_steps: int) -> GroupingDecision:
+        if self._config.ddp:
             self._by_speed = None
             speeds = {rank: worker.speed for rank, worker in facts.items()}
             decision = self._together.decide(speeds, generation=self.grouping.generation + 1, workers=facts)
             rate = self._decision.samples_per_s
-            reason = f"{'divergence monitor' if self._want_together else 'no local steps'}: one group of all workers"
+            reason = "no local steps: one group of all workers"
             return dataclasses.replace(decision, reason=reason, before_samples_per_s=rate)
-        is_first = self._are_together or not self._is_formed
+        is_first = not self._is_formed
         if is_first:
             by_speed = self._initial_groups(facts)
         else:
             present = self._by_speed or self._decision
             by_speed = self._policy.decide(RegroupFacts(present=present, workers=facts, num_steps=num_steps))
-        if not measured or self._config.sync_mode != "hybrid":
-            return by_speed
         if not is_first and self.grouping.generation and num_steps < self._config.grouping.hold_steps:
             return self._decision if self._by_speed else by_speed
         chosen = self.grouping.ranks if self._by_speed else None
@@ -323,7 +314,6 @@ class Regrouping:
         self._report(RowsEvent(generation=grouping.generation, reason=self._restart_reason))
 
     def _adopt(self, decision: GroupingDecision) -> None:
-        self._are_together = self._want_together
         self._speeds_changed = False
         if set(decision.grouping.ranks) == set(self.grouping.ranks):
             grouping = self.grouping

@@ -14,7 +14,6 @@ from hpcps.comm.channel import Channel
 from hpcps.comm.tracing import TraceRequests
 from hpcps.coordinator.cluster_facts import with_event, with_route
 from hpcps.coordinator.consistency import ControlFlow
-from hpcps.coordinator.divergence_monitor import DivergenceMonitor, is_single_group, ssp_bound
 from hpcps.coordinator.pauses import Pauses
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.router import Router
@@ -29,6 +28,7 @@ from hpcps.core.events import (
     MovedEvent,
     ScriptEvent,
     SharesEvent,
+    StaleEvent,
     TopologyEvent,
 )
 from hpcps.core.layout import Roles, Route
@@ -53,7 +53,6 @@ from hpcps.protocol.control import (
     ServerFacts,
     ServerLoad,
     StartTrace,
-    SyncLevel,
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import encode_control
@@ -66,6 +65,8 @@ logger = logging.getLogger(__name__)
 
 _SLICE_S = 0.002
 """Time after which batch requests give way to the pushes that have arrived meanwhile."""
+_STALE_STEPS = 3
+"""The mean staleness, in steps, that deserves a hint. By default a worker has at most two steps in flight."""
 
 
 class CoordinatorService:
@@ -98,10 +99,9 @@ class CoordinatorService:
         self._progress = progress or ProgressMeter(config, events)
         self._trace_requests = TraceRequests(events.folder) if events.folder is not None else None
         self.state = Coordinator(config, roles.workers, report=self._report)
-        self._divergence = DivergenceMonitor(config, roles.workers, report=self._report)
         self._pauses = Pauses(len(roles.workers))
         self._control_flow = ControlFlow(len(roles.workers))
-        self._ssp = config.staleness.ssp
+        self._has_reported_stale = False
         self._facts: dict[int, ServerFacts] = {}
         self._router: Router | None = None
         self._num_migrations = 0
@@ -110,7 +110,6 @@ class CoordinatorService:
         self._deferred: list[ServerLoad | DrainTo] = []
         """Messages that could start a migration, held back while a checkpoint is in progress."""
         self._own_messages: list[ControlMessage] = []
-        self._indices: dict[tuple[int, int], int] = {}
         self._requests: deque[AssignmentRequest] = deque()
         self._samples = SampleChecks(len(roles.workers))
         self._logged_sizes: set[bool] = set()
@@ -190,7 +189,7 @@ class CoordinatorService:
             self.state.update_facts(lambda facts: with_event(facts, message.event))
         elif isinstance(message, ServerLoad | DrainTo | Moved):
             if isinstance(message, ServerLoad):
-                self._divergence.on_load(message)
+                self._report_stale(message)
                 self._progress.evidence.note_load(message.server, busy_s=message.busy_s, seconds=message.seconds)
             if len(self.roles.servers) > 1 or not isinstance(message, ServerLoad):
                 self._on_routing(message)
@@ -240,14 +239,6 @@ class CoordinatorService:
         if isinstance(message, AssignmentRequest):
             responses = self.state.on_request(message)
             self._progress.count(message)
-            level = self._divergence.on_request(
-                message,
-                trains=self.state.trains(message.loader),
-                num_groups=len(self.state.grouping.groups),
-                num_batches=self._num_requested(message),
-            )
-            if level is not None:
-                responses += self._set_sync_level(level)
         elif isinstance(message, LoaderOpen):
             self.state.on_loader(message)
         elif isinstance(message, LocalStepsSupport):
@@ -271,30 +262,22 @@ class CoordinatorService:
         for rank, response in responses:
             self.send_to_worker(rank, response)
 
-    def _num_requested(self, request: AssignmentRequest) -> int:
-        """The batches that a request stands for: itself, and those before it that a lease covered."""
-        name = request.rank, request.loader
-        before = self._indices.get(name, -1)
-        self._indices[name] = request.index
-        return max(1, request.index - before)
-
-    def _set_sync_level(self, level: int) -> list[Response]:
-        """Apply a new level of the divergence monitor; returns assignments for workers that no longer have to wait."""
-        self.send_to_servers(SyncLevel(level=level))
-        self.state.set_single_group(is_single_group(level))
-        self._ssp = ssp_bound(self._config.staleness.ssp, level)
-        return self._apply_ssp()
-
-    def _apply_ssp(self) -> list[Response]:
-        """A group that has stopped training holds back no other."""
-        return self.state.set_ssp(0 if self._pauses.has_stopped_workers else self._ssp)
-
     def _on_pause(self, message: Pause) -> None:
         had_stopped = self._pauses.has_stopped_workers
         for rank, end in self._pauses.on_pause(message):
             self.send_to_worker(rank, end)
-        for rank, response in self._apply_ssp() if had_stopped != self._pauses.has_stopped_workers else ():
-            self.send_to_worker(rank, response)
+        if had_stopped != self._pauses.has_stopped_workers:  # a group that has stopped training holds back no other
+            for rank, response in self.state.set_ssp(self._config.staleness.ssp if had_stopped else 0):
+                self.send_to_worker(rank, response)
+
+    def _report_stale(self, load: ServerLoad) -> None:
+        """Hint, once per job, that a learning rate that works in sync mode may be too large at this staleness."""
+        num_groups = len(self.state.grouping.groups)
+        if load.staleness > _STALE_STEPS * num_groups and not self._has_reported_stale:
+            self._has_reported_stale = True
+            hint = "lower staleness.bound, set staleness.ssp, or use a smaller learning rate or momentum than in sync"
+            reason = f"gradients are {load.staleness:.1f} versions old; {hint}"
+            self._report(StaleEvent(step=load.version, staleness=load.staleness, num_groups=num_groups, reason=reason))
 
     def idle(self) -> float:
         """Poll checkpoints and trace requests, and show progress if due. Returns the seconds to the next display."""
@@ -314,7 +297,7 @@ class CoordinatorService:
     def _show_progress(self, *, is_last: bool = False) -> None:
         progress = self.state.progress
         is_async = len(self.state.grouping.groups) > 1
-        self._progress.show(progress, is_async=is_async, guard_level=self._divergence.level, is_last=is_last)
+        self._progress.show(progress, is_async=is_async, is_last=is_last)
 
     def _report(self, event: Event) -> None:
         self._events.write(event)

@@ -300,10 +300,6 @@ class Coordinator:
         if message.generation == self.grouping.generation:  # otherwise a change is already under way
             self._regrouping.request_restart(message.reason)
 
-    def set_single_group(self, together: bool) -> None:
-        """Merge all workers into one group at the next safe point, or return to the groups of the configured mode."""
-        self._regrouping.request_single_group(together)
-
     def _respond_to_all(self, *, wake_all: bool = True) -> list[Response]:
         """Respond to every request that need not wait; one response may release further requests."""
         if not self._backlog.is_empty:

@@ -26,7 +26,6 @@ __all__ = [
     "EmulateConfig",
     "GRADIENT_SAMPLES",
     "GroupingConfig",
-    "DivergenceConfig",
     "LAUNCH_VARIABLE",
     "LogConfig",
     "MAX_PERIOD",
@@ -144,25 +143,6 @@ class RoutingConfig(Section, frozen=True, kw_only=True):
 
     def _check(self) -> None:
         require(len(set(self.servers)) == len(self.servers), "routing.servers", self.servers, "each once", "write 0:1")
-
-
-class DivergenceConfig(Section, frozen=True, kw_only=True):
-    """The divergence monitor, which moves a run with several groups towards sync mode and back."""
-
-    enabled: Annotated[bool, "synchronize groups more tightly while loss or gradients diverge (async, hybrid)"] = True
-    loss_name: Annotated[str, "name under which the script logs its loss with job.log"] = "loss"
-    loss_rise_frac: Annotated[
-        Positive, "relative rise of the smoothed loss over its minimum that counts as divergence"
-    ] = 0.1
-    min_agreement: Annotated[
-        float,
-        Meta(ge=-1, le=1),
-        "mean cosine similarity of the groups' gradients below which they count as diverged; -1: never",
-    ] = -0.2
-    hold_steps: Annotated[Count, "minimum number of steps between changes of the sync level"] = 50
-
-    def _check(self) -> None:
-        require(bool(self.loss_name), "divergence.loss_name", self.loss_name, "a name", "write loss")
 
 
 class WindowConfig(Section, frozen=True, kw_only=True):
@@ -588,7 +568,6 @@ class RunConfig(Section, frozen=True, kw_only=True):
     partition: PartitionConfig = PartitionConfig()
     grouping: GroupingConfig = GroupingConfig()
     routing: RoutingConfig = RoutingConfig()
-    divergence: DivergenceConfig = DivergenceConfig()
     window: WindowConfig = WindowConfig()
     merge: MergeConfig = MergeConfig()
     staleness: StalenessConfig = StalenessConfig()

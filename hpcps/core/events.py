@@ -726,7 +726,7 @@ class MovedEvent(Event, frozen=True, kw_only=True):
 
 
 class GuardEvent(Event, frozen=True, kw_only=True):
-    """The divergence monitor changed the sync level. Level 0 is the configured mode; higher is closer to sync.
+    """Only in logs up to version 0.3.0: a diverging run changed its sync level, from 0 (its mode) to 3 (sync).
 
     Args:
         step: global batches so far.

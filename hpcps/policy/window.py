@@ -3,17 +3,14 @@
 The rules, in order:
 
 1. A window closes when all live groups have pushed.
-2. At sync level 0, it closes with a quorum at the deadline, or when one of its groups pushes again.
-3. At sync level 1, it waits slightly longer than a step of the slowest group and then closes with a quorum. From level
-   2 on, it waits for all groups.
-4. It never closes while unprocessed frames are queued, because they may be the missing pushes.
-5. If a group's next push is blocked on this window and nothing arrives for many steps of the slowest group, the window
+2. It closes with a quorum at the deadline, or when one of its groups pushes again.
+3. It never closes while unprocessed frames are queued, because they may be the missing pushes.
+4. If a group's next push is blocked on this window and nothing arrives for many steps of the slowest group, the window
    closes without a quorum. This resolves groups that wait for each other in the windows of different shards. A window
    of changes always counts as blocking: its groups wait for the response, while another may wait in a collective.
 
 Groups keep stepping after they push a change from local steps, and one that merges a response without the others'
 changes lags a period behind them. Without a configured deadline, such a window therefore stays open for a grace period.
-That holds at sync level 1 too.
 
 The deadline is the median arrival offset plus k times the spread:
 
@@ -35,13 +32,7 @@ from dataclasses import dataclass
 
 from hpcps.core.config import WindowConfig
 
-__all__ = ["WAIT_FOR_ALL", "WAIT_LONG", "WindowDecision", "WindowFacts", "WindowPolicy"]
-
-WAIT_LONG = 1
-"""Lowest sync level at which windows wait beyond their deadline."""
-
-WAIT_FOR_ALL = 2
-"""Lowest sync level at which windows wait for all live groups."""
+__all__ = ["WindowDecision", "WindowFacts", "WindowPolicy"]
 
 ROUNDING = 1e-9
 """Tolerance when rounding up a quorum, so that 0.1 of 30 groups is 3, not 4."""
@@ -57,9 +48,6 @@ WIDEST = 4.0
 
 FEW_LATE_FRAC = 0.05
 """Fraction of arrivals that may miss the deadline before it is widened."""
-
-LONG_STEPS = 1.5
-"""The wait at sync level 1, in steps of the slowest group: one step plus half a step for jitter."""
 
 GRACE_FRAC = 0.75
 """The part of the allowed delay for which a window of changes waits; the rest is for the push and the response."""
@@ -85,7 +73,6 @@ class WindowFacts:
         slowest_s: step time of the slowest live group.
         num_queued: number of frames received but not yet processed.
         lapped: a group in the window has its next push waiting.
-        level: sync level, from 0.
         is_change: the pushes are changes from local steps, so that a step here is a period.
         num_ahead: live groups whose push of this round was in an earlier window.
     """
@@ -99,7 +86,6 @@ class WindowFacts:
     slowest_s: float = 0.0
     num_queued: int = 0
     lapped: bool = False
-    level: int = 0
     is_change: bool = False
     num_ahead: int = 0
 
@@ -127,7 +113,7 @@ class WindowPolicy:
     def decide(self, facts: WindowFacts) -> WindowDecision:
         """Evaluate one window. Call this after every arrival, after a group leaves, and at the deadline."""
         arrived = facts.num_arrived
-        waits = self._config.deadline != "none" or facts.level >= WAIT_LONG
+        waits = self._config.deadline != "none"
         # A group that is ahead may itself wait for the late one: to regroup or, without a delay, for another shard.
         # Only the short grace period is therefore spent on its next push.
         live = facts.num_live - (facts.num_ahead if facts.is_change and (waits or not self._max_delay_frac) else 0)
@@ -146,13 +132,9 @@ class WindowPolicy:
 
     def _due_s(self, facts: WindowFacts) -> float:
         """Return the time from which the window may close with a quorum."""
-        if facts.level >= WAIT_FOR_ALL:
-            return math.inf
         grace_s = 0.0
         if self._config.deadline == "none" and facts.is_change:
             grace_s = GRACE_FRAC * self._max_delay_frac * facts.step_s or _stuck_s(facts)
-        if facts.level >= WAIT_LONG:
-            return facts.opened_s + max(LONG_STEPS * facts.slowest_s, self._wait_s(facts), grace_s)
         if self._config.deadline == "none" or facts.lapped:
             return facts.opened_s + grace_s
         return facts.opened_s + self._wait_s(facts)

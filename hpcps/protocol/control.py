@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import field
 
 from hpcps.core.events import ExchangeEvent, OptimizerEvent, PathEvent, ScriptEvent, TopologyEvent
-from hpcps.protocol.control_base import ControlMessage, Finite, Natural, NonNegative, Sender, check_lengths
+from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, Sender, check_lengths
 from hpcps.protocol.table_spec import TableSpec
 
 __all__ = [
@@ -23,7 +23,6 @@ __all__ = [
     "RouteChange",
     "ServerFacts",
     "ServerLoad",
-    "SyncLevel",
     "ClockSync",
 ]
 
@@ -93,7 +92,6 @@ class ServerLoad(ControlMessage, frozen=True, kw_only=True):
         num_pushes: pushes admitted to windows.
         num_late: admitted pushes that missed the window of their own step.
         staleness: mean staleness of the pushes, in versions.
-        agreement: mean cosine similarity of the gradients in a window; 1 if none were compared.
     """
 
     sender = Sender.SERVER
@@ -111,7 +109,6 @@ class ServerLoad(ControlMessage, frozen=True, kw_only=True):
     num_pushes: Natural
     num_late: Natural
     staleness: NonNegative
-    agreement: Finite
 
     def __post_init__(self) -> None:
         check_lengths(self.keys, self.pushes)
@@ -174,14 +171,6 @@ class RouteChange(ControlMessage, frozen=True, kw_only=True):
     epoch: Natural
     key: Natural
     server: Natural
-
-
-class SyncLevel(ControlMessage, frozen=True, kw_only=True):
-    """Coordinator to every server: how close to synchronous the windows must be; see `policy.divergence`."""
-
-    sender = Sender.COORDINATOR
-
-    level: Natural
 
 
 class EndOfData(ControlMessage, frozen=True, kw_only=True):

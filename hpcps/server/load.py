@@ -84,8 +84,6 @@ class LoadMeter:
         self._raw_bytes = self._queue = 0
         self._pushes: dict[int, int] = {}
         self._num_pushes = self._num_late = self._staleness_sum = 0
-        self._agreement_sum = 0.0
-        self._num_compared = 0
 
     # --- called by the server loop ---------------------------------------------------------------------
 
@@ -123,11 +121,6 @@ class LoadMeter:
         self._num_late += late
         self._staleness_sum += staleness
 
-    def compared(self, cosine: float) -> None:
-        """Record a cosine similarity between gradients of one window."""
-        self._agreement_sum += cosine
-        self._num_compared += 1
-
     # --- reporting -------------------------------------------------------------------------------------
 
     def report(self, version: int, keys: Iterable[int]) -> ServerLoad | None:
@@ -162,7 +155,6 @@ class LoadMeter:
             num_pushes=self._num_pushes,
             num_late=self._num_late,
             staleness=self._staleness_sum / max(1, self._num_pushes),
-            agreement=self._agreement_sum / self._num_compared if self._num_compared else 1.0,
         )
         self._version = version
         self._clear()

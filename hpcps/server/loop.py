@@ -35,7 +35,6 @@ from hpcps.protocol.control import (
     Register,
     RegisterResponse,
     ServerFacts,
-    SyncLevel,
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
@@ -106,7 +105,6 @@ class ServerLoop:
         handlers = self._handlers = Handlers()
         handlers.on_control(Register, lambda message: self._registered.update({message.rank: message}))
         handlers.on_control(EndOfData, self._on_end_of_data)
-        handlers.on_control(SyncLevel, lambda message: self._set_sync_level(message.level))
         handlers.on_control(Move, lambda message: self._moves.append((message, self.clock())))
         handlers.on_control(Done, self._on_done)
         handlers.on_bulk(BulkKind.FRAME, lambda head, bulk: self._on_frame(head, bulk))
@@ -297,10 +295,6 @@ class ServerLoop:
             return
         self.events.write(msgspec.convert(load, LoadEvent, from_attributes=True))
         self._send_to_coordinator(load)
-
-    def _set_sync_level(self, level: int) -> None:
-        if self._parts is not None:
-            self._execute(self._parts.protocol.set_sync_level(level, now_s=self.clock()))
 
     def _finish_if_done(self, coordinator: CoordinatorService) -> None:
         """Once all workers are done and the coordinator is idle, let all servers exit."""

@@ -24,7 +24,6 @@ from hpcps.errors import version_error
 from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
 from hpcps.protocol.update_rule import Rule
 from hpcps.server.actions import Accumulate, Close, Load, Reject, Response
-from hpcps.server.agreement import AgreementMeter
 from hpcps.server.bulk_messages import ShardArrays
 from hpcps.server.delta_responses import Body, ResponseStreams
 from hpcps.server.frames import Frame, parse_frame
@@ -107,7 +106,6 @@ class ShardStore:
         """Highest version of any shard on this server, -1 for none."""
         self._retired: list[tuple[Bytes, list[RequestHandle]]] = []
         """Retired value buffers, each with the pull responses that may still read it."""
-        self._agreement = AgreementMeter()
         self.before_change: Callable[[int], None] = lambda key: None
         """Called with a shard's key before its values or optimizer state change."""
 
@@ -180,7 +178,6 @@ class ShardStore:
         if state.total.num_pending == 1:
             self._free_pending(state)
         state.pending.append(frame)
-        self._agreement.add(header, payload)
 
     def close(self, action: Close) -> None:
         """Update the shard. A window without weight only advances the version."""
@@ -188,9 +185,6 @@ class ShardStore:
         began_s = time.monotonic()
         self.stats.num_windows += 1
         self._restored_residuals.pop(action.key, None)
-        agreement = self._agreement.close(action.key)
-        if agreement is not None:
-            self.meter.compared(agreement)
         if action.total_weight > 0:
             self.before_change(action.key)
             self._copy_on_write(state)
@@ -325,7 +319,6 @@ class ShardStore:
         self._reset_responses(key)
         self._retired.append((state.memory, state.readers))
         self.newest = max((each.version for each in self._states.values()), default=-1)
-        self._update_agreement_shards()
         total = state.total.take_sum()
         self._free_pending(state)
         arrays: dict[str, Array] = {_VALUES: state.rule.values}
@@ -389,7 +382,6 @@ class ShardStore:
         if not self.channel.shares_memory:
             self._allocate_values(state)
         self._states[state.shard.key] = state
-        self._update_agreement_shards()
 
     def _step(self, state: _ShardData, gradient: Array, *, step_frac: float) -> None:
         width = self.num_options[state.shard.part]
@@ -404,9 +396,6 @@ class ShardStore:
     def _reset_responses(self, key: int) -> None:
         if self.responses is not None:
             self.responses.reset(key)
-
-    def _update_agreement_shards(self) -> None:
-        self._agreement.select_shard(state.shard for state in self._states.values())
 
     def _allocate_values(self, state: _ShardData) -> None:
         """Move the values to a buffer that other ranks can read: a retired one without readers, or a new one."""

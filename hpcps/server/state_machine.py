@@ -66,7 +66,6 @@ class ServerProtocol:
         """Last clock before the end of data, by optimizer index and group; ``~key`` stands for a single shard."""
         self._ended_ahead: dict[tuple[int, int, int], int] = {}
         """The same for future generations, by generation, optimizer index and group."""
-        self._sync_level = 0
         self.num_queued = 0
         self.counts: dict[tuple[int, int], GroupCounts] = {}
 
@@ -162,11 +161,6 @@ class ServerProtocol:
     def on_timer(self, *, now_s: float) -> list[Action]:
         """Close the windows that are due."""
         return [action for state in self._keys.values() for action in self._close_due(state, now_s=now_s)]
-
-    def set_sync_level(self, level: int, *, now_s: float) -> list[Action]:
-        """Set how close to synchronous windows must be (see ``policy.window``), and close those that are now due."""
-        self._sync_level = level
-        return self.on_timer(now_s=now_s)
 
     def on_end_of_data(self, group: int, clock: int, *, generation: int, now_s: float, part: int = 0) -> list[Action]:
         """Stop waiting for a group's pushes of optimizer ``part`` after ``clock``, until it pushes again."""
@@ -405,7 +399,6 @@ class ServerProtocol:
             slowest_s=slowest_s,
             num_queued=self.num_queued,
             lapped=bool(state.held),
-            level=self._sync_level,
             is_change=state.is_change,
             num_ahead=sum(state.received[group] >= newest for group in absent),
         )

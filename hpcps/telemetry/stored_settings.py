@@ -10,7 +10,6 @@ __all__ = ["current_settings"]
 
 _RENAMED = {
     "survive": "fault_tolerant",
-    "guard": "divergence",
     "capacity.follow": "rebalance",
     "partition.min_share": "min_batch_size",
     "partition.max_share": "max_batch_size",

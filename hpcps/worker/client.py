@@ -350,8 +350,7 @@ class WorkerClient(WorkerCollectives):
         if assignment.generation < self.grouping.generation:
             raise ProtocolError(
                 f"cannot go back to grouping {assignment.generation} at rank {self.rank}: it is already in grouping"
-                f" {self.grouping.generation}; read one loader at a time, or turn off grouping.regroup and"
-                " divergence.enabled",
+                f" {self.grouping.generation}; read one loader at a time, or turn off grouping.regroup",
                 rank=self.rank,
             )
         if self.registered:

@@ -112,7 +112,7 @@ GATED = """
     compression.tuner compression.rules
     compression.link_codecs
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
-    coordinator.divergence_monitor coordinator.lead_tracker coordinator.orders coordinator.position
+    coordinator.lead_tracker coordinator.orders coordinator.position
     coordinator.assignments coordinator.pauses coordinator.merge_waits
     coordinator.backlog coordinator.balancing coordinator.leases
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.stalls coordinator.state_machine

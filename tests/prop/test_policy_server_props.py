@@ -48,7 +48,6 @@ staleness_configs = st.builds(
     step_s=st.sampled_from([0.0, 0.001, 0.5, 5.0]),
     lapped=st.booleans(),
     queued=st.sampled_from([0, 0, 3]),
-    level=st.integers(0, 3),
 )
 def test_a_window_closes_when_all_are_in_or_at_the_deadline_with_a_quorum(
     config: WindowConfig,
@@ -59,7 +58,6 @@ def test_a_window_closes_when_all_are_in_or_at_the_deadline_with_a_quorum(
     step_s: float,
     lapped: bool,
     queued: int,
-    level: int,
 ) -> None:
     policy = WindowPolicy(config)
 
@@ -74,7 +72,6 @@ def test_a_window_closes_when_all_are_in_or_at_the_deadline_with_a_quorum(
             slowest_s=3 * step_s,
             num_queued=num_queued,
             lapped=lapped,
-            level=level,
         )
         decision = policy.decide(facts)
         return decision.close, decision.deadline_s
@@ -85,7 +82,7 @@ def test_a_window_closes_when_all_are_in_or_at_the_deadline_with_a_quorum(
     is_stuck = lapped and 100.0 + waited_s >= stuck_s
     if close:
         assert arrived >= 1
-        assert arrived >= live or is_stuck or (has_quorum and level < 2)
+        assert arrived >= live or is_stuck or has_quorum
         assert arrived >= live or not queued
         assert deadline_s is None
     if arrived >= max(live, 1):
@@ -94,7 +91,7 @@ def test_a_window_closes_when_all_are_in_or_at_the_deadline_with_a_quorum(
         assert 100.0 + waited_s < deadline_s
         assert deadline_s <= (stuck_s if lapped else math.inf)
         closes_then, asks_again_s = ask(deadline_s, 0)
-        assert closes_then == ((has_quorum and level < 2) or (lapped and deadline_s >= stuck_s))
+        assert closes_then == (has_quorum or (lapped and deadline_s >= stuck_s))
         assert closes_then or asks_again_s is None or asks_again_s > deadline_s
     if deadline_s is not None and queued and deadline_s <= 100.0 + waited_s:
         assert ask(100.0 + waited_s, 0)[0], "it would close but for what is queued"

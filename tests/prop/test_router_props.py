@@ -99,7 +99,6 @@ class Routing(RuleBasedStateMachine):
                     num_pushes=1,
                     num_late=0,
                     staleness=0.0,
-                    agreement=1.0,
                 )
             )
         )

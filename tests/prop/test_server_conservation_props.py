@@ -1,7 +1,6 @@
 """The server loses and repeats no push, and answers each once.
 
-Groups, weights, delays, duplicates, overtaking and ends of data are random; so are sync levels that change at any
-moment, and frames that are found waiting.
+Groups, weights, delays, duplicates, overtaking and ends of data are random; so are frames that are found waiting.
 """
 
 from __future__ import annotations
@@ -127,7 +126,6 @@ class Account:
     deadline=st.sampled_from(["mad", "fixed"]),
     decay=st.sampled_from(["none", "inverse"]),
     cap=st.sampled_from([0, 2]),
-    levels=st.lists(st.integers(0, 3), max_size=4),
 )
 def test_every_push_is_added_once_or_refused_with_a_reason(
     seed: int,
@@ -138,7 +136,6 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
     deadline: str,
     decay: str,
     cap: int,
-    levels: list[int],
 ) -> None:
     shards = [Shard(key=key, server=0, dtype="float32", begin=4 * key, numel=4, pieces=()) for key in range(keys)]
     protocol = ServerProtocol(
@@ -165,8 +162,6 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
             while protocol.next_deadline_s is not None and protocol.next_deadline_s <= now_s:
                 account.take(protocol.on_timer(now_s=protocol.next_deadline_s))
             protocol.num_queued = rng.choice([0, 0, 2])
-            if levels and rng.random() < 0.3:
-                account.take(protocol.set_sync_level(rng.choice(levels), now_s=now_s))
             if isinstance(event, End):
                 actions = protocol.on_end_of_data(event.group, event.clock, generation=event.generation, now_s=now_s)
             else:

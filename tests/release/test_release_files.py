@@ -267,8 +267,10 @@ def test_events_open_whole(release: Path) -> None:
         key = line.pop("rank"), line.pop("t_s"), line.pop("event")
         if "config" in line:
             line["config"] = current_settings(line["config"])
-            line["config"]["comm"].pop("pipeline", None)  # this setting no longer exists
-            line["config"]["capacity"].pop("compare_even", None)  # nor does this one
+            # These settings no longer exist.
+            line["config"]["comm"].pop("pipeline", None)
+            line["config"]["capacity"].pop("compare_even", None)
+            del line["config"]["guard" if "guard" in line["config"] else "divergence"]
         assert is_within(line, read[key]), key
     assert len(lines) - len(others) == 2 * 1000, "the other steps are in HDF5 tables"
     assert {rank: steps.step.tolist() for rank, steps in run.by_rank().items()} == {

@@ -23,7 +23,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.core.config import CommConfig, DivergenceConfig, MergeConfig, RunConfig, StalenessConfig, WindowConfig
+from hpcps.core.config import CommConfig, MergeConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import HpcpsError
 from hpcps.runtime.job import Job
 
@@ -273,9 +273,7 @@ def train(case: Mapping[str, Any], *, device: str = "cpu", in_lockstep: bool = F
     config = MODES[case["mode"]]
     config = config.replace(comm=CommConfig(shard_bytes=1024), staleness=StalenessConfig(decay="none"))
     if in_lockstep:
-        config = config.replace(
-            window=WindowConfig(deadline="fixed", quorum_frac=1), divergence=DivergenceConfig(enabled=False)
-        )
+        config = config.replace(window=WindowConfig(deadline="fixed", quorum_frac=1))
         if case["mode"] == "local":
             config = config.replace(local_steps="1", merge=MergeConfig(max_delay_frac=0))
     return run_ranks(worker, num_workers=case["num_workers"], config=config)

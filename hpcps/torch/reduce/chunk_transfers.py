@@ -66,11 +66,6 @@ class ChunkTransfers:
         self._decoded: dict[int, int] = {}
         """The codec of each chunk whose response is decoded on the device."""
 
-    @property
-    def is_sum_on_host(self) -> bool:
-        """Whether this worker's host gradient receives the sums of all chunks, given that NCCL is not used."""
-        return not (self.is_read_by_mpi or self._decoded)
-
     def adopt(self, plan: ExchangePlan, residual_of: Callable[[int], Array | None], *, is_node_sum: bool) -> list[int]:
         """Switch to a plan, and take over the residuals of the chunks that are encoded on the device.
 

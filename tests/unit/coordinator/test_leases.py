@@ -119,10 +119,13 @@ def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_bound_on_leads_that_begins_during_a_lease_does_not_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
-    def level(_: object, request: AssignmentRequest, **__: object) -> int | None:
-        return 2 if request.index > 12 else None
+    """A bound returns when a group that had stopped trains again."""
+    on_request = Coordinator.on_request
 
-    monkeypatch.setattr("hpcps.coordinator.service.DivergenceMonitor.on_request", level)
+    def bounding(coordinator: Coordinator, request: AssignmentRequest) -> list[object]:
+        return on_request(coordinator, request) + (coordinator.set_ssp(2) if request.index > 12 else [])
+
+    monkeypatch.setattr(Coordinator, "on_request", bounding)
     results = run_ranks(train, num_workers=4, config=config_of(32, sync_mode="async")).results
     assert [len(batches) for _, batches in results] == [82] * 4
 

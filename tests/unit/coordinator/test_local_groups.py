@@ -123,15 +123,6 @@ def test_async_mode_makes_local_steps_only_if_asked():
     assert Job(sync_mode="async").coordinator.grouping.period == 0
 
 
-def test_the_divergence_monitor_joins_the_groups_and_lets_them_split_again():
-    job = Job()
-    job.run(10)
-    job.coordinator.set_single_group(True)
-    assert job.run(60) == ONE
-    job.coordinator.set_single_group(False)
-    assert job.run(1) == RACKS
-
-
 def test_workers_that_need_the_servers_optimizer_are_grouped_as_for_gradients():
     job = Job(ClusterFacts(), capacity={"prior": [3, 3, 1, 1]})
     job.support(False)

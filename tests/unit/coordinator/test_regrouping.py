@@ -262,7 +262,7 @@ def test_groups_stay_in_an_epoch_that_a_worker_left() -> None:
     story = Story(mode="async")
     story.begin()
     assert story.ask(1, 1, done=1, leaves=True).end
-    story.made.set_single_group(True)
+    story.made._regrouping.request_restart("rows move")
     assert [story.ask(rank, 1).generation for rank in (2, 3, 4)] == [1, 1, 1]
     assert story.ask(1, 0, epoch=1).generation == 1, "the others would sum with it"
     for rank in (2, 3, 4):
@@ -278,7 +278,7 @@ def test_a_peek_at_the_first_batch_has_no_effect() -> None:
     assert [assignment.end for assignment in peeked] == [False, False, True]
     assert story.ask(1, 3, loader=1, leaves=True).end
     story.begin()
-    story.made.set_single_group(True)
+    story.made._regrouping.request_restart("rows move")
     assert story.ask(1, 1).generation == 2
     again = story.ask(2, 0, loader=1)
     assert (again.start, again.generation) == (4, 2), "made anew, for the groups of now"
@@ -290,10 +290,10 @@ def test_a_worker_that_leaves_before_a_new_grouping_still_joins_it() -> None:
     story = Story(mode="async")
     for rank in range(1, 5):
         story.ask(rank, 0)
-    story.made.set_single_group(True)
+    story.made._regrouping.request_restart("rows move")
     assert story.ask(2, 1).generation == 2
     end = story.ask(1, 1, done=1, leaves=True)
-    assert (end.end, end.generation, end.groups) == (True, 2, [[1, 2, 3, 4]])
+    assert (end.end, end.generation, end.groups) == (True, 2, [[1], [2], [3], [4]])
 
 
 @pytest.mark.usefixtures("measured_at_once")
@@ -348,28 +348,6 @@ def test_workers_may_meet_within_an_epoch() -> None:
         story.made.on_barrier(BarrierEnter(rank=rank, index=1))
     assert [story.ask(rank, 1).generation for rank in range(1, 5)] == [2] * 4
     assert not story.fixed
-
-
-@pytest.mark.parametrize("mode", ["hybrid", "async", "sync"])
-def test_one_group_on_demand_and_back(mode: str) -> None:
-    story = Story(mode=mode)
-    for rank in range(1, 5):
-        story.ask(rank, 0)
-    before = story.groups
-    story.made.set_single_group(True)
-    for rank in range(1, 5):
-        story.ask(rank, 1)
-    assert story.groups == [(1, 2, 3, 4)]
-    story.made._regrouping.on_speeds()
-    story.ask(1, 2)
-    assert story.groups == [(1, 2, 3, 4)], "speeds do not matter now"
-    story.made.set_single_group(False)
-    for rank in range(1, 5):
-        for index in range(3 if rank == 1 else 2, 4):
-            story.ask(rank, index)
-    assert story.groups == before
-    reasons = [fields["reason"] for name, fields in story.events if name == "grouping"]
-    assert ("divergence monitor: one group of all workers" in reasons) == (mode != "sync")
 
 
 def test_evaluation_does_not_affect_regrouping() -> None:

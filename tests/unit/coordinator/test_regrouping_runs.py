@@ -8,7 +8,6 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 import numpy as np
 import pytest
@@ -18,7 +17,6 @@ from ranks import Outcome, run_ranks
 from scripted_groups import Groups, cycle, follow
 
 import hpcps.torch as ht
-from hpcps.coordinator import regrouping
 from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.protocol.batch_messages import BatchAssignment
@@ -353,29 +351,6 @@ def test_a_loop_whose_iterator_lives_on_ends_with_the_job(script: Script) -> Non
     assert all(torch.equal(weight, outcome.results[0][1]) for _, weight, _ in outcome.results)
     assert min(clock for *_, clock in outcome.results) > 20
     assert max(clock for *_, clock in outcome.results) >= 60
-
-
-@pytest.mark.slow
-def test_one_group_whenever_the_divergence_monitor_asks_for_it(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
-    script(cycle(PAIRS), every=1000)
-    x = inputs(7, 800)
-
-    class Asking(regrouping.Regrouping):
-        """Requests a level as the divergence monitor does, every ten steps of all workers."""
-
-        def consider(self, facts: Callable[[], regrouping.Facts], *, measured: bool, **others: Any) -> bool:
-            if self._is_formed and min(self._given.values()) >= 10:
-                self.request_single_group(len(self.grouping.groups) > 1)
-            return super().consider(facts, measured=measured, **others)
-
-    monkeypatch.setattr("hpcps.coordinator.state_machine.Regrouping", Asking)
-    outcome = run_ranks(lambda job: train(job, x, epochs=2), num_workers=NUM_WORKERS, config=config())
-    sizes = [[len(group) for group in fields["groups"]] for fields in outcome.of_event("grouping")]
-    assert len(sizes) > 5
-    assert all(size == ([4] if index % 2 else [2, 2]) for index, size in enumerate(sizes))
-    check_samples(outcome, len(x), 2)
-    num_shards = len(outcome.jobs[0].loop.client.route.shards)
-    assert outcome.applied_weight == 2 * len(x) * num_shards
 
 
 @pytest.mark.slow

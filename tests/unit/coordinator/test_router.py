@@ -68,7 +68,6 @@ class Cluster:
             num_pushes=len(keys) * STEPS,
             num_late=0,
             staleness=0.0,
-            agreement=1.0,
         )
         return self.router.on_load(msgspec.structs.replace(load, **fields))
 

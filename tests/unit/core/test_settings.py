@@ -205,7 +205,7 @@ def test_a_value_out_of_range_names_its_source() -> None:
         ({"comm.heartbeat_timeout_s": 0}, r"from the script: got 0, need .*\(above 0\); write for example .*=6.0$"),
         ({"log.dir": True}, "from the script: got True, need a string; put it in quotes"),
         ({"window.mad_k": 2}, r"set window.deadline=mad \(window.mad_k is set by the script\)"),
-        ({"divergence": 1}, "it is a section, need one setting; set one of divergence.enabled, "),
+        ({"merge": 1}, "it is a section, need one setting; set one of merge."),
         ({"ddp": True, "overlap": 1}, r"^cannot accept overlap: .*\(overlap is set by the script\)"),
     ],
 )

@@ -82,7 +82,7 @@ def test_a_bare_interval_counts_batches() -> None:
 def test_every_name_and_keyword_may_be_in_capitals() -> None:
     defaults = {name: json.loads(toml_literal(each.default)) for name, each in SETTINGS.items()}
     capitals = {name.upper(): value.upper() if isinstance(value, str) else value for name, value in defaults.items()}
-    capitals |= {"DIVERGENCE.LOSS_NAME": "loss", "CHECKPOINT.EVERY": "10min"}  # these keep their spelling
+    capitals |= {"CHECKPOINT.EVERY": "10min"}  # it keeps its spelling
     assert resolve([Layer(source="script", values=capitals)]).config == RunConfig()
 
 

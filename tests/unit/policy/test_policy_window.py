@@ -92,53 +92,25 @@ def test_deadline_table(config: WindowConfig, offsets_s: tuple[float, ...], step
     assert decision.deadline_s == pytest.approx(10.0 + wait_s)
 
 
-# config, level, arrived of 4, lapped, now (opened at 10; a step of the slowest takes 0.4 s), close, ask again at
-LEVELS = [
-    # free: a group that pushes again closes with a quorum
-    (FIXED, 0, 2, True, 10.0, True, None),
-    (FIXED, 0, 1, True, 10.0, False, 15.0),
-    (FIXED, 0, 1, True, 15.0, True, None),
-    (FIXED, 0, 1, False, 15.0, False, None),
-    (ALL, 0, 3, True, 10.0, False, 15.0),
-    (ALL, 0, 3, True, 15.0, True, None),
-    # long deadline: one and a half of the slowest step
-    (FIXED, 1, 2, True, 10.0, False, 10.6),
-    (FIXED, 1, 2, False, 10.6, True, None),
-    (FIXED, 1, 1, True, 10.6, False, 15.0),
-    (FIXED, 1, 4, False, 10.0, True, None),
-    # all, or nobody for so long that something is wrong
-    (FIXED, 2, 3, False, 99.0, False, None),
-    (FIXED, 2, 3, True, 10.0, False, 15.0),
-    (FIXED, 2, 3, True, 15.0, True, None),
-    (ALL, 2, 3, True, 15.0, True, None),
-    (FIXED, 3, 3, False, 99.0, False, None),
-    (FIXED, 3, 4, False, 10.0, True, None),
+# config, arrived of 4, lapped, now (opened at 10; a step of the slowest takes 0.4 s), close, ask again at
+LAPPED = [
+    (FIXED, 2, True, 10.0, True, None),
+    (FIXED, 1, True, 10.0, False, 15.0),
+    (FIXED, 1, True, 15.0, True, None),
+    (FIXED, 1, False, 15.0, False, None),
+    (ALL, 3, True, 10.0, False, 15.0),
+    (ALL, 3, True, 15.0, True, None),
 ]
 
 
-@pytest.mark.parametrize(("config", "level", "arrived", "lapped", "now_s", "close", "deadline_s"), LEVELS)
-def test_level_table(
-    config: WindowConfig, level: int, arrived: int, lapped: bool, now_s: float, close: bool, deadline_s: float | None
+@pytest.mark.parametrize(("config", "arrived", "lapped", "now_s", "close", "deadline_s"), LAPPED)
+def test_a_group_that_pushes_again(
+    config: WindowConfig, arrived: int, lapped: bool, now_s: float, close: bool, deadline_s: float | None
 ) -> None:
-    state = facts(arrived, 4, now_s, level=level, lapped=lapped, step_s=0.2, slowest_s=0.4)
+    state = facts(arrived, 4, now_s, lapped=lapped, step_s=0.2, slowest_s=0.4)
     decision = WindowPolicy(config).decide(state)
     assert decision.close is close
     assert decision.deadline_s == (None if deadline_s is None else pytest.approx(deadline_s))
-
-
-@pytest.mark.parametrize("max_delay_frac", [0, 0.5, 1])
-@pytest.mark.parametrize("step_s", [0, 0.01, 2])
-def test_a_higher_sync_level_closes_no_window_of_changes_sooner(max_delay_frac: float, step_s: float) -> None:
-    decide = WindowPolicy(WindowConfig(), max_delay_frac=max_delay_frac).decide
-    states = [facts(1, 2, level=level, is_change=True, step_s=step_s, slowest_s=step_s) for level in range(3)]
-    deadlines_s = [decide(state).deadline_s for state in states]
-    assert deadlines_s == sorted(deadlines_s)
-
-
-def test_a_long_deadline_is_no_shorter_than_the_usual_one_and_waits_for_slow_groups() -> None:
-    decide = WindowPolicy(FIXED).decide
-    assert decide(facts(1, 4, level=1, slowest_s=0.1)).deadline_s == pytest.approx(10.5)
-    assert decide(facts(1, 4, level=2, lapped=True, slowest_s=3.0)).deadline_s == pytest.approx(40.0)
 
 
 @pytest.mark.parametrize(("now_s", "lapped"), [(10.5, False), (10.1, True)])

@@ -18,7 +18,6 @@ from hpcps.protocol.control import (
     Register,
     RegisterResponse,
     ServerFacts,
-    SyncLevel,
 )
 from hpcps.protocol.control_base import ControlMessage, Natural, Sender
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
@@ -151,8 +150,7 @@ SENDERS = [
     (BarrierLeave(index=1), 0, True),
     (BarrierLeave(index=1), 1, False),
     (MESSAGES[4], 1, False),
-    (SyncLevel(level=3), 0, True),
-    (SyncLevel(level=3), 2, False),
+    (Move(key=0, epoch=1, target=1), 0, True),
     (Move(key=0, epoch=1, target=1), 2, False),
 ]
 

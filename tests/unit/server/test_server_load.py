@@ -49,8 +49,6 @@ def test_a_report_holds_what_was_counted() -> None:
     meter.admitted(staleness=0, late=False)
     meter.admitted(staleness=3, late=True)
     meter.admitted(staleness=0, late=False)
-    meter.compared(0.5)
-    meter.compared(0.0)
     load = meter.report(10, {2: "b", 1: "a"})
     assert load == ServerLoad(
         server=3,
@@ -66,7 +64,6 @@ def test_a_report_holds_what_was_counted() -> None:
         num_pushes=3,
         num_late=1,
         staleness=1.0,
-        agreement=0.25,
     )
     assert decode_control(encode_control(load)) == load
 
@@ -83,7 +80,7 @@ def test_a_report_is_due_once_per_interval_and_resets() -> None:
     load = meter.report(23, (1,))
     assert load is not None
     assert (load.seconds, load.busy_s, load.raw_bytes, load.pushes, load.queue) == (1.0, 0.0, 0, [0], 0)
-    assert (load.num_pushes, load.staleness, load.agreement) == (0, 0.0, 1.0)
+    assert (load.num_pushes, load.staleness) == (0, 0.0)
 
 
 def test_an_interval_begins_with_the_first_shard() -> None:

@@ -465,10 +465,8 @@ def test_pushes_of_different_steps_count_by_their_fractions_of_the_batch(order, 
     assert factors(actions) == pytest.approx({"short": 0 if is_skipped else 0.5, "late": 0.3, "later": 0.2})
 
 
-@pytest.mark.parametrize(("level", "quorum_frac"), [(2, 0.5), (3, 0.5), (1, 1.0)])
-def test_a_change_gets_a_response_although_the_other_group_waits_to_regroup(level: int, quorum_frac: float) -> None:
-    protocol = server(WindowConfig(quorum_frac=quorum_frac))
-    protocol.set_sync_level(level, now_s=0.0)
+def test_a_change_gets_a_response_although_the_other_group_waits_to_regroup() -> None:
+    protocol = server(WindowConfig(deadline="fixed", quorum_frac=1))
     assert closes(protocol.on_push(change(0, 1, base=-1), "a", now_s=10.0)) == []
     assert closes(protocol.on_timer(now_s=14.0)) == []
     assert protocol.next_deadline_s == 15.0
@@ -484,17 +482,12 @@ def test_without_a_delay_a_late_change_gets_an_immediate_response() -> None:
     assert closes(protocol.on_push(change(0, 2, base=1), "a", now_s=18.0)) == [(1.0, 2, True)]
 
 
-@pytest.mark.parametrize(
-    ("window", "level"),
-    [(WindowConfig(), 1), (WindowConfig(), 2), (WindowConfig(), 3), (WindowConfig(deadline="fixed", quorum_frac=1), 0)],
-)
-def test_a_late_change_does_not_wait_for_a_group_that_is_ahead(window: WindowConfig, level: int) -> None:
+def test_a_late_change_does_not_wait_for_a_group_that_is_ahead() -> None:
     """That group may never push again: it waits for the late one, to regroup or to finish."""
-    protocol = server(window)
+    protocol = server(WindowConfig(deadline="fixed", quorum_frac=1))
     for clock, pushed_s, closed_s in [(1, 0.0, 10.0), (2, 11.0, 150.0)]:
         protocol.on_push(change(0, clock, base=clock - 1), "a", now_s=pushed_s)
         assert closes(protocol.on_timer(now_s=closed_s)) == [(0.5, 1, True)]
-    protocol.set_sync_level(level, now_s=200.0)
     assert closes(protocol.on_push(change(1, 1, base=0), "b", now_s=201.0)) == [(0.5, 1, True)]
     assert closes(protocol.on_push(change(1, 2, base=3), "b", now_s=202.0)) == [(0.5, 1, True)]
     assert closes(protocol.on_push(change(1, 3, base=4), "b", now_s=203.0)) == []

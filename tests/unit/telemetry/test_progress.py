@@ -55,7 +55,7 @@ class Made:
             self.now_s += self._step_s
             self._ask(10, idle)
         self.progress.sums, self.progress.weights = {logs: 1.0}, {logs: 4.0}
-        self.meter.show(self.progress, is_async=False, guard_level=0)
+        self.meter.show(self.progress, is_async=False)
 
 
 @pytest.mark.parametrize(
@@ -225,6 +225,6 @@ def test_samples_in_a_first_report_have_no_throughput(capsys: pytest.CaptureFixt
         rest = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0, "num_epochs": 0}
         meter.count(AssignmentRequest(rank=1, loader=0, epoch=0, index=index, num_samples=32, sent_s=sent_s, **rest))
         progress.num_samples += 32
-        meter.show(progress, is_async=False, guard_level=0)
+        meter.show(progress, is_async=False)
     (line,) = capsys.readouterr().err.splitlines()
     assert " 16" in line and "samples/s" in line
