@@ -105,14 +105,6 @@ class Coordinator:
         """Update the facts about links, servers and the model from which groups are chosen."""
         self._regrouping.cluster = change(self._regrouping.cluster)
 
-    def trains(self, loader: int) -> bool:
-        """True if the script trains on this loader's batches."""
-        return self._loaders[loader].trains
-
-    def pass_of(self, loader: int, epoch: int) -> Pass:
-        """The state of an epoch of a loader."""
-        return self._loaders[loader].pass_of(epoch)
-
     def on_loader(self, message: LoaderOpen) -> None:
         """A worker opened a loader.
 
@@ -150,7 +142,7 @@ class Coordinator:
             self._orders.check(message)
             return
         self._orders.on_length(message)
-        if self.trains(message.loader):
+        if self._loaders[message.loader].trains:
             self.progress.epoch_total = message.num_samples
 
     def on_request(self, request: AssignmentRequest) -> list[Response]:
@@ -235,7 +227,7 @@ class Coordinator:
     def set_ssp(self, steps: int) -> list[Response]:
         """Limit how many steps a group may be ahead of the slowest one.
 
-        A new or tighter bound counts from now on. Otherwise a group that is far ahead would wait for the slowest one to
+        A bound that returns counts from now on. Otherwise a group that is far ahead would wait for the slowest one to
         catch up, while the slowest one may wait for that group's push to a window.
 
         Args:
@@ -244,10 +236,10 @@ class Coordinator:
         Returns:
             Assignments for workers that no longer have to wait.
         """
-        for index, loader in self._loaders.items() if steps and not self._ssp else ():
-            for epoch, pass_ in loader.passes.items():
-                self._request_positions(index, epoch, pass_)
-        if steps and not 0 < self._ssp <= steps:
+        if steps and not self._ssp:
+            for index, loader in self._loaders.items():
+                for epoch, pass_ in loader.passes.items():
+                    self._request_positions(index, epoch, pass_)
             self._leads.reset_leads()
         self._ssp = steps
         return self._respond_to_all()
@@ -417,7 +409,7 @@ class Coordinator:
     def _take_report(self, request: AssignmentRequest) -> None:
         progress = self.progress
         progress.add(request)
-        if self.trains(request.loader):
+        if self._loaders[request.loader].trains:
             progress.epoch = max(progress.epoch, request.epoch)
         progress.num_epochs = max(progress.num_epochs, request.num_epochs)
         progress.staleness = max(progress.staleness, request.staleness)

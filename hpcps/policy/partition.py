@@ -226,13 +226,7 @@ def even_within(
 
 
 def warmup_batch_sizes(
-    total: int,
-    num_workers: int,
-    step: int,
-    *,
-    max_batch_size: int = 0,
-    caps: Sequence[int] = (),
-    multiples: Multiples | None = None,
+    total: int, num_workers: int, step: int, *, caps: Sequence[int] = (), multiples: Multiples | None = None
 ) -> tuple[int, ...]:
     """Return the local batch sizes of a probe's step: nearly equal, but varied so that a slope can be fitted.
 
@@ -251,14 +245,13 @@ def warmup_batch_sizes(
         total: global batch size, 0 or more.
         num_workers: the number of workers, at least 1.
         step: step number, from 0.
-        max_batch_size: maximum local batch size; 0: no cap.
         caps: maximum size per worker, 0: none; empty: no caps. The other workers take the excess.
         multiples: neighbors exchange whole multiples where both keep samples; otherwise, if strict, nothing.
 
     Raises:
         PlanError: the caps are too small or not one per worker.
     """
-    high = upper_bounds(total, num_workers, max_batch_size=max_batch_size, caps=caps)
+    high = upper_bounds(total, num_workers, caps=caps)
     counts = list(even_within(total, high, multiples=multiples))
     if total < 2 * num_workers:
         turn = step % num_workers

@@ -144,8 +144,8 @@ def test_warm_up_sizes_keep_every_cap(caps: list[int], total: int, step: int, ma
     high = [min(cap or total, max_batch_size or total) for cap in caps]
     if sum(high) < total:
         with pytest.raises(PlanError, match="cannot place"):
-            warmup_batch_sizes(total, len(caps), step, max_batch_size=max_batch_size, caps=caps)
+            warmup_batch_sizes(total, len(caps), step, caps=high)
         return
-    counts = warmup_batch_sizes(total, len(caps), step, max_batch_size=max_batch_size, caps=caps)
+    counts = warmup_batch_sizes(total, len(caps), step, caps=high)
     assert sum(counts) == total
     assert all(0 <= count <= most for count, most in zip(counts, high, strict=True))

@@ -21,7 +21,7 @@ def opened(*, trains: bool = True) -> Coordinator:
 def test_the_pass_of_an_epoch_tells_its_batches() -> None:
     made = opened()
     count(made, 1, 0)
-    assert [made.pass_of(0, epoch).num_made for epoch in (0, 1)] == [1, 0]
+    assert [made._loaders[0].pass_of(epoch).num_made for epoch in (0, 1)] == [1, 0]
 
 
 def count(made: Coordinator, rank: int, index: int) -> int:

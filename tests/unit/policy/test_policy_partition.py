@@ -177,8 +177,8 @@ def test_warm_up_table(total: int, num_workers: int, expected: list[tuple[int, .
 
 
 def test_warm_up_keeps_the_cap() -> None:
-    assert warmup_batch_sizes(128, 4, 0, max_batch_size=34) == (34, 30, 34, 30)
-    assert warmup_batch_sizes(128, 4, 0, max_batch_size=32) == (32, 32, 32, 32)
+    assert warmup_batch_sizes(128, 4, 0, caps=[34] * 4) == (34, 30, 34, 30)
+    assert warmup_batch_sizes(128, 4, 0, caps=[32] * 4) == (32, 32, 32, 32)
 
 
 def test_ideal_speed_up_is_mean_over_least_speed() -> None:
