@@ -42,7 +42,7 @@ from hpcps.protocol.arrays import write_arrays
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.worker.client import Array
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 from hpcps.worker.interfaces import Fingerprints, LoopHooks, WorkerInit
 from hpcps.worker.training_loop import TrainingLoop
 
@@ -379,7 +379,7 @@ class CheckpointClient(LoopHooks):
     def first_position(self, loader: int, epoch: int) -> int:
         return self.replay.first_position(loader, epoch)
 
-    def begin_pass(self, epoch: WorkerEpoch) -> None:
+    def begin_pass(self, epoch: Epoch) -> None:
         if self._mark is None:
             return
         resumes = epoch.first_index > 0 and not (self.replay.is_waiting or self.replay.expects_peek)
@@ -514,8 +514,8 @@ class CheckpointClient(LoopHooks):
         client = self._client
         compression = self._client.compression
         bodies: list[dict[str, Array]] = [{} for _ in client.roles.servers]
-        for shard in client.route.shards:
-            if client.owns(shard.key) and compression.may_have_residual(shard):
+        for shard in client.own_shards():
+            if compression.may_have_residual(shard):
                 residual = compression.peek_residual(shard)
                 if residual is not None:
                     bodies[shard.server][f"shards/{shard.key}/owed"] = residual

@@ -42,7 +42,7 @@ def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
         update.settle()
         numbers = [list(map(list, model.rule.numbers)) for model in steps.models]
         rest: dict[str, Any] = {"numbers": numbers} if any(numbers) else {}
-        if isinstance(update, ServerUpdate) and update.reducer.may_have_residuals:
+        if update.reducer.may_have_residuals:
             _stage_residuals(steps, stage, update.reducer.residuals())
             rest["num_summing"] = worker.num_workers
         return rest
@@ -54,7 +54,7 @@ def save_update(steps: Steps, stage: ShardStage) -> dict[str, Any]:
         return {"optimizers": None, "group": group if is_first else None}
     transfer = update.transfer
     residuals = transfer.reducer.residuals() if transfer.reducer is not None else Residuals({}, {})
-    remainders = _stage_state(stage, transfer, with_values=not is_local)
+    remainders = _stage_state(steps, stage, transfer)
     named = _stage_residuals(steps, stage, residuals)
     late = _late_params(steps, transfer)
     return {
@@ -88,15 +88,14 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
             update.merger.restart()
             steps.site.enter_group()
         return
-    assert isinstance(update, ServerUpdate)
     # Unless the same group sums again, the pushes take over the residuals of its sum.
     sums_again = update.reducer.may_have_residuals and saved.get("num_summing") == steps.worker.num_workers
     name = PUSH_RESIDUAL if sums_again else "owed"
     if sums_again:
         transfer = StateTransfer(steps.worker, steps.models, update.reducer)
         update.reducer.restore_residuals(_download_residuals(steps, transfer, {}))
-    for shard in client.route.shards:
-        if client.owns(shard.key) and client.compression.may_have_residual(shard):
+    for shard in client.own_shards():
+        if client.compression.may_have_residual(shard):
             residual = download_shard(client, shard, name).get(name)
             if residual is not None:
                 client.compression.set_residual(shard, residual)
@@ -151,13 +150,13 @@ def _stage_residuals(steps: Steps, stage: ShardStage, residuals: Residuals) -> d
     return named
 
 
-def _stage_state(stage: ShardStage, transfer: StateTransfer, *, with_values: bool) -> list[dict[str, Any]]:
+def _stage_state(steps: Steps, stage: ShardStage, transfer: StateTransfer) -> list[dict[str, Any]]:
     """Stage this worker's shards, and return the remainder of the optimizers' state."""
-    stage.has_values = with_values
+    stage.has_values = not isinstance(steps.site.update, LocalUpdate)
     stage.has_optimizer = True
     remainders, state_of = transfer.split_state()
-    for shard in transfer.own_shards():
-        if with_values:
+    for shard in steps.worker.client.own_shards():
+        if stage.has_values:
             stage.add(shard, VALUES, transfer.values.parts(shard))
         large, small = file_layout(shard, state_of(shard))
         for name, parts in large.items():

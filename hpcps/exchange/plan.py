@@ -45,8 +45,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     Args:
         aggregator: the world rank that sums them; -1 in a collective plan.
         relays: the relay of each rack.
-        shard: the key of the shard that they belong to; -1 if the sum is not pushed.
-        owner: the world rank that pushes that shard.
+        owner: the world rank that pushes their shard; -1 if the sum is not pushed.
     """
 
     segment: int
@@ -54,7 +53,6 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     end: int
     aggregator: int = -1
     relays: tuple[int, ...] = ()
-    shard: int = -1
     owner: int = -1
 
     def delegate(self, ranks: Sequence[int], number: int) -> int:

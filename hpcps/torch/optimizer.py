@@ -149,11 +149,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Accumulate gradients locally, like DDP's ``no_sync``: a backward pass in this context sends nothing."""
         state = self._steps.gradients.state
         before = state.syncs
-        state.set_syncs(False)
+        state.syncs = False
         try:
             yield
         finally:
-            state.set_syncs(before)
+            state.syncs = before
 
     @uncompiled
     def set_batch_weight(self, weight: float) -> None:
@@ -169,7 +169,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise DataError(f"cannot weigh a batch by {weight}; need a finite number of 0 or more")
         if self._model.sums_loss:
             raise DataError("cannot weigh a batch whose loss is a sum: a sum needs no weight; remove set_batch_weight")
-        self._steps.gradients.state.set_weight(float(weight))
+        self._steps.gradients.state.custom_weight = float(weight)
         self._steps.gradients.reducer.note_scaled()
 
     @uncompiled

@@ -19,7 +19,7 @@ from hpcps.compression.encoder import Encoded, plain
 from hpcps.compression.rules import codec_of_rows
 from hpcps.core.codecs import Codec
 from hpcps.core.config import RunConfig
-from hpcps.core.layout import Grouping, Roles, Route, TensorSpec
+from hpcps.core.layout import Grouping, Roles, Route, Shard, TensorSpec
 from hpcps.errors import PlanMismatchError, ProtocolError
 from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
@@ -88,7 +88,7 @@ class WorkerClient(WorkerCollectives):
         self._route: Route | None = None
         self.protocol = WorkerProtocol(self.rank, num_keys=0)
         self.responses = PullResponses(self.protocol, num_keys=0)
-        self._agreement = StepAgreement(self.rank)
+        self.agreement = StepAgreement(self.rank)
         self._pull_wait = PullWait(config.staleness.pull_wait_frac, config.staleness.pull_wait_s)
         self._num_barriers = 0
         self._sent_end: dict[int, tuple[int, int]] = {}
@@ -203,11 +203,6 @@ class WorkerClient(WorkerCollectives):
 
     # --- one step --------------------------------------------------------------------------------------
 
-    @property
-    def clock(self) -> int:
-        """The steps that this worker has begun, maximized over its optimizers."""
-        return self.protocol.clock
-
     def drop_step(self, number: int, *, adds: bool = False) -> None:
         """Tell the group that this member will not push summed gradient ``number``; ``adds``: it accumulates more."""
         self.num_dropped += not adds
@@ -217,21 +212,12 @@ class WorkerClient(WorkerCollectives):
         """Tell the group that this member skipped the batch at ``place`` while accumulating, after ``number`` sums."""
         self._send_dropped(number=number, position=place)
 
-    def sum_after(self, place: float) -> None:
-        """Record that this member is about to wait for the sum after a batch; see `StepAgreement.sum_after`."""
-        self._agreement.sum_after(place)
-
-    def commit_step(self, number: int) -> None:
-        """Record that this member steps with the group's gradient ``number``; see `StepAgreement.commit`."""
-        self._agreement.commit(self.grouping.generation, number)
-
     def push(
         self,
         gradients: Sequence[Array],
         contribution: Contribution,
         *,
         part: int = 0,
-        number: int = 0,
         encoded: Mapping[int, Encoded] = MappingProxyType({}),
     ) -> list[RequestHandle]:
         """Begin the next step and send the shards that this member owns. A buffer is free once its handle is done.
@@ -240,17 +226,13 @@ class WorkerClient(WorkerCollectives):
             gradients: the group's gradients, by key; shards of other members are not read.
             contribution: the step's weight, optimizer options and other metadata.
             part: the optimizer index.
-            number: how many gradients the group has summed.
             encoded: payloads that are already encoded, by key; their gradients are not read.
         """
-        self.commit_step(number)
         self.protocol.advance(part)
         self.compression.batch_frac = contribution.share_frac or self.compression.batch_frac  # 0 would lose residuals
         handles = []
         self.encoded_pushes = [each for each in self.encoded_pushes if not each.done]
-        for shard in self.route.shards:
-            if shard.part != part or not self.owns(shard.key):
-                continue
+        for shard in self.own_shards(part):
             payload = encoded.get(shard.key) or self.compression.encode(
                 shard, gradients[shard.key], counts=contribution.weight > 0
             )
@@ -302,15 +284,10 @@ class WorkerClient(WorkerCollectives):
     def refresh(self, out: Sequence[Destination]) -> None:
         """Pull the newest values. All pushes must have their responses. Collective over the workers."""
         self.protocol.num_refreshes += 1
-        for shard in self.route.shards:
-            if self.owns(shard.key):
-                self.frames.send(shard, Kind.ASK, encoded=plain(np.empty(0, shard.dtype)), meta=b"")
+        for shard in self.own_shards():
+            self.frames.send(shard, Kind.ASK, encoded=plain(np.empty(0, shard.dtype)), meta=b"")
         take = partial(self.responses.take_newest, kind=Kind.ASK, clock=self.protocol.num_refreshes)
         self._take(range(len(out)), out, "the newest values", take)
-
-    def take_staleness(self) -> int:
-        """Return the largest staleness, in versions, among the responses since the last call."""
-        return self.protocol.take_staleness()
 
     def end_step(self, *, exchange_s: float, step_s: float) -> None:
         """Report a step's timing to the codec selection.
@@ -325,6 +302,10 @@ class WorkerClient(WorkerCollectives):
     def owns(self, key: int) -> bool:
         """Whether this member pushes the shard for its group."""
         return self.owner(key) == self.rank
+
+    def own_shards(self, part: int | None = None) -> list[Shard]:
+        """Return the shards that this member pushes: all, or those of one optimizer."""
+        return [shard for shard in self.route.shards if part in (None, shard.part) and self.owns(shard.key)]
 
     def owner(self, key: int) -> int:
         """Return the rank of the member that pushes the shard for the group."""
@@ -442,7 +423,7 @@ class WorkerClient(WorkerCollectives):
 
     def _on_notification(self, message: RouteChange | StepDropped) -> None:
         if isinstance(message, StepDropped):
-            self._agreement.on_dropped(message)
+            self.agreement.on_dropped(message)
         else:
             self._route = rerouted(self.route, message)
             self.compression.reroute(self._route.shards[message.key])

@@ -74,6 +74,10 @@ class WorkerCollectives:
             self.announce_collective()
         return self.channel.allreduce(buffer, everyone=everyone)
 
+    def sum_(self, buffer: Array, what: str, *, everyone: bool = False) -> None:
+        """Like `allreduce`, but wait for the sum. ``what`` names the wait in timeout errors."""
+        self.control.wait(what, handles=(self.allreduce(buffer, everyone=everyone),))
+
     def announce_collective(self) -> None:
         """Run ``before_collective``."""
         if self.before_collective is not None:
@@ -84,7 +88,7 @@ class WorkerCollectives:
         ranks = self.roles.workers if everyone else self.group.workers
         rows = np.zeros((len(ranks), len(row)))
         rows[ranks.index(self.rank)] = row
-        self.control.wait(what, handles=(self.allreduce(rows.reshape(-1), everyone=everyone),))
+        self.sum_(rows.reshape(-1), what, everyone=everyone)
         return rows
 
     def gather_named(self, what: str, **fields: float | list[Any]) -> Rows:

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.step_state import MicroBatch
 
-__all__ = ["CurrentBatch", "WorkerEpoch"]
-
-WorkerEpoch: TypeAlias = Epoch[BatchWork | None]
+__all__ = ["CurrentBatch"]
 
 
 class CurrentBatch:
@@ -34,7 +30,7 @@ class CurrentBatch:
         self.weight = 1.0
         self.micro: MicroBatch | None = None
         self.has_untracked = False
-        self.open_epochs: list[WorkerEpoch] = []
+        self.open_epochs: list[Epoch] = []
         self.num_unreduced = 0
         self.left_after = 0
         self._outer: tuple[BatchAssignment | None, BatchWork | None, float, MicroBatch | None] | None = None

@@ -8,17 +8,15 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 from hpcps.protocol.batch_messages import BatchAssignment
+from hpcps.worker.batch_work import BatchWork
 
 __all__ = ["Epoch"]
 
-Work = TypeVar("Work")
-
 
 @dataclass(slots=True, eq=False)
-class Epoch(Generic[Work]):
+class Epoch:
     """One epoch, with ``num_requested >= num_assigned >= num_yielded >= num_done`` batches.
 
     Args:
@@ -61,7 +59,7 @@ class Epoch(Generic[Work]):
     unreported_done: int | None = None
     reports_all: bool = False
     leave_index: int | None = None
-    _queue: deque[tuple[BatchAssignment, Work]] = field(default_factory=deque)
+    _queue: deque[tuple[BatchAssignment, BatchWork | None]] = field(default_factory=deque)
 
     def request(self) -> int:
         """Count a request and return the index of its batch."""
@@ -107,7 +105,7 @@ class Epoch(Generic[Work]):
         """True while assignments are outstanding."""
         return self.num_assigned < self.num_requested
 
-    def add(self, assignment: BatchAssignment, work: Work) -> None:
+    def add(self, assignment: BatchAssignment, work: BatchWork | None) -> None:
         """Queue a batch whose local samples and their cost are known."""
         self._queue.append((assignment, work))
 
@@ -126,7 +124,7 @@ class Epoch(Generic[Work]):
         while self._queue and not self.has_samples:
             self.skip()
 
-    def pop(self) -> tuple[BatchAssignment, Work]:
+    def pop(self) -> tuple[BatchAssignment, BatchWork | None]:
         """Return the next batch and count it as yielded."""
         self.num_yielded += 1
         return self._queue.popleft()

@@ -171,7 +171,7 @@ class ExchangeControl:
         comm = self._config.comm
         num_nodes = len(self._topology.nodes)
         shards = [
-            Chunk(number, shard.begin, shard.begin + shard.numel, shard=shard.key, owner=self._client.owner(shard.key))
+            Chunk(number, shard.begin, shard.begin + shard.numel, owner=self._client.owner(shard.key))
             for number, rule in enumerate(self._rules)
             for shard in rule.shards
         ]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 
 __all__ = ["Contribution", "Fingerprints", "LoopHooks", "Stepper", "WorkerInit"]
 
@@ -97,7 +97,7 @@ class LoopHooks:
         """Return the position in its order at which an epoch of a loader starts."""
         return 0
 
-    def begin_pass(self, epoch: WorkerEpoch) -> None:
+    def begin_pass(self, epoch: Epoch) -> None:
         """Run when the order of a training epoch is drawn, before its first batch is read."""
 
     def end_pass(self, *, peeked: bool) -> None:

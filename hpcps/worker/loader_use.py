@@ -8,7 +8,8 @@ from collections import deque
 from collections.abc import Callable
 
 from hpcps.protocol.batch_messages import BatchAssignment
-from hpcps.worker.current_batch import CurrentBatch, WorkerEpoch
+from hpcps.worker.current_batch import CurrentBatch
+from hpcps.worker.epoch import Epoch
 
 __all__ = ["LoaderUse"]
 
@@ -32,7 +33,7 @@ class LoaderUse:
     def __init__(self, batch: CurrentBatch, *, warns: bool) -> None:
         self._batch = batch
         self._warns = warns
-        self._untrained: list[WorkerEpoch] = []
+        self._untrained: list[Epoch] = []
         """Epochs without a gradient so far."""
         self._was_uneven = False
         self._held: deque[BatchAssignment] = deque()

@@ -75,10 +75,9 @@ class StepShare:
         """Converts the gradient in progress from its base to its fraction."""
         return self._own.frac / self._own.base_frac if self._own.frac and self._own.base_frac else 1.0
 
-    def factor(self, *, carries: bool = False) -> float:
-        """Return the factor for the current batch's gradient; with ``carries``, as after that call of `start`."""
-        base_frac = (self._kept() if carries else self._own).base_frac
-        return self._batch_frac / base_frac if base_frac else 1.0
+    def factor(self) -> float:
+        """Return the factor for the current batch's gradient."""
+        return self._batch_frac / self._own.base_frac if self._own.base_frac else 1.0
 
     def add_batch(self, *, is_custom: bool, is_assigned: bool) -> None:
         """Count the current batch. A mean by custom weights needs no `factor`, and an assigned gradient gets none."""

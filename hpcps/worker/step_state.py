@@ -271,14 +271,6 @@ class StepState:
 
     # --- events ----------------------------------------------------------------------------------------
 
-    def set_syncs(self, syncs: bool) -> None:
-        """Record that the script enters or leaves ``no_sync``."""
-        self.syncs = syncs
-
-    def set_weight(self, weight: float) -> None:
-        """Set the script's own weight for the next backward pass."""
-        self.custom_weight = weight
-
     def reset(self, *, kept_weight: float = 0.0, is_lost: bool = False) -> None:
         """Begin the next gradient, which adds to a reduced one of ``kept_weight``."""
         self.phase = Phase.EMPTY

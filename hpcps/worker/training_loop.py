@@ -32,7 +32,6 @@ from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.client import Array, WorkerClient
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.current_batch import WorkerEpoch
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.interfaces import Fingerprints, LoopHooks, Stepper, WorkerInit
 
@@ -116,7 +115,7 @@ class TrainingLoop:
             init = hook.wrap_worker_init(init)
         return init
 
-    def begin_epoch(self, loader: int, last: WorkerEpoch | None, *, trains: bool, lookahead: int) -> WorkerEpoch:
+    def begin_epoch(self, loader: int, last: Epoch | None, *, trains: bool, lookahead: int) -> Epoch:
         """Begin the epoch that follows ``last`` of a loader, after ending the epochs that the script left early."""
         if last is not None and trains and last in self._epochs and self.only_peeked(last):
             last.exited = True  # an assumption: its iterator may still exist
@@ -128,13 +127,13 @@ class TrainingLoop:
         for hook in self.hooks:
             number = max(number, hook.begin_epoch(loader, trains=trains, is_first=last is None))
         repeats = last is not None and last.peeked
-        epoch: WorkerEpoch = Epoch(loader, number, trains=trains, lookahead=lookahead, peeked_before=repeats)
+        epoch = Epoch(loader, number, trains=trains, lookahead=lookahead, peeked_before=repeats)
         self._epochs.append(epoch)
         if trains:
             self.metrics.begin_epoch()
         return epoch
 
-    def first_position(self, epoch: WorkerEpoch) -> int:
+    def first_position(self, epoch: Epoch) -> int:
         """Return the position in its order at which an epoch starts: 0, unless the job resumes in it."""
         return max((hook.first_position(epoch.loader, epoch.number) for hook in self.hooks), default=0)
 
@@ -148,7 +147,7 @@ class TrainingLoop:
         """The most assignments that this worker ever requests in advance."""
         return max(self.config.data.prefetch_steps, _UPLINK_PREFETCH_STEPS * self._wants_local_steps_across_racks)
 
-    def request_ahead(self, epoch: WorkerEpoch, *, depth: int = 0) -> None:
+    def request_ahead(self, epoch: Epoch, *, depth: int = 0) -> None:
         """Request the next batch of an epoch, and more until ``depth`` (0: the setting) are requested in advance."""
         depth = depth or self.config.data.prefetch_steps
         if epoch.trains and self._wants_local_steps_across_racks:
@@ -159,7 +158,7 @@ class TrainingLoop:
         for _ in range(max(1, depth - (epoch.num_requested - epoch.num_assigned))):
             self.request_assignment(epoch)
 
-    def request_assignment(self, epoch: WorkerEpoch, *, leaves_after: int | None = None) -> None:
+    def request_assignment(self, epoch: Epoch, *, leaves_after: int | None = None) -> None:
         """Request the next batch of an epoch, with the measurements since the last request, unless a lease covers it.
 
         With ``leaves_after``, the worker leaves the epoch after that many batches instead.
@@ -188,7 +187,7 @@ class TrainingLoop:
             )
         )
 
-    def take_assignment(self, epoch: WorkerEpoch) -> BatchAssignment:
+    def take_assignment(self, epoch: Epoch) -> BatchAssignment:
         """Wait for the next batch assignment of an epoch."""
         began_s = time.monotonic()
         assignment = epoch.next_leased()
@@ -203,7 +202,7 @@ class TrainingLoop:
         epoch.on_assignment(assignment, waited_s=time.monotonic() - began_s)
         return assignment
 
-    def preview_assignment(self, epoch: WorkerEpoch) -> BatchAssignment:
+    def preview_assignment(self, epoch: Epoch) -> BatchAssignment:
         """Wait for the next batch assignment of an epoch, and leave it for `take_assignment`."""
         control = self.client.control
         peek = partial(control.peek_assignment, epoch.loader, epoch.number, epoch.num_assigned)
@@ -222,7 +221,7 @@ class TrainingLoop:
                     self.client.control.send_to_coordinator(report)
 
     def begin_batch(
-        self, epoch: WorkerEpoch, assignment: BatchAssignment, *, fetch_s: float, work: BatchWork | None = None
+        self, epoch: Epoch, assignment: BatchAssignment, *, fetch_s: float, work: BatchWork | None = None
     ) -> None:
         """Make a training batch current; reading it took ``fetch_s``."""
         self.leave_epochs(lambda each: each.exited)
@@ -253,7 +252,7 @@ class TrainingLoop:
         self.stepper.enter_group()
         return True
 
-    def end_epoch(self, epoch: WorkerEpoch) -> None:
+    def end_epoch(self, epoch: Epoch) -> None:
         """End an epoch, and adopt the regroupings that the script did not reach: the other workers wait for that."""
         while epoch.has_open_requests:
             self.take_assignment(epoch)
@@ -265,23 +264,23 @@ class TrainingLoop:
                     self.adopt(assignment)
             self.client.end_of_data()
 
-    def only_peeked(self, epoch: WorkerEpoch) -> bool:
+    def only_peeked(self, epoch: Epoch) -> bool:
         """Return True if the script has taken at most the first batch of an epoch, and has not trained on it."""
         return epoch.num_yielded <= 1 and not epoch.num_done and not self._has_trained(epoch)
 
-    def exit_loop(self, epoch: WorkerEpoch) -> None:
+    def exit_loop(self, epoch: Epoch) -> None:
         """Record that the script left its loop over an epoch early. `leave_epochs` ends the epoch later."""
         epoch.exited = True
         if epoch.trains:
             epoch.trained_last = self._has_trained(epoch)
             self.batch.restore_outer()
 
-    def leave_epochs(self, ends: Callable[[WorkerEpoch], bool]) -> None:
+    def leave_epochs(self, ends: Callable[[Epoch], bool]) -> None:
         """End the selected epochs early: the script has left their loops, or will not use their iterators again."""
         for epoch in [epoch for epoch in self._epochs if ends(epoch)]:
             self._leave_epoch(epoch)
 
-    def _leave_epoch(self, epoch: WorkerEpoch) -> None:
+    def _leave_epoch(self, epoch: Epoch) -> None:
         """End an epoch early.
 
         The group still needs a step for a batch that the script got and did not train on, unless it only peeked at the
@@ -302,7 +301,7 @@ class TrainingLoop:
         self.request_assignment(epoch, leaves_after=0 if epoch.peeked else epoch.num_yielded)
         self.end_epoch(epoch)
 
-    def _has_trained(self, epoch: WorkerEpoch) -> bool:
+    def _has_trained(self, epoch: Epoch) -> bool:
         return epoch.trains and self.stepper is not None and self.stepper.num_gradients > epoch.gradients_before
 
     # --- collectives -----------------------------------------------------------------------------------

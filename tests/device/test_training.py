@@ -23,8 +23,8 @@ from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, M
 from hpcps.core.layout import Piece, Shard
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
-from hpcps.torch.device.stage import DeviceStage
 from hpcps.torch.model.shard_values import ShardValues
+from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
 from hpcps.worker.step_metrics import StepMetrics
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
@@ -223,7 +223,7 @@ def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, missing: st
     if "copy" in missing:
         monkeypatch.setattr("hpcps.torch.reduce.chunk_transfers.record_event", lambda *_: None)
     else:
-        monkeypatch.setattr(DeviceStage, "after_compute", lambda self, _=None: self.module.stream(self.stream))
+        monkeypatch.setattr(ChunkTransfers, "_after_compute", lambda self, stream: self._module.stream(stream))
     expected, got = both(SMALL, CHANGES["nothing"])
     assert not all(map(torch.equal, got[0], expected[0]))
 

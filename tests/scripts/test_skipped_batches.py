@@ -219,10 +219,10 @@ def test_a_dropped_step_is_an_error_even_if_it_is_reported_late() -> None:
             model(x).mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-        generation, number = client._agreement._committed[1]
+        generation, number = client.agreement._committed[1]
         with pytest.raises(DataError, match="cannot make this step at rank 1: rank 9 dropped it after backward"):
             client._on_notification(StepDropped(member=9, generation=generation, number=number))
-        client._agreement._dropped = None
+        client.agreement._dropped = None
 
     run_ranks(worker, num_workers=1)
 

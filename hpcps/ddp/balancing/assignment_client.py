@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from hpcps.protocol.batch_messages import PROMPT_BATCHES, STREAM_SAMPLES
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["AssignmentClient", "LoaderSize"]
@@ -41,7 +41,7 @@ class AssignmentClient:
         """Batches of the current step that `count_batch` may count."""
         self._num_counted = 0
         self._loaders: dict[LoaderSize, int] = {}
-        self._epochs: dict[LoaderSize, WorkerEpoch] = {}
+        self._epochs: dict[LoaderSize, Epoch] = {}
 
     @property
     def proposal(self) -> int:

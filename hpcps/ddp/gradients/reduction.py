@@ -169,7 +169,6 @@ class Reduction:
         is_used = (summary[: len(present)] > 0).tolist()
         summed = GroupSum(present=is_used, facts=rows, divisor=divisor)
         self._copies.copy_back(reducer.finish(summed))
-        reducer.reset(discarded=False)
         self._copies.reset()  # a backward pass that begins under no_sync may reduce in a nested one, without `begin`
         return rows
 

@@ -11,7 +11,7 @@ import torch
 from hpcps.torch.device.rng import WorkerRng
 from hpcps.torch.gradient.hooks import LoaderBatch, StepHooks
 from hpcps.torch.step.steps import Steps
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Batch", "EpochRunner", "Reader", "Rows"]
@@ -19,7 +19,7 @@ __all__ = ["Batch", "EpochRunner", "Reader", "Rows"]
 Batch: TypeAlias = tuple[Any, float]
 """A batch, and the seconds that reading it took (0 if unknown)."""
 
-Reader: TypeAlias = Callable[[WorkerEpoch], Iterator[Batch]]
+Reader: TypeAlias = Callable[[Epoch], Iterator[Batch]]
 """Adds each assignment to an epoch and yields its batch; in evaluation only if this worker has samples in it.
 
 The call itself draws the order of the epoch, so that a resumed job can restore the RNG state before the first batch.
@@ -46,7 +46,7 @@ class EpochRunner:
         self._loader = loader
         self._global_batch = global_batch
         self._train = train
-        self._epoch: WorkerEpoch | None = None
+        self._epoch: Epoch | None = None
         """The latest one."""
 
     @property
@@ -97,9 +97,7 @@ class EpochRunner:
         for hook in self._hooks():
             hook.begin_batch(batch)
 
-    def _train_on(
-        self, epoch: WorkerEpoch, batches: Iterator[_Timed], restart: Callable[[], Iterator[Any]]
-    ) -> Iterator[Any]:
+    def _train_on(self, epoch: Epoch, batches: Iterator[_Timed], restart: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Yield the training batches, with this worker's own random streams."""
         worker = self._loop.worker
         hooks = self._hooks()
@@ -119,7 +117,7 @@ class EpochRunner:
             for loop_hook in self._loop.hooks if epoch is self._epoch else ():
                 loop_hook.end_pass(peeked=peeked)
 
-    def _steps(self, epoch: WorkerEpoch, batches: Iterator[_Timed]) -> Iterator[Any]:
+    def _steps(self, epoch: Epoch, batches: Iterator[_Timed]) -> Iterator[Any]:
         """Yield the training batches, and make sure that each one ends with a step."""
         while True:
             stepper = self._loop.stepper
@@ -148,7 +146,7 @@ class EpochRunner:
                 self._loop.stepper.end_batch(epoch.gradients_before)
             epoch.num_done += 1
 
-    def _evaluate_on(self, epoch: WorkerEpoch, batches: Iterator[_Timed]) -> Iterator[Any]:
+    def _evaluate_on(self, epoch: Epoch, batches: Iterator[_Timed]) -> Iterator[Any]:
         """Yield the evaluation batches that have samples for this worker."""
         current = self._loop.batch
         weight = current.weight

@@ -33,7 +33,7 @@ from hpcps.torch.files.order import FileOrder, Run
 from hpcps.torch.files.reader import LaneReader, unpack
 from hpcps.torch.files.table import Table, take, to_tensors
 from hpcps.worker.batch_work import BatchWork
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["FileBatches"]
@@ -223,7 +223,7 @@ class FileBatches:
         merges_tail = self._least > 1 and tail < self._least * self._loop.worker.num_workers
         return max(1, full + (tail > 0 and not merges_tail))
 
-    def read(self, epoch: WorkerEpoch, *, collate: Callable[[Table], Any], num_threads: int) -> Iterator[Batch]:
+    def read(self, epoch: Epoch, *, collate: Callable[[Table], Any], num_threads: int) -> Iterator[Batch]:
         """Draw the order of an epoch, and return this worker's batches."""
         if self._shuffle:
             entropy = self._loop.config.seed, epoch.loader, epoch.number if self._train else 0
@@ -257,7 +257,7 @@ class FileBatches:
                 f" {error}; set TMPDIR to a larger disk, or write at least {dataset.lanes} row groups or gzipped files"
             ) from error
 
-    def _read(self, epoch: WorkerEpoch, readers: _Readers, collate: Callable[[Table], Any]) -> Iterator[Batch]:
+    def _read(self, epoch: Epoch, readers: _Readers, collate: Callable[[Table], Any]) -> Iterator[Batch]:
         loop = self._loop
         fillers = None
         try:

@@ -36,7 +36,7 @@ from hpcps.torch.data.stream_probe import StreamProbe
 from hpcps.torch.device.devices import accelerator, cpu_default_device
 from hpcps.torch.files.dataset import FileDataset
 from hpcps.torch.files.table import Table, to_tensors
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 
 __all__ = ["DistributedLoader"]
 
@@ -298,7 +298,7 @@ class DistributedLoader(DataLoader[Any]):
         parts = [table[each] for each in self._micro.cutter.cut(len(table))]
         return [(len(part), collate(part)) for part in parts]
 
-    def _read_stream(self, epoch: WorkerEpoch) -> Iterator[Batch]:
+    def _read_stream(self, epoch: Epoch) -> Iterator[Batch]:
         seeds = np.random.SeedSequence((self._loop.config.seed, self._index, epoch.number))
         size = cast(int, self.batch_size)
         samples = cast(Iterable[Any], self.dataset)
@@ -314,7 +314,7 @@ class DistributedLoader(DataLoader[Any]):
         min_size = size if self.drop_last else 1
         return stream.read(self._loop, epoch, collate=self._collate(), min_size=min_size)
 
-    def _read_here(self, epoch: WorkerEpoch) -> Iterator[Batch]:
+    def _read_here(self, epoch: Epoch) -> Iterator[Batch]:
         dataset = without_bypass(self.dataset)
         for indices in self._balanced.arrays():
             began_s = time.monotonic()
@@ -325,7 +325,7 @@ class DistributedLoader(DataLoader[Any]):
                 batch = [(len(part), _fetch(dataset, part, self.collate_fn)) for part in parts]
             yield batch, time.monotonic() - began_s
 
-    def _read_with_torch(self, epoch: WorkerEpoch) -> Iterator[Batch]:
+    def _read_with_torch(self, epoch: Epoch) -> Iterator[Batch]:
         assert self._splitter is not None
         # With its own generator the DataLoader consumes none of the script's, so a resumed epoch draws the same.
         seeds = self._splitter.source.script_seeds(epoch.number).generate_state(1 + self._loop.worker.worker_index)

@@ -21,18 +21,13 @@ from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
 from hpcps.protocol.order_messages import SAME_ORDER
 from hpcps.torch.data.costs import SampleIndices
 
-__all__ = ["CHUNK_BATCHES", "NUM_FILLERS", "DrawnOrder", "Order", "Permutation", "scaled_part"]
+__all__ = ["CHUNK_BATCHES", "NUM_FILLERS", "DrawnOrder", "Order", "Permutation"]
 
 NUM_FILLERS = 2
 """Samples of weight 0 for a worker without any; BatchNorm needs two."""
 
 CHUNK_BATCHES = 1024
 """Batches that are drawn at a time from a sampler without a length, which may be infinite."""
-
-
-def scaled_part(start: int, stop: int, *, nominal: int, actual: int) -> slice:
-    """Scale a part of a batch of ``nominal`` samples to a batch of ``actual``. Adjacent parts stay adjacent."""
-    return slice(start * actual // nominal, stop * actual // nominal)
 
 
 class Order(Protocol):
@@ -164,8 +159,8 @@ class DrawnOrder:
 
         def scale(position: int, count: int) -> tuple[int, int]:
             start = position - assignment.batch_start
-            part = scaled_part(start, start + count, nominal=self._size, actual=num_units)
-            first, end = (len(batch) if each == num_units else each * unit for each in (part.start, part.stop))
+            units = (each * num_units // self._size for each in (start, start + count))  # adjacent parts stay adjacent
+            first, end = (len(batch) if each == num_units else each * unit for each in units)
             return first, end - first
 
         start, count = scale(assignment.start, assignment.count)

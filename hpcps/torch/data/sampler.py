@@ -15,7 +15,7 @@ from hpcps.torch.data.dataset_probe import DatasetProbe
 from hpcps.torch.data.epochs import Batch
 from hpcps.torch.data.splitter import ONE_TO_ONE, JobSplitter
 from hpcps.torch.device.rng import read_random, write_random
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 
 __all__ = ["BalancedBatchSampler"]
 
@@ -119,7 +119,7 @@ class BalancedBatchSampler(Sampler[list[int]]):
                 f" batch_sampler; {ONE_TO_ONE}"
             )
 
-    def _read(self, loader: Iterable[Any], epoch: WorkerEpoch) -> Iterator[Batch]:
+    def _read(self, loader: Iterable[Any], epoch: Epoch) -> Iterator[Batch]:
         restored = read_random() if epoch.first_index else None
         if isinstance(loader, DataLoader) and self._job is not None:
             own_init = loader.worker_init_fn

@@ -25,7 +25,7 @@ from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
 from hpcps.torch.data.order_source import OrderSource
 from hpcps.torch.data.orders import NUM_FILLERS, DrawnOrder, Order
 from hpcps.worker.batch_work import BatchWork, SampleSelector
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 
 __all__ = ["ONE_TO_ONE", "JobSplitter"]
 
@@ -40,7 +40,7 @@ _MARGIN_BATCHES = 64
 class _Reading:
     """One loader's pass over the splitter."""
 
-    epoch: WorkerEpoch
+    epoch: Epoch
     order: Order
     lookahead: int
     thread: int = field(default_factory=threading.get_ident)
@@ -148,7 +148,7 @@ class JobSplitter:
                 self._check_reader(reading)
         reading.has_ended = True
 
-    def _begin(self, read: Reader, lookahead: int, epoch: WorkerEpoch) -> Iterator[Batch]:
+    def _begin(self, read: Reader, lookahead: int, epoch: Epoch) -> Iterator[Batch]:
         """Draw the order of an epoch up to its first position, and return its batches."""
         reading = _Reading(epoch, self.source.order(epoch.number), lookahead)
         self._order_digest = reading.order.digest

@@ -16,7 +16,7 @@ from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.torch.data.epochs import Batch
 from hpcps.torch.data.stream_check import StreamCheck
 from hpcps.torch.device.rng import SharedRng
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["Stream"]
@@ -44,7 +44,7 @@ class Stream:
         self._ended = False
 
     def read(
-        self, loop: TrainingLoop, epoch: WorkerEpoch, *, collate: Callable[[list[Any]], Any], min_size: int
+        self, loop: TrainingLoop, epoch: Epoch, *, collate: Callable[[list[Any]], Any], min_size: int
     ) -> Iterator[Batch]:
         """Yield this worker's batches, until fewer than ``min_size`` samples are left for a global batch."""
         loop.request_ahead(epoch)

@@ -12,7 +12,7 @@ from hpcps.protocol.order_messages import SampleSketch
 from hpcps.torch.data.sketches import Buckets, Digest, sketch_of
 from hpcps.torch.device.rng import read_random
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.current_batch import WorkerEpoch
+from hpcps.worker.epoch import Epoch
 
 __all__ = ["Mark", "StreamCheck", "WatchedStream"]
 
@@ -82,9 +82,7 @@ class WatchedStream:
 class StreamCheck:
     """Reports each global batch of one pass to the coordinator. Without ``watched``, only the length is compared."""
 
-    def __init__(
-        self, client: WorkerClient, epoch: WorkerEpoch, *, global_batch: int, watched: WatchedStream | None
-    ) -> None:
+    def __init__(self, client: WorkerClient, epoch: Epoch, *, global_batch: int, watched: WatchedStream | None) -> None:
         self._client = client
         self._epoch = epoch
         self._size = global_batch

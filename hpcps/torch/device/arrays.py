@@ -60,10 +60,6 @@ class TensorArray:
         self.tensor *= float(factor)
         return self
 
-    def __itruediv__(self, divisor: float) -> TensorArray:
-        self.tensor /= divisor
-        return self
-
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
         return self.get()
 

@@ -6,15 +6,13 @@ backward writes, and its host memory is pinned. Copies run on a side stream, so 
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
 import torch
 
 from hpcps.torch.device.devices import accelerator, pin, pinnable_zeros
 
-__all__ = ["DeviceStage", "GradientBuffer", "copy_trial"]
+__all__ = ["GradientBuffer", "copy_trial"]
 
 _ALL = slice(None)
 
@@ -44,23 +42,6 @@ class GradientBuffer:
     def upload(self, part: slice = _ALL) -> None:
         """Queue a copy to the device on the current stream."""
         self.local[part].copy_(self.host[part], non_blocking=True)
-
-
-class DeviceStage:
-    """The side stream on which gradients leave a device."""
-
-    def __init__(self, device: torch.device) -> None:
-        self.device = device
-        self.module: Any = accelerator(device)
-        self.stream = self.module.Stream(device=device)
-
-    @contextlib.contextmanager
-    def after_compute(self, stream: Any = None) -> Iterator[None]:
-        """Queue the block's work on the side stream, or on ``stream``, behind all that the script has queued."""
-        stream = self.stream if stream is None else stream
-        stream.wait_stream(self.module.current_stream(self.device))
-        with self.module.stream(stream):
-            yield
 
 
 def copy_trial(device: torch.device, num_bytes: int) -> Callable[[], None]:

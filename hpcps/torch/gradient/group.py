@@ -457,7 +457,7 @@ class GroupGradients:
         present = [computed and param.grad is not None for param in reducer.params]
         batch = self._worker.batch
         batch_id = batch.global_id
-        client.sum_after(batch_id)
+        client.agreement.sum_after(batch_id)
         self._worker.flow.begin_sum()
         is_copied = len(members) > 1 or self._sharded
         if is_copied:
@@ -476,7 +476,6 @@ class GroupGradients:
         self.waited_s = max(0.0, time.monotonic() - began_s - lag_s)  # the device's lag is compute time
         summed = self.share.note_reduction(state.on_summary(summary, members=members, num_shared=reducer.num_shared))
         self.losses.on_summary(summed.facts["losses"])
-        reducer.note_present(present)
         any_present = reducer.finish(summed if is_copied or summed.divisor == 1 else replace(summed, divisor=1.0))
         if computed:
             self.present = any_present

@@ -61,18 +61,15 @@ class SparseGradients:
         """Make ``p.grad`` sparse if it was on any member. Collective over the group."""
         is_sparse = np.zeros(len(self._params), np.uint8)
         is_sparse[list(self._rows)] = 1
-        self._join(is_sparse)
+        self._client.sum_(is_sparse, "the sparse gradients of the group")
         for index in is_sparse.nonzero()[0].tolist():
             param = self._params[index]
             marks = np.zeros(len(param), np.uint8)
             if index in self._rows:
                 marks[self._rows[index].cpu().numpy()] = 1
-            self._join(marks)
+            self._client.sum_(marks, "the rows of sparse gradients")
             if param.grad is not None:
                 rows = torch.from_numpy(marks.nonzero()[0]).to(param.device)
                 param.grad = torch.sparse_coo_tensor(
                     rows[None], param.grad[rows], param.shape, is_coalesced=True, check_invariants=False
                 )
-
-    def _join(self, marks: np.ndarray[tuple[int], np.dtype[np.uint8]]) -> None:
-        self._client.control.wait("the rows of sparse gradients", handles=(self._client.allreduce(marks),))

@@ -18,12 +18,13 @@ import torch
 from hpcps.core.names import plain_name
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.torch.state.undo import assign_
-from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["BufferSync"]
 
 logger = logging.getLogger(__name__)
+
+_WHAT = "the buffers of the other workers"
 
 
 class BufferSync:
@@ -92,12 +93,11 @@ class BufferSync:
         if self._worker.num_workers == 1:
             return tensors
         client = self._worker.client
-        what = "the buffers of the other workers"
         own = {name: f"{tuple(tensor.data.shape)} {tensor.dtype}" for name, tensor in tensors.items()}
-        if not np.ptp(client.gather([zlib.crc32(repr(list(own.values())).encode())], what)):
+        if not np.ptp(client.gather([zlib.crc32(repr(list(own.values())).encode())], _WHAT)):
             return tensors
         first = unpack_tree(client.broadcast_bytes(pack_tree(own), source=0))
-        matches = client.gather([True, *(own.get(name) == each for name, each in first.items())], what).min(axis=0)
+        matches = client.gather([True, *(own.get(name) == each for name, each in first.items())], _WHAT).min(axis=0)
         return {name: tensors[name] for name, is_alike in zip(first, matches[1:], strict=True) if is_alike}
 
     def _broadcast_one(self, tensor: torch.Tensor) -> None:
@@ -111,7 +111,7 @@ class BufferSync:
         weight = float(self._worker.metrics.num_samples)
         values = buffer.detach().double().cpu().reshape(-1).numpy()
         total = np.append(values * weight if weight else np.zeros_like(values), weight)  # a mask's inf * 0 is NaN
-        self._sum(total)
+        self._worker.client.sum_(total, _WHAT, everyone=True)
         if total[-1] > 0:
             buffer.copy_(torch.from_numpy(total[:-1] / total[-1]).view(buffer.shape))
 
@@ -120,9 +120,5 @@ class BufferSync:
         own = buffer.detach().cpu().reshape(-1).numpy()
         rows = np.zeros((self._worker.num_workers, own.size), own.dtype)
         rows[self._worker.worker_index] = own
-        self._sum(rows.reshape(-1).view(np.uint8))
+        self._worker.client.sum_(rows.reshape(-1).view(np.uint8), _WHAT, everyone=True)
         buffer.copy_(torch.from_numpy(rows.max(axis=0)).view(buffer.shape))
-
-    def _sum(self, values: Array) -> None:
-        handle = self._worker.client.allreduce(values, everyone=True)
-        self._worker.client.control.wait("the buffers of the other workers", handles=(handle,))

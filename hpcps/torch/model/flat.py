@@ -80,7 +80,7 @@ def shaped(flat: torch.Tensor | None, begin: int, end: int, param: torch.nn.Para
     """View a range of a flat tensor in a parameter's shape, complex values as pairs. ``flat`` is None if empty."""
     if flat is None or begin == end:
         return torch.empty_like(param, dtype=_WIRE[param.dtype] if not param.is_complex() else param.dtype)
-    # Use a separate storage object, so that saving part of a model does not save the whole buffer.
+    # In a storage object of its own the range has offset 0; a complex view needs an even one.
     own: torch.Tensor = dlpack.from_dlpack(dlpack.to_dlpack(flat[begin:end]))  # type: ignore[attr-defined]
     if param.is_complex():
         return torch.view_as_complex(own.view(*param.shape, 2))

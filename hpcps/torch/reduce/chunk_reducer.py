@@ -88,7 +88,6 @@ class ChunkReducer(Reducer):
         self._has_plan = False
         self._is_scaled = False
         self._arrivals: Sequence[int] = ()
-        self._present: Sequence[bool] = ()
         self._restored: Residuals | None = None
         """Residuals from a checkpoint, held until the first plan."""
         self.add(params, codecs)
@@ -153,9 +152,6 @@ class ChunkReducer(Reducer):
         if self._transfers is not None and not (self._libraries.stays_on_devices or self._exchange.use.is_sharded):
             self._transfers.publish_sums(range(self._num_planned), self._libraries.nccl)
         return True
-
-    def note_present(self, present: Sequence[bool]) -> None:
-        self._present = present
 
     def finish(self, summed: GroupSum) -> Sequence[bool]:
         wants_plan = self._exchange.end_round(summed.facts["exchange"])
@@ -238,10 +234,7 @@ class ChunkReducer(Reducer):
         host = torch.from_numpy(self._exchange.segment(len(self._segments), rule))
         device = self.params[0].device
         has_mirror = device.type != "cpu" and all(self.params[index].device == device for index in indices)
-        buffer = GradientBuffer(host, device if has_mirror else None)
-        self._add_segment(rule, indices, bounds, buffer)
-        for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
-            self._views[index] = shaped(buffer.local, begin, end, self.params[index])
+        self._add_segment(rule, indices, bounds, GradientBuffer(host, device if has_mirror else None))
 
     def _add_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int], buffer: GradientBuffer) -> None:
         """Add the next segment of the exchange. All mirrors must be on one device."""
@@ -250,6 +243,8 @@ class ChunkReducer(Reducer):
             self._transfers.buffers[len(self._segments)] = buffer
             self._choose_encoder(self._transfers, rule)
         self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, buffer=buffer))
+        for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
+            self._views[index] = shaped(buffer.local, begin, end, self.params[index])
 
     def _choose_encoder(self, transfers: ChunkTransfers, rule: SegmentRule) -> None:
         client = self._client
@@ -280,7 +275,7 @@ class ChunkReducer(Reducer):
 
     def _sum_new(self) -> list[bool]:
         """Sum the segments that no plan covers yet. Returns, per parameter, whether any member had a gradient."""
-        present = np.array(self._present[self.num_shared :], np.uint8)
+        present = np.array([param.grad is not None for param in self.params[self.num_shared :]], np.uint8)
         new = [segment.flat for segment in self._segments[self._num_planned :]]
         hosts = [flat.cpu() for flat in new]
         super().wait([self._client.allreduce(each) for each in (present, *(host.numpy() for host in hosts))])

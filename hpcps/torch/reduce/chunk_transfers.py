@@ -22,10 +22,10 @@ from hpcps.core.units import MiB
 from hpcps.exchange.member import Payloads
 from hpcps.exchange.payload import push_format, response_format
 from hpcps.torch.device.arrays import TensorArray, as_array
-from hpcps.torch.device.devices import record_event
+from hpcps.torch.device.devices import accelerator, record_event
 from hpcps.torch.device.encoder import DeviceEncoder
 from hpcps.torch.device.responses import DeviceDecoder
-from hpcps.torch.device.stage import DeviceStage, GradientBuffer
+from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
 from hpcps.worker.client import Array, Bytes
 from hpcps.worker.exchange import Batch, ExchangePlan
@@ -54,8 +54,8 @@ class ChunkTransfers:
         self.has_node_sum = self.is_read_by_mpi = False
         self._decoder: DeviceDecoder | None = None
         self._rank = rank
-        self._stage = DeviceStage(device)
-        self._module = self._stage.module
+        self._module = accelerator(device)
+        self._send_stream = self._module.Stream(device=device)
         self._response_stream = self._module.Stream(device=device, priority=-1)
         self._plan: ExchangePlan | None = None
         self._spans: list[range] = []
@@ -137,13 +137,13 @@ class ChunkTransfers:
         """Start some complete spans: sum over the node if NCCL is used; copy to the host unless that is the total."""
         plan = self._plan
         assert plan is not None  # `adopt` was called
-        stream = self._stage.stream if nccl is None else nccl.stream
+        stream = self._send_stream if nccl is None else nccl.stream
         for span in self._spans if nccl is not None else ():
             for segment, part in _merged(plan, span) if begin <= span.start < stop else ():
                 nccl.sum_(self.buffers[segment].local[part])  # type: ignore[union-attr]
         if len(plan.nodes) == 1 and nccl is not None:
             return Batch(stop=stop)
-        with self._stage.after_compute(stream):
+        with self._after_compute(stream):
             for segment, part in _merged(plan, filter(self._copied.__contains__, range(begin, stop))):
                 self.buffers[segment].download(part)
             for segment, part in _merged(plan, self._of_peers(plan, range(begin, stop))) if nccl is not None else ():
@@ -189,6 +189,11 @@ class ChunkTransfers:
                 self.buffers[segment].upload()
         if nccl is not None:
             nccl.wait()
+
+    def _after_compute(self, stream: Any) -> Any:
+        """Return a context whose work is queued on a side stream, behind all that the script has queued."""
+        stream.wait_stream(self._module.current_stream(self.device))
+        return self._module.stream(stream)
 
     def _encode(self, number: int) -> Payloads:
         """Encode a chunk. Out of memory, copy it unencoded; the host codec's residual then waits for the next plan."""

@@ -48,7 +48,7 @@ class ShardedDecisions:
     def _norm(self, indices: Sequence[int], *, clips: bool) -> float:
         """Return the norm of some parameters' gradients. Collective over the group."""
         sums = np.array([sum(_square(part) for index in indices for part in self._parts(index)), clips], np.float64)
-        self._client.control.wait("the norm of the group's gradient", handles=(self._client.allreduce(sums),))
+        self._client.sum_(sums, "the norm of the group's gradient")
         num_members = len(self._client.group.workers)
         if 0 < sums[1] < num_members:
             raise DataError(

@@ -47,6 +47,7 @@ class Reducer(abc.ABC):
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         """Add trainable parameters, each with a compression rule. The other members learn of it in the next sum."""
         self.params += params
+        self.num_shared = len(self.params)
 
     def prepare(self, arrivals: Sequence[int]) -> None:  # noqa: B027
         """Fix ``buckets`` after a backward whose gradients arrived in this order. Collective."""
@@ -67,9 +68,6 @@ class Reducer(abc.ABC):
     def finish(self, summed: GroupSum) -> Sequence[bool]:
         """Turn the sums into means. Returns, per parameter, whether any member had a gradient. Collective."""
 
-    def note_present(self, present: Sequence[bool]) -> None:  # noqa: B027
-        """Record which parameters have a gradient on this worker. Called before ``finish``."""
-
     def note_scaled(self) -> None:  # noqa: B027
         """Record that the script multiplies gradients by a loss scale or by its own weights."""
 
@@ -85,10 +83,6 @@ class Reducer(abc.ABC):
 
 class LocalReducer(Reducer):
     """The reducer of a single-worker job. It has no buffers."""
-
-    def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
-        self.params += params
-        self.num_shared = len(self.params)
 
     def finish(self, summed: GroupSum) -> Sequence[bool]:
         return summed.present

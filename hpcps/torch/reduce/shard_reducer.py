@@ -59,8 +59,6 @@ class ShardReducer(ChunkReducer):
                 buffer = GradientBuffer(torch.from_numpy(exchange.segment(len(self._segments), rule)), device)
             self._buffers[space] = buffer
             self._add_segment(rule, indices, bounds, buffer)
-            for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
-                self._views[index] = shaped(buffer.local, begin, end, params[index])
         self._num_planned = len(rules)
         self.shards = [as_array(self._buffers[shard.space].host[_range(shard)]) for shard in client.route.shards]
         self.pushes: list[RequestHandle] = []

@@ -387,6 +387,7 @@ class Steps:
         self._check_step(index)
         self.site.saved_group = (), ()
         is_first = gradients.state.phase is Phase.REDUCED
+        self._client.agreement.commit(self._client.grouping.generation, gradients.state.num_reduced)
         exchange_s = self.site.update.apply(gradients, index, num_steps=self.num_steps, run=run)
         gradients.state.apply(index)
         if run is not None:
@@ -406,7 +407,7 @@ class Steps:
             num_optimizers=len(self.models),
             waited_s=waited_s + exchange_s,
             exchange_s=exchange_s,
-            staleness=self._client.take_staleness(),
+            staleness=self._client.protocol.take_staleness(),
             fields=fields,
         )
 

@@ -182,7 +182,7 @@ class SyncBatchNorms(GradientHooks, StepHooks):
         own = places[members.index(client.rank)]
         own[:] = _PLACE.pack(operation=operation, layer=index, batch_id=batch_id)
         with loop.metrics.waiting():
-            client.control.wait("the statistics of SyncBatchNorm", handles=(client.allreduce(message),))
+            client.sum_(message, "the statistics of SyncBatchNorm")
         for rank, place in zip(members, places, strict=True):
             if (place != own).any():
                 is_other_batch = _PLACE.unpack(place)["batch_id"] != batch_id

@@ -154,7 +154,7 @@ class DerivedState:
         whole = tensor.contiguous()
         for part in torch.split((torch.view_as_real(whole) if whole.is_complex() else whole).view(-1), _CHUNK_ELEMS):
             total = part.cpu().double() * frac
-            self._client.control.wait(_WHAT, handles=[self._client.allreduce(total.numpy(), everyone=True)])
+            self._client.sum_(total.numpy(), _WHAT, everyone=True)
             part.copy_(total.to(part.dtype))
         if whole is not tensor:
             tensor.copy_(whole)

@@ -111,7 +111,6 @@ class ServerUpdate:
         began_s = time.monotonic()
         reducer = self.reducer
         summed = self._last = gradients.state.last
-        self._client.commit_step(gradients.state.num_reduced)
         if self._has_replicas:
             self._replicas.before_step(summed.facts["checksum"], may_differ=bool(summed.facts["was_edited"].any()))
         edits = self._client.overwrite(self._take_edits(), self._options())
@@ -126,9 +125,7 @@ class ServerUpdate:
             present=present,
             sample_cost=self._worker.metrics.sample_cost,
         )
-        pushes = self._client.push(
-            reducer.shards, contribution, part=optimizer_index, number=gradients.state.num_reduced, encoded=encoded
-        )
+        pushes = self._client.push(reducer.shards, contribution, part=optimizer_index, encoded=encoded)
         encoded_handles = set(self._client.encoded_pushes)
         plain = [each for each in pushes if each not in encoded_handles]
         reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + plain
@@ -200,8 +197,7 @@ class ServerUpdate:
 
         Returns: per parameter, whether it is updated; it is not if the script removed its gradient.
         """
-        client = self._client
-        own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
+        own = self._client.own_shards(optimizer_index)
         for index in () if self._sharded else {piece.tensor for shard in own for piece in shard.pieces}:
             if present[index] and (gradient := self._params[index].grad) is not None:
                 (densify_ if gradient.is_sparse else torch.Tensor.copy_)(self.reducer.view(index), gradient)
@@ -212,7 +208,7 @@ class ServerUpdate:
         client = self._client
         if self._sharded:
             return {}
-        own = [shard for shard in client.route.shards if shard.part == optimizer_index and client.owns(shard.key)]
+        own = client.own_shards(optimizer_index)
         on_device = {
             shard.key: TensorArray(gradient)
             for shard in own
@@ -244,8 +240,8 @@ class ServerUpdate:
 
     def _note_values(self) -> None:
         """Watch the shards that this member pushes. In a single process, every step reads all values instead."""
-        shards = () if self._worker.roles.is_single_process else self._client.route.shards
-        self._values.note(shard.key for shard in shards if self._client.owns(shard.key))
+        shards = () if self._worker.roles.is_single_process else self._client.own_shards()
+        self._values.note(shard.key for shard in shards)
         self._replicas.note_step()
 
     def _take_edits(self) -> dict[int, Array]:

@@ -83,11 +83,10 @@ class WorkerUpdate:
             gradients: are reduced; `GroupSum.facts` has the members' `facts`.
             optimizer_index: the optimizer.
             num_steps: optimizer steps of this worker's script so far.
-            run: steps the script's optimizer; None if the script skipped this batch.
+            run: steps the script's optimizer; None if all members skipped this batch.
 
         Returns: seconds that this worker waited for other ranks.
         """
-        self._client.commit_step(gradients.state.num_reduced)
         optimizer = self._models[optimizer_index].optimizer
         push = partial(self._push, optimizer_index, num_steps, gradients.share.frac)
         # The features take their gradients before the optimizer can see them, and the servers work while it steps.
@@ -100,7 +99,7 @@ class WorkerUpdate:
 
         with optimizer.register_step_pre_hook(after_own_hooks):
             waited_s = self._update(gradients, optimizer_index, run)
-        push_once()  # also if this member has made no step
+        push_once()  # also without a step
         return waited_s
 
     def _push(self, optimizer_index: int, num_steps: int, share_frac: float) -> float:
@@ -114,11 +113,10 @@ class WorkerUpdate:
         """Step the script's optimizer on all members alike, and return the seconds spent waiting for them."""
         summed = gradients.state.last
         metrics = self._worker.metrics
-        if summed.total_weight <= 0:
+        if run is None or summed.total_weight <= 0:
             return 0.0
         if self._is_alone:
-            if run is not None:
-                self._step(run)
+            self._step(run)
             return 0.0
         began_s = time.monotonic()
         replicas = self._replicas
@@ -126,10 +124,9 @@ class WorkerUpdate:
         self._after_repair()
         with self._options_of(summed.lead) if np.ptp(summed.facts["options_digest"]) else contextlib.nullcontext():
             waited_s = time.monotonic() - began_s
-            if run is not None and gradients.state.gradient.computed:
-                metrics.resume()  # the step is compute time, and takes longer on a slower device
-                self._step(run)
-                metrics.pause()
+            metrics.resume()  # the step is compute time, and takes longer on a slower device
+            self._step(run)
+            metrics.pause()
             began_s = time.monotonic()
         if replicas.have_diverged and replicas.differ():
             replicas.repair()

@@ -129,10 +129,7 @@ class Replicas:
         theirs = np.array(self._checksums, np.int64)
         self.client.broadcast(theirs, everyone=self.everyone)
         differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
-        self.client.control.wait(
-            "the other workers to compare their parameters",
-            handles=(self.client.allreduce(differs, everyone=self.everyone),),
-        )
+        self.client.sum_(differs, "the other workers to compare their parameters", everyone=self.everyone)
         return [param for param, each in zip(self.trained, differs, strict=True) if each]
 
     def _copy_state(self, model: TrainedModel, only: set[int] | None) -> None:

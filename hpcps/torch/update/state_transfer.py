@@ -46,11 +46,6 @@ class StateTransfer:
         """Return the shards that may have an error-feedback residual."""
         return [shard for shard in self._client.route.shards if self._client.compression.may_have_residual(shard)]
 
-    def own_shards(self) -> list[Shard]:
-        """Return the shards that this worker saves."""
-        shards = self._client.route.shards
-        return [shard for shard in shards if self._client.owns(shard.key)]
-
     def split_state(self) -> tuple[list[dict[str, Any]], Callable[[Shard], dict[str, Array]]]:
         """Split the optimizer state by shard. Not collective.
 

@@ -185,7 +185,7 @@ def test_members_of_a_new_group_begin_from_the_same_parameters(script: Script, m
 
     def note(self: WorkerClient) -> None:
         versions = tuple(self.protocol.used(shard.key) for shard in self.route.shards)
-        seen.setdefault(self.grouping.generation, []).append((self.clock, versions))
+        seen.setdefault(self.grouping.generation, []).append((self.protocol.clock, versions))
         pool(self)
 
     monkeypatch.setattr(WorkerClient, "_pool_residuals", note)
@@ -214,7 +214,7 @@ def test_a_group_that_waits_for_the_others_blocks_no_window() -> None:
                 model(torch.ones(2, 3, dtype=torch.float64)).sum(1).mean().backward()
                 dist.step()
         job.finish()
-        return job.loop.client.clock, model.weight.detach().clone()
+        return job.loop.client.protocol.clock, model.weight.detach().clone()
 
     outcome = run_ranks(
         worker, num_workers=2, config=config(window=WindowConfig(quorum_frac=1.0, deadline="fixed", fixed_s=1000.0))
@@ -345,7 +345,7 @@ def test_a_loop_whose_iterator_lives_on_ends_with_the_job(script: Script) -> Non
             model(batch).sum(1).mean().backward()
             dist.step()
         job.finish()
-        return batches, model.weight.detach().clone(), job.loop.client.clock
+        return batches, model.weight.detach().clone(), job.loop.client.protocol.clock
 
     outcome = run_ranks(worker, num_workers=NUM_WORKERS, config=config())
     assert all(torch.equal(weight, outcome.results[0][1]) for _, weight, _ in outcome.results)

@@ -24,7 +24,7 @@ def assignment(
 
 
 def test_batches_are_prefetched_and_yielded_one_by_one() -> None:
-    epoch: Epoch[str] = Epoch(loader=0, number=3)
+    epoch = Epoch(loader=0, number=3)
     assert [epoch.request(), epoch.request(), epoch.request()] == [0, 1, 2]
     for index in range(2):
         epoch.on_assignment(assignment(index, groups=((1,), (2,)) if index else ()), waited_s=0.5)
@@ -39,7 +39,7 @@ def test_batches_are_prefetched_and_yielded_one_by_one() -> None:
 
 
 def test_a_batch_without_samples_may_be_skipped() -> None:
-    epoch: Epoch[None] = Epoch(loader=0, number=3)
+    epoch = Epoch(loader=0, number=3)
     for index, count in enumerate((2, 0)):
         epoch.add(assignment(index, count=count), None)
     assert epoch.has_samples

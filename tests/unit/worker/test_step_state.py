@@ -81,7 +81,7 @@ def test_members_that_disagree_get_an_error() -> None:
     with pytest.raises(DataError, match="workers are at different batches"):
         summed(members(1, 1), batch_ids=(1, 2))
     states = members(1, 1)
-    states[0].set_weight(2.0)
+    states[0].custom_weight = 2.0
     with pytest.raises(DataError, match="1 of 2 workers called set_batch_weight"):
         summed(states)
 
