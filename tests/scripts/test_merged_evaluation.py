@@ -91,6 +91,7 @@ def test_all_workers_evaluate_the_same_rows_of_a_table(mode):
                 step(model, optimizer, y, y)
             with torch.no_grad():
                 outputs += [model(torch.arange(3)) for _ in test]
+            job.sum(0)  # or a worker that trains on would change the rows
         return outputs
 
     first, *others = run_ranks(worker, num_workers=4, config=MODES[mode]).results
