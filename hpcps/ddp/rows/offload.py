@@ -299,7 +299,7 @@ class _StandIn:
 
         def traced(*args: Any, **kwargs: Any) -> Any:
             """With ``fullgraph=True``, leaving the graph would be an error, so the rows stay."""
-            if torch.compiler.is_compiling() and is_one_graph():
+            if torch.compiler.is_dynamo_compiling() and is_one_graph():  # `is_compiling` is true in all threads
                 return self._forward(*args, **kwargs)
             return eager(*args, **kwargs)
 
