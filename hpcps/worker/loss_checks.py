@@ -36,15 +36,17 @@ class Finding(enum.IntFlag):
 
 
 _REMEDY = (
-    'pass loss="mean" to DistributedOptimizer (or --loss mean) if it is a mean over the local samples, or loss="sum" if'
-    " it is a sum or is normalized over all workers; for any other mean call optimizer.set_batch_weight(count)"
+    'for a mean over the local samples, pass loss="mean" to DistributedOptimizer (or --loss mean); for a mean over'
+    " anything else, such as tokens, call optimizer.set_batch_weight(count). For a sum, or for terms of several kinds,"
+    ' pass loss="sum", write each mean as its sum over job.sum(count), divide penalties on parameters by'
+    " job.num_workers, and give the loader drop_last=True"
 )
 REFUSALS = {
     Finding.OTHER_BATCH: "local batch sizes differ, and the script may train on another batch than the loader's latest,"
     " as with a prefetcher or list(loader); fetch each batch after the previous optimizer.step(), or pass the"
     " prefetcher to BalancedBatchSampler.iterate. If every worker has samples in every batch,"
     " optimizer.set_batch_weight(len(x)) before backward works too",
-    Finding.UNKNOWN: f"the graph of the loss does not show how it is reduced over the batch; {_REMEDY}",
+    Finding.UNKNOWN: f"the loss mixes sums and means, or its graph does not show how it is reduced; {_REMEDY}",
     Finding.BY_SIZE: "the loss divides a sum by a number that fits the local batch of {samples:.0f}, and may be len(x)"
     ' or a constant; pass loss="mean" to DistributedOptimizer if it follows the batch, as in reduction="batchmean", or'
     ' loss="sum" if it is a constant',
@@ -59,7 +61,7 @@ WARNINGS = {
     Finding.ASSIGNED: f"the loss of an assigned gradient is unknown, so it is weighted as a mean; {_REMEDY}",
     Finding.ACCUMULATED: "the batches of a step differ in their counted targets per sample, so the gradient is the mean"
     " over all targets of the step, whereas one process takes the mean of the batches' means; call"
-    " optimizer.set_batch_weight(count) to choose the weights",
+    " optimizer.set_batch_weight(count) to choose the weights, and do not divide the loss",
     Finding.LATE: "the loss has begun to ignore or weight targets, which the last step did not account for. From now on"
     " each backward pass waits for the device to count them; optimizer.set_batch_weight(count) avoids that",
 }

@@ -257,6 +257,25 @@ def test_a_script_that_weights_its_loss_is_not_weighted_twice(caplog: pytest.Log
     assert findings(caplog) == []
 
 
+def test_the_remedy_for_terms_of_several_kinds_is_exact() -> None:
+    num_samples = 4 * BATCH  # as with drop_last
+
+    def mixed(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        return tokens(model, x, y) + 0.01 * model(x).square().sum() + penalty(model)
+
+    def worker(job: Job) -> torch.Tensor:
+        def remedied(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+            mean = summed(model, x, y) / job.sum(int((y >= 0).sum()))
+            return mean + 0.01 * model(x).square().sum() + penalty(model) / job.num_workers
+
+        return train(job, remedied, num_samples=num_samples, options={"loss": "sum"})
+
+    with refused(Finding.UNKNOWN):
+        distributed(mixed)
+    found = run_ranks(worker, num_workers=3, config=UNEVEN).results[0]
+    torch.testing.assert_close(found, train(None, mixed, num_samples=num_samples), rtol=0, atol=1e-10)
+
+
 def test_a_count_of_all_workers_is_refused() -> None:
     def worker(job: Job) -> torch.Tensor:
         return train(job, lambda m, x, y: summed(m, x, y) / torch.tensor(job.sum(int((y >= 0).sum()))))
