@@ -19,6 +19,7 @@ from torch.utils import data
 import hpcps.torch as ht
 from hpcps.errors import DataError
 from hpcps.torch.data import stream_probe
+from hpcps.torch.data.dataset_probe import DatasetProbe
 
 REFUSAL = "its job has finished and .* --start-from "
 
@@ -239,6 +240,20 @@ def test_new_data_for_the_remaining_epochs_is_refused(tmp_path: Path) -> None:
     assert run(tmp_path, one_loop, LONG_DAYS["class"](0))
     with pytest.raises(DataError, match="cannot resume with loader 0: it has other samples .* --start-from"):
         run(tmp_path, two_epochs, LONG_DAYS["class"](1))
+
+
+def test_comparing_a_dataset_leaves_the_generators_of_its_code_alone() -> None:
+    rng = random.Random(0)
+
+    class Noisy(data.Dataset):
+        def __len__(self) -> int:
+            return 40
+
+        def __getitem__(self, index: int) -> tuple[int, float]:
+            return index, rng.random()
+
+    assert len(DatasetProbe(Noisy()).start()["fields"]) == 1
+    assert rng.random() == random.Random(0).random()
 
 
 def test_a_stream_may_change_between_epochs(tmp_path: Path) -> None:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import copy
+import gc
 import logging
 import random
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 import numpy as np
+import torch
 from torch.utils.data import TensorDataset
 
 from hpcps.protocol.order_messages import SampleSketch
@@ -16,7 +19,7 @@ from hpcps.protocol.sample_numbers import differing_fields, varies
 from hpcps.torch.data.samples import reads_like
 from hpcps.torch.data.sketches import Buckets, project_rows, sketch_of
 from hpcps.torch.device.rng import SharedRng
-from hpcps.torch.state.stateful import is_generator
+from hpcps.torch.state.stateful import is_generator, read_state, write_state
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.data_probe import Notes, Verdict
 
@@ -29,6 +32,10 @@ _NUM_SAMPLES = 16
 _LIST_SAMPLES = 4096
 _TENSOR_ELEMS = 1 << 22
 _MAX_COPIED_ITEMS = 64
+_MAX_OBJECTS = 4096
+_MAX_ITEMS = 256
+"""A larger container holds data, and is not searched for generators."""
+_LEAVES = (str, bytes, int, float, torch.Tensor, np.ndarray, ModuleType, random.SystemRandom)
 
 
 class DatasetProbe:
@@ -73,8 +80,26 @@ def _stable_fields(dataset: Any) -> dict[str, bytes]:
     if type(dataset) in (list, tuple):
         return _read(dataset, _LIST_SAMPLES)
     scratch = scratch_copy(dataset)
-    first, second = (_read(scratch, _NUM_SAMPLES) for _ in range(2))
+    states = [(each, read_state(each)) for each in _generators_of(scratch)]
+    try:
+        first, second = (_read(scratch, _NUM_SAMPLES) for _ in range(2))
+    finally:
+        for each, state in states:
+            write_state(each, state)
     return {name: values for name, values in first.items() if second.get(name) == values}
+
+
+def _generators_of(dataset: object) -> list[Any]:
+    """Return the generators that a dataset may draw from, such as its module's ``rng``, which no copy shields."""
+    seen = {id(dataset)}
+    queue = [dataset]
+    for value in queue:
+        is_data = type(value) in (list, tuple, dict, set) and len(value) > _MAX_ITEMS  # type: ignore[arg-type]
+        for each in () if is_data or len(queue) > _MAX_OBJECTS else gc.get_referents(value):
+            if not issubclass(type(each), _LEAVES) and id(each) not in seen:
+                seen.add(id(each))
+                queue.append(each)
+    return list(filter(is_generator, queue))
 
 
 def _read(dataset: Any, count: int) -> dict[str, bytes]:

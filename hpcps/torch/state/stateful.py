@@ -51,7 +51,7 @@ def check_stateful(name: str, value: object) -> None:
 
 def is_generator(value: object) -> bool:
     """Whether an object is a random number generator of torch, numpy or Python."""
-    return isinstance(value, _GENERATORS)
+    return issubclass(type(value), _GENERATORS)  # `isinstance` would run the code of a proxy
 
 
 def read_state(source: Any) -> Any:
