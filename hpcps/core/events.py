@@ -218,8 +218,6 @@ class ProgressEvent(Event, frozen=True, kw_only=True):
         details = [f"{name} {_digits(value)}" for name, value in self.logged.items()]
         if self.staleness:
             details.append(f"staleness up to {self.staleness}")
-        if self.guard_level:
-            details.append(f"sync level {self.guard_level}")
         eta = ""
         if self.left_s is not None:
             eta = f"ETA {max(1, self.left_s):.0f} s" if self.left_s < 60 else f"ETA {format_seconds(self.left_s)}"

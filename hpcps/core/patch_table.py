@@ -74,7 +74,7 @@ _NEW_GROUP = ("rendezvous", "_new_process_group_helper")
 _RANKS = "Runs the ranks that the script starts on hpcps's workers, unless it has become a rank itself"
 _PROCESSES = "Refuses a loop that starts one process per rank, which every worker would run"
 _MODELS = "Finds the model and times its steps; for DDP, also takes over the reduction of its gradients"
-_MERGES = "Merges the groups before the script saves or evaluates its model, or ends its process group"
+_MERGES = "With local steps, finds the model's copies; merges before a DDP script saves, evaluates or ends"
 _UNEQUAL_HOSTS = "Lets Lightning run on hosts with unequal numbers of workers; only on such hosts"
 
 # fmt: off
@@ -119,7 +119,7 @@ PATCHES = (
           "Reduces a gradient from `no_sync` first, so that all workers find the same overflow"),
     Patch("torch.amp:GradScaler", ("step",), Use.HYBRID, "Finds the loss scale, which the members of a group share"),
     Patch("torch.nn:Module", ("state_dict", "load_state_dict", "named_parameters", "train", "_apply", "__reduce_ex__"),
-          Use.HYBRID, _MERGES),
+          Use.HYBRID | Use.NATIVE, _MERGES),
     Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_pre_forward", "_post_forward", "_pre_backward"), Use.DDP,
           _MODELS, since=(2, 6)),
     Patch(f"{_FSDP}._fsdp_state:FSDPState", ("_root_post_backward_final_callback",), Use.BALANCING, _SHARD_WAITS,
