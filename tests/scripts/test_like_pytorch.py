@@ -36,26 +36,28 @@ def tied(way: str) -> Script:
         optimizer = wrap(torch.optim.SGD(model.parameters(), lr=0.05), model, job)
         if way == "late":
             model[2].weight.data = model[1].weight.data
-        return train(job, model, optimizer)
+        return [*train(job, model, optimizer), *model.buffers()]
 
     return script
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"optimizer_on": "servers"}, {"sync_mode": "hybrid"}, {"sync_mode": "async"}])
-@pytest.mark.parametrize("way", ["data", "transposed", "buffer"])
+@pytest.mark.parametrize("way", ["data", "transposed"])
 def test_servers_refuse_weights_that_share_memory(way: str, settings: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match=r"'1.weight' shares its memory .* = model\[1\].weight"):
         run(tied(way), **settings)
 
 
 def test_servers_refuse_weights_that_are_tied_later() -> None:
-    with pytest.raises(DataError, match=r"as in model\[2\].weight = model\[1\].weight"):
+    with pytest.raises(ConfigError, match=r"as in model\[2\].weight = model\[1\].weight"):
         run(tied("late"), optimizer_on="servers")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("way", "place"), [("parameter", "servers"), ("columns", "servers"), ("late", "workers")])
+@pytest.mark.parametrize(
+    ("way", "place"), [("parameter", "servers"), ("columns", "servers"), ("buffer", "servers"), ("late", "workers")]
+)
 def test_other_ties_train_as_in_one_process(way: str, place: str) -> None:
     check(tied(way), optimizer_on=place)
 

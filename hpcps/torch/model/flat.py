@@ -87,17 +87,14 @@ def shaped(flat: torch.Tensor | None, begin: int, end: int, param: torch.nn.Para
     return own.view(param.shape)
 
 
-def describe_shared_memory(
-    trained: Sequence[tuple[str, torch.Tensor]], others: Sequence[tuple[str, torch.Tensor]] = ()
-) -> str:
-    """Name a trained tensor that shares elements with another tensor, and the remedy; empty if there is none."""
-    named = [*trained, *others]
+def describe_shared_memory(named: Sequence[tuple[str, torch.Tensor]]) -> str:
+    """Name two tensors that share elements, and the remedy; empty if there are none."""
     spans = sorted((str(each.device), *_span(each), at) for at, (_, each) in enumerate(named) if _has_memory(each))
     for position, (device, _, end, at) in enumerate(spans):
         for other_device, other_begin, _, other in spans[position + 1 :]:
             if other_device != device or other_begin >= end:
                 break
-            if min(at, other) < len(trained) and _overlap(named[at][1], named[other][1]):
+            if _overlap(named[at][1], named[other][1]):
                 first, second = (named[index][0] for index in sorted((at, other)))
                 return (
                     f"{first!r} shares its memory with {second!r}; tie them by assigning the parameter itself before"

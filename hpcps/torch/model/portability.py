@@ -34,15 +34,15 @@ def check_max_norm(model: TrainedModel) -> None:
             )
 
 
-def check_not_shared(models: Sequence[TrainedModel]) -> None:
-    """Refuse trained parameters that share memory, into which the other groups' changes would be merged twice.
+def check_not_shared(models: Sequence[TrainedModel], action: str) -> None:
+    """Refuse trained parameters that share memory: each has its own place on the servers, and its own merged change.
 
     Raises:
-        ConfigError: there are such parameters.
+        ConfigError: there are such parameters, so ``action`` is impossible.
     """
     trained = [(spec.name, param) for model in models for spec, param in zip(model.specs, model.params, strict=True)]
     if shared := describe_shared_memory(trained):
-        raise ConfigError(f"cannot merge the local steps of several groups: {shared}; or try --sync-mode sync")
+        raise ConfigError(f"cannot {action}: {shared}")
 
 
 def for_servers(model: TrainedModel, models: Sequence[TrainedModel], client: WorkerClient) -> TrainedModel:
@@ -51,7 +51,7 @@ def for_servers(model: TrainedModel, models: Sequence[TrainedModel], client: Wor
     `describe_model` knows only the optimizers of torch that need no trial.
     """
     try:
-        _check_memory(model, models)
+        check_not_shared(models, "train the model on servers")
         rule = _describe(model)
     except ConfigError as error:
         return dataclasses.replace(model, refusal=error)
@@ -83,15 +83,6 @@ def _describe(model: TrainedModel) -> RuleSpec | None:
                 " ServerEmbedding, or sparse=False"
             )
     return try_on_servers(model.optimizer)
-
-
-def _check_memory(model: TrainedModel, models: Sequence[TrainedModel]) -> None:
-    """Refuse a parameter that shares its memory, because each gets its own place on the servers."""
-    own = set(map(id, model.params))
-    named = (pair for each in models for pair in (*each.module.named_parameters(), *each.module.named_buffers()))
-    trained = [(spec.name, param) for spec, param in zip(model.specs, model.params, strict=True)]
-    if shared := describe_shared_memory(trained, [(name, tensor) for name, tensor in named if id(tensor) not in own]):
-        raise ConfigError(f"cannot train the model on servers: {shared}")
 
 
 def _embeddings(model: TrainedModel) -> Iterator[tuple[str, torch.nn.Embedding | torch.nn.EmbeddingBag]]:

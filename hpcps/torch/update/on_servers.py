@@ -22,7 +22,7 @@ from hpcps.torch.device.encoder import choose_encoder, is_encoded
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.gradient.sparse import densify_
-from hpcps.torch.model.flat import describe_shared_memory
+from hpcps.torch.model.portability import check_not_shared
 from hpcps.torch.model.shard_values import ShardValues
 from hpcps.torch.model.trained_model import State, TrainedModel
 from hpcps.torch.reduce.shard_reducer import ShardReducer
@@ -65,7 +65,6 @@ class ServerUpdate:
         self._overlap: int = 0 if worker.roles.is_single_process else worker.config.overlap
         self._params = [param for model in models for param in model.params]
         self.reducer = ShardReducer(worker, self._params, specs, sharded=self._sharded)
-        self._names = [spec.name for spec in specs]
         self._addresses = [param.data_ptr() for param in self._params]
         stepped_like = self.reducer.shards if worker.roles.is_single_process else ()
         self._values = ShardValues(self._params, client.route.shards, stepped_like=stepped_like)
@@ -248,8 +247,7 @@ class ServerUpdate:
         """Return the values of the own shards that the script has changed since the last pull responses."""
         addresses = [param.data_ptr() for param in self._params]
         if addresses != self._addresses:
-            if shared := describe_shared_memory(list(zip(self._names, self._params, strict=True))):
-                raise DataError(f"cannot train the model on servers: {shared}")
+            check_not_shared(self._models, "train the model on servers")
             self._addresses = addresses
         changed = self._values.find_edits()
         self._values.wait_uploads()
