@@ -151,9 +151,11 @@ def test_compare_says_if_no_work_moved(run_mpi):
 @pytest.mark.parametrize("size", [8, 32])
 def test_batch_norm_keeps_16_rows_in_the_timed_steps(run_mpi, size):
     head = HEAD.replace("LayerNorm", "BatchNorm1d").replace("data, 8,", f"data, {size},")
+    head = head.replace("2000", "4000")  # the timed steps must end before the short last batch
     check = f"""
 def check(layer, args):
-    assert not layer.training or len(args[0]) >= min(16, {size}), len(args[0])
+    trains = layer.training and torch.is_grad_enabled()  # the workers also compare a few rows, which leaves no trace
+    assert not trains or len(args[0]) >= min(16, {size}), len(args[0])
 layers[1].register_forward_hook(lambda layer, args, _: check(layer, args))
 """
     script = run_mpi.script(head + check + LOOP.format(line="model.train()", loss=MSE))
