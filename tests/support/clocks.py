@@ -21,6 +21,7 @@ TICK_S = 1e-6
 """Added by each reading of a clock, because a batch that took no time counts as one without gradients."""
 MEASURING = (
     "hpcps.ddp.balancing.",
+    "hpcps.ddp.rows.served",
     "hpcps.torch.",
     "hpcps.worker.",
     "hpcps.worker.encoders",
