@@ -215,7 +215,8 @@ class Balancer:
         self.size_ratio = sizes[worker.worker_index] / statistics.fmean(sizes)
         return Plan(
             edges=[each for each in edges if worker.worker_index in each[:2]],
-            active={name: each.time_frac / totals[name[0]] for name, each in active.items()},
+            # Kinds of calls that occur in different passes add up to more than one pass.
+            active={name: each.time_frac / min(1.0, totals[name[0]]) for name, each in active.items()},
             sample_s=0.0 if is_given else float(rows["sample_s"][worker.worker_index]),
             s_per_byte=self._s_per_byte,
         )
