@@ -232,7 +232,7 @@ def test_a_kept_gradient_counts_once_if_the_groups_change_before_its_step(monkey
     """The loss is linear, so the result does not depend on when the servers apply a push."""
     choices = itertools.cycle([([1], [2], [3]), ([1, 2, 3],), ([1, 2], [3]), ([1], [2, 3])])
 
-    def decide(self, facts, num_steps, *, measured):
+    def decide(self, facts, num_steps):
         groups = tuple(Group(index=at, workers=tuple(each)) for at, each in enumerate(next(choices)))
         return GroupingDecision(grouping=Grouping(generation=self.grouping.generation + 1, groups=groups), reason="")
 
