@@ -132,12 +132,11 @@ class WindowPolicy:
 
     def _due_s(self, facts: WindowFacts) -> float:
         """Return the time from which the window may close with a quorum."""
-        grace_s = 0.0
-        if self._config.deadline == "none" and facts.is_change:
-            grace_s = GRACE_FRAC * self._max_delay_frac * facts.step_s or _stuck_s(facts)
-        if self._config.deadline == "none" or facts.lapped:
-            return facts.opened_s + grace_s
-        return facts.opened_s + self._wait_s(facts)
+        if self._config.deadline != "none":
+            return facts.opened_s + (0.0 if facts.lapped else self._wait_s(facts))
+        if facts.is_change:
+            return facts.opened_s + (GRACE_FRAC * self._max_delay_frac * facts.step_s or _stuck_s(facts))
+        return facts.opened_s
 
     def _wait_s(self, facts: WindowFacts) -> float:
         """Return the time from opening to the deadline."""
