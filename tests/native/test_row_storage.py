@@ -223,4 +223,4 @@ def test_a_small_table_takes_no_huge_page():
     tables = [native.RowTable(1000, 16, seed=1, scale=1, rule="adagrad") for _ in range(200)]
     for table in tables:
         table.step([np.arange(100)], [np.ones(100 * 16, np.float32)], 1.0, NUMBERS["adagrad"])
-    assert huge_bytes() - before < len(tables) * 2**20  # the heap may have got some
+    assert huge_bytes() - before < len(tables) * 200_000
