@@ -258,7 +258,7 @@ def test_parameters_that_share_memory_are_refused():
         model[1].weight.data = model[0].weight.data
         ht.DistributedOptimizer(sgd(model.parameters()), model, job)
 
-    with pytest.raises(ConfigError, match="cannot merge the local steps .* shares its memory"):
+    with pytest.raises(ConfigError, match="cannot merge the local steps .* shares its memory .* --sync-mode sync"):
         run_ranks(worker, num_workers=4, config=settings())
 
 

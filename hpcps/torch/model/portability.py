@@ -34,7 +34,7 @@ def check_max_norm(model: TrainedModel) -> None:
             )
 
 
-def check_not_shared(models: Sequence[TrainedModel], action: str) -> None:
+def check_not_shared(models: Sequence[TrainedModel], action: str, remedy: str = "") -> None:
     """Refuse trained parameters that share memory: each has its own place on the servers, and its own merged change.
 
     Raises:
@@ -42,7 +42,7 @@ def check_not_shared(models: Sequence[TrainedModel], action: str) -> None:
     """
     trained = [(spec.name, param) for model in models for spec, param in zip(model.specs, model.params, strict=True)]
     if shared := describe_shared_memory(trained):
-        raise ConfigError(f"cannot {action}: {shared}")
+        raise ConfigError(f"cannot {action}: {shared}{remedy}")
 
 
 def for_servers(model: TrainedModel, models: Sequence[TrainedModel], client: WorkerClient) -> TrainedModel:

@@ -78,7 +78,7 @@ class UpdateSite:
                     f" {self._place.reason}{self._place.remedy}"
                 )
         if self._place.steps_locally:
-            check_not_shared(self.models, "merge the local steps of several groups")
+            check_not_shared(self.models, "merge the local steps of several groups", "; or try --sync-mode sync")
         self._has_chosen_transport = False
         self.saved_group: tuple[Sequence[int], Sequence[Mapping[str, Any]]] = (), ()
         """Until the first step after a resume: the members and the optimizer states of this worker's last group."""
