@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Sequence
 
-from hpcps.coordinator.batch_sizes import BatchSizer, Progress, Urgency
+import numpy as np
+
+from hpcps.coordinator.batch_sizes import BatchSizer, Progress
 from hpcps.coordinator.batches import Batch, Loader
 from hpcps.coordinator.costs import Costs, CostTerms
 from hpcps.coordinator.lead_tracker import LeadTracker
@@ -39,53 +42,47 @@ class Balancing:
         self.speeds = Speeds(capacity, workers, report=report)
         self._links = Links(report=report)
         self.costs = Costs(config.capacity, workers, report=report)
-        self.sizer = BatchSizer(config, workers, speeds=self.speeds, progress=self.progress, report=report)
+        self.sizer = BatchSizer(config, self._workers, speeds=self.speeds, progress=self.progress, report=report)
+        self._has_new_limits = False
 
     def facts(self, loader: Loader, *, step: int) -> dict[int, WorkerFacts]:
-        """The facts from which groups are formed; equal for all workers while speeds are unknown."""
-        sizes = self.sizer.current(loader, self._regrouping.grouping, index=0, step=step)
-        if not self.speeds.known:
-            return {rank: WorkerFacts(speed=1.0) for rank in self._workers}
-        return {
-            rank: WorkerFacts.of(fit, count)
-            for rank, fit, count in zip(self._workers, self.speeds.fits, sizes, strict=True)
-        }
+        """The facts from which groups are formed. Given speeds come without step times; unknown ones are equal."""
+        if self.speeds.measured:
+            sizes = self.sizer.current(loader, self._regrouping.grouping, index=0, step=step)
+            return WorkerFacts.of(self._workers, self.speeds.lines, sizes)
+        speeds = 1 / self.speeds.lines.per_sample_s
+        return {rank: WorkerFacts(speed=speed) for rank, speed in zip(self._workers, speeds.tolist(), strict=True)}
 
     def early_facts(self, loader: Loader) -> dict[int, WorkerFacts] | None:
-        """The workers' facts from the first few steps, for batch sizes in proportion to the speeds."""
-        early = self.sizer.warmup.estimate(is_bound=self._regrouping.may_split_at_uplink)
-        if early is None:
+        """The facts from the first few steps, for batch sizes in proportion to the speeds; None: too few steps."""
+        if not self._config.heterogeneous:
+            return self.facts(loader, step=0)
+        if not (self.speeds.is_timed or (self.speeds.num_steps and self._regrouping.may_split_at_uplink)):
             return None
-        unit = loader.global_batch / sum(fit.speed for fit in early.fits)
-        pairs = zip(self._workers, early.fits, strict=True)
-        return {rank: WorkerFacts.of(fit, max(1, round(unit * fit.speed))) for rank, fit in pairs}
+        speeds = 1 / self.speeds.fit.lines.per_sample_s
+        sizes = np.maximum(1, np.rint(loader.global_batch * speeds / speeds.sum())).astype(int)
+        return WorkerFacts.of(self._workers, self.speeds.fit.lines, sizes.tolist())
 
     def record(self, request: AssignmentRequest) -> None:
         """Record the times and limits that a worker reports."""
         self._links.record(request.rank, request.links)
-        steps, renewed = self.costs.record(request)
         self._regrouping.merge_waits.record(request.rank, request.merge_wait_s)
-        if self._config.sync_mode == "hybrid":
-            self._regrouping.stalls.record(request.rank, steps)
+        timed = self.costs.record(request)
         if self._config.heterogeneous:
-            if not self.speeds.measured:
-                self.sizer.warmup.record(request.rank, steps)
-            num_changes = self.speeds.num_changes
-            moved = self.speeds.record(request.rank, steps, link_s=request.link_s, micro_batch=request.micro_batch)
-            if renewed:
-                self.speeds.restart_units(self.costs.steps())
-            if self.sizer.limits.record(request):
-                self.sizer.request_review(Urgency.LIMITS)
-            elif renewed or moved:
-                has_jumped = renewed or self.speeds.num_changes != num_changes
-                self.sizer.request_review(Urgency.JUMP if has_jumped else Urgency.DRIFT)
+            self.speeds.record(request.rank, timed, link_s=request.link_s)
+            self._has_new_limits |= self.sizer.limits.record(request)
 
     def review(self, loaders: Iterable[Loader], leads: LeadTracker, *, step: int) -> None:
         """Rebalance before a training batch if speeds, limits or lags have changed."""
-        if len(self._regrouping.grouping.groups) > 1 and self.sizer.update_lag(leads.behind):
-            self.sizer.request_review(Urgency.DRIFT)
-        if self.sizer.take_review(step=step):
-            self._regrouping.on_speeds()
+        regrouping = self._regrouping
+        if self.costs.learn() and self._config.heterogeneous:
+            self.speeds.change_unit(*self.costs.steps())
+        is_fitted = self.speeds.update()
+        if is_fitted and self._config.sync_mode == "hybrid":
+            regrouping.cluster = dataclasses.replace(regrouping.cluster, stalls_s=self.speeds.stalls_s())
+        has_new_lag = len(regrouping.grouping.groups) > 1 and self.sizer.update_lag(leads.behind)
+        if is_fitted or has_new_lag or self._has_new_limits:
+            self._has_new_limits = False
             self.resize(loaders, step=step)
 
     def resize(self, loaders: Iterable[Loader], *, step: int) -> None:
@@ -96,13 +93,16 @@ class Balancing:
     def terms_of(self, loader: Loader, batch: Batch) -> list[CostTerms | None]:
         """For each group, the terms by which its members divide a batch whose samples have costs."""
         is_fitted = loader.trains and self._config.heterogeneous and self.speeds.known
-        fits = dict(zip(self._workers, self.speeds.fits, strict=True)) if is_fitted else {}
+        lines = self.speeds.lines
+        fits = dict(
+            zip(self._workers, zip(lines.fixed_s.tolist(), lines.per_sample_s.tolist(), strict=True), strict=True)
+        )
         caps = dict(zip(self._workers, self.sizer.limits.caps(loader), strict=True))
         return [
             self.costs.terms(
                 loader.costs,
                 list(part.counts.values()),
-                fits=[fits[rank] for rank in part.counts] if fits and len(part.counts) > 1 else (),
+                fits=[fits[rank] for rank in part.counts] if is_fitted and len(part.counts) > 1 else (),
                 caps=[smallest_cap(self._config.partition.max_batch_size, caps[rank]) for rank in part.counts],
             )
             for part in batch.parts

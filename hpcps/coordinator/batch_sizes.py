@@ -1,39 +1,42 @@
 """Chooses each worker's local batch size from its current speed, within the limits of `size_limits`.
 
-The coordinator rebalances before a batch if a speed or the groups have changed, or a worker has fallen behind. Until
-all speeds are known, `Warmup` chooses the sizes. After that `Partition` splits the global batch by the fits. Costs
-other than compute enter as extra fixed time: a group's slower link, and the lag that a worker has to make up.
-`FewShapes` has the last word where new sizes are expensive. A batch that has been created keeps its sizes, so a change
-takes effect only after the batches that workers have prefetched or leased.
+The sizes start equal, and follow the speeds from the second timed step on. Costs other than compute enter as extra
+fixed time: a group's slower link, and the lag that a worker has to make up. `few_shapes` has the last word where new
+sizes are expensive. A batch that has been created keeps its sizes, so a change takes effect only after those batches.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import enum
-import math
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
+
+import numpy as np
 
 from hpcps.coordinator.batches import Loader, Pass
 from hpcps.coordinator.size_limits import SizeLimits
-from hpcps.coordinator.speeds import Report, Speeds
-from hpcps.coordinator.warmup import Warmup
-from hpcps.core.config import RunConfig
+from hpcps.coordinator.speeds import SURE_STEPS, Report, Speeds
+from hpcps.core.config import NUM_COMPARED_STEPS, RunConfig
 from hpcps.core.events import SharesEvent
 from hpcps.core.layout import Grouping
-from hpcps.errors import PlanError
-from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.partition import BatchSizes, Partition, equal_batch_sizes, even_within, smallest_cap, uneven_cost_frac
-from hpcps.policy.shapes import FewShapes
+from hpcps.policy.capacity import Lines
+from hpcps.policy.partition import Sizes, Split, equal_batch_sizes, even_within, split_batch, varied_batch_sizes
+from hpcps.policy.shapes import few_shapes
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 from hpcps.protocol.control import Done
 
-__all__ = ["Progress", "BatchSizer", "Urgency"]
+__all__ = ["BatchSizer", "Progress"]
 
+_CLEAR_GAIN_FRAC = 0.5
+"""Divided by the number of steps, the gain that ends equal sizes: a few steps say little about their own noise. For two
+workers that means speeds of 1.7:1 after two steps, and of 1.2:1 after five.
+"""
 _SETTLING_BAND_FRAC = 0.25
 """The part of the dead band that applies while the first unequal sizes are refined."""
+_UNEVEN_S, _MAX_UNEVEN_FRAC = 0.002, 0.1
+"""What moving rows costs a DDP script per step (``tests/bench/real.py --cases short-equal``), and the largest fraction
+of a step that is charged for it: a clear straggler is relieved however short the steps are.
+"""
 _S_STAR_CHANGE_FRAC = 0.01
 """Relative change of the predicted speedup S* that is reported even if the local batch sizes stay the same."""
 
@@ -41,22 +44,8 @@ CATCH_UP_STEPS = 64
 """Independent groups drift apart, because sizes are integers. A worker that lags gets smaller local batches, so that it
 catches up with the leading worker within this many steps.
 """
-
-_WORKERS_PER_DRIFT_STEP, _MAX_DRIFT_STEPS = 32, 32
-"""Among many workers some fit drifts in every step. The sizes follow such drift once in one step per 32 workers, up to
-once in 32 steps. They follow a jump four times as soon.
-"""
-
 _LAG_CHANGE_BATCHES = 4
 """A change of this many batches in a worker's lag since the last rebalancing triggers another one."""
-
-
-class Urgency(enum.Enum):
-    """Why the sizes need a review: a worker's limits have changed, its speed has jumped, or it has drifted."""
-
-    LIMITS = enum.auto()
-    JUMP = enum.auto()
-    DRIFT = enum.auto()
 
 
 @dataclass(slots=True, kw_only=True)
@@ -82,7 +71,7 @@ class Progress:
 
 @dataclass(eq=False, repr=False)
 class BatchSizer:
-    """The local batch sizes of the workers.
+    """The local batch sizes of the workers. In its methods, ``step`` counts the global batches.
 
     Args:
         config: the run's settings.
@@ -94,149 +83,45 @@ class BatchSizer:
     Attributes:
         min_batch_size: the minimum local batch size of a worker that gets any samples.
         limits: takes the workers' reports of memory, micro-batches and shapes.
-        warmup: takes their steps until all speeds are known.
     """
 
     config: RunConfig
-    workers: Sequence[int]
+    workers: tuple[int, ...]
     _: KW_ONLY
     speeds: Speeds
     progress: Progress
     report: Report
 
     def __post_init__(self) -> None:
-        self._workers = tuple(self.workers)
-        self.partition = Partition(self.config.partition)
         self.min_batch_size = self.config.partition.min_batch_size
         self.limits = SizeLimits(self.config.partition, self.workers)
-        self.warmup = Warmup(self.config, self.workers, limits=self.limits, report=self.report)
         self._behind = dict.fromkeys(self.workers, 0)
         """Each worker's lag in batches at the last rebalancing."""
-        self._reported_s_star = self._reported_memory_gain = 1.0
-        self._first_step: int | None = None
-        """The global step at which all speeds were first known; a resumed job does not start at 0."""
-        drift_steps = min(_MAX_DRIFT_STEPS, len(self.workers) // _WORKERS_PER_DRIFT_STEP)
-        self._gaps = {Urgency.LIMITS: 0, Urgency.JUMP: drift_steps // 4, Urgency.DRIFT: drift_steps}
-        self._wanted_gap = self._reviewed = -math.inf
-        """Steps from the latest review to the next one, negative if none is requested; and the step of that review."""
+        self._reported_gains = (0.0, 0.0)
+        """S* and the gain without memory caps, as in the last event."""
 
-    def request_review(self, urgency: Urgency) -> None:
-        """Record that the sizes may be out of date."""
-        gap = self._gaps[urgency]
-        self._wanted_gap = gap if self._wanted_gap < 0 else min(gap, self._wanted_gap)
+    def check(self, message: LoaderOpen) -> None:
+        """Raise `PlanError` if the configured limits cannot hold a loader's global batch."""
+        self.limits.check(message, is_equal=not self.config.heterogeneous)
 
-    def take_review(self, *, step: int) -> bool:
-        """True if the caller should `rebalance` before it creates the global batch ``step``."""
-        if self._wanted_gap < 0 or self._reviewed <= step < self._reviewed + self._wanted_gap:
-            return False
-        self._wanted_gap = -math.inf
-        self._reviewed = step
-        self.speeds.note_balanced()
-        return True
-
-    def rebalance(self, loader: Loader, grouping: Grouping, *, step: int) -> None:
-        """Recompute a loader's local batch sizes, once every worker's speed is known.
-
-        With several groups, each waits only for its own exchange, so a group's extra link time is added to its members'
-        fixed cost. It is not added with a single group, where all wait for the slowest link whatever their batch size,
-        or if the exchange overlaps the next steps.
-
-        Args:
-            loader: receives the new sizes.
-            grouping: the current groups.
-            step: global batches so far.
-        """
-        if not loader.trains or loader.is_even or not self.speeds.known:
-            return
-        batch = loader.global_batch
-        progress = self.progress
-        fits = self.speeds.fits_in(() if self.config.overlap or grouping.period else grouping.ranks)
-        caps = self.limits.caps(loader)
-        equal = equal_batch_sizes(batch, len(self._workers))
-        current = loader.batch_sizes or loader.early_sizes or equal
-        cost_frac = uneven_cost_frac(fits, batch) if loader.is_script and self.speeds.measured else 0.0
-        decide = partial(
-            self.partition.decide,
-            total=batch,
-            current=current,
-            caps=caps,
-            least=self.min_batch_size,
-            dead_band_frac=min(self._dead_band_frac(loader, step) + cost_frac * (current == equal), 0.99),
-            multiples=self.limits.multiples(loader),
-        )
-        sizes = decide(fits)
-        if cost_frac and current != equal and 1 - 1 / sizes.speedup < cost_frac:
-            sizes = decide(fits, current=equal, dead_band_frac=2 * cost_frac)
-        if not loader.batch_sizes and sizes.counts == loader.early_sizes:
-            sizes = decide(fits, current=None)  # the dead band must not preserve the error of the early estimate
-        capacity = self.config.capacity
-        self._first_step = step if self._first_step is None else self._first_step
-        if (
-            sizes.is_undecided
-            and self.warmup.alternates
-            and not loader.batch_sizes
-            and capacity.rebalance
-            and step - self._first_step < capacity.history_steps
-        ):
-            return  # continue the warm-up: equal sizes would never reveal the cost per sample
-        progress.s_star = sizes.speedup
-        bound, memory_gain = self._memory_bound(loader, fits, caps)
-        if any(self._behind.values()):
-            step_s = max(fit.seconds(n) for fit, n in zip(fits, sizes.counts, strict=True))
-            late_s = [step_s * min(0.5, self._behind[rank] / CATCH_UP_STEPS) for rank in self._workers]
-            fits = [fit.delayed(s) for fit, s in zip(fits, late_s, strict=True)]
-            sizes = decide(fits)
-        sizes = self._with_few_shapes(loader, fits, sizes, step=step)
-        changed = sizes.counts != loader.batch_sizes
-        ratios = progress.s_star / self._reported_s_star, memory_gain / self._reported_memory_gain
-        if changed or any(abs(ratio - 1) >= _S_STAR_CHANGE_FRAC for ratio in ratios):
-            self._reported_s_star = progress.s_star
-            self._reported_memory_gain = memory_gain
-            self.report(
-                self.speeds.to_event(
-                    caps=tuple(caps), s_star=progress.s_star, memory_bound=bound, memory_gain=memory_gain
-                )
-            )
-        if changed:
-            loader.batch_sizes = sizes.counts
-            # A prior gives the ratios of the speeds, and no seconds.
-            by_prior = f"by the given speeds, {sizes.speedup:.2f} times as fast as equal batch sizes"
-            reason = sizes.reason if self.speeds.measured else by_prior
-            self.report(SharesEvent(step=step, workers=self._workers, counts=sizes.counts, reason=reason))
-
-    def _dead_band_frac(self, loader: Loader, step: int) -> float:
-        """The gain that a change of the sizes needs.
-
-        The first fits come from the warm-up's sizes, and are a few percent off at the sizes that they lead to. The full
-        dead band would keep that error for the whole job, so it is narrower until the fits' history has been renewed.
-        """
-        capacity = self.config.capacity
-        is_uneven = bool(loader.batch_sizes) and max(loader.batch_sizes) - min(loader.batch_sizes) > 1
-        is_settling = self._first_step is not None and step - self._first_step < capacity.history_steps
-        band_frac = capacity.dead_band_frac * (_SETTLING_BAND_FRAC if is_uneven and is_settling else 1.0)
-        return min(max(band_frac, self.speeds.noise_frac), 0.99)
-
-    def current(self, loader: Loader, grouping: Grouping, *, index: int, step: int) -> tuple[int, ...]:
-        """Each worker's local batch size for a full global batch, in rank order.
-
-        Args:
-            loader: the batch's loader.
-            grouping: the current groups.
-            index: index of the batch in its epoch.
-            step: global batches so far.
-        """
-        num_workers = len(self._workers)
-        if not loader.trains or loader.is_even or not self.config.heterogeneous:
-            return equal_batch_sizes(loader.global_batch, num_workers)
-        jump_steps = max(1, self._gaps[Urgency.JUMP])
-        is_first = not loader.batch_sizes and (self._first_step is None or index % jump_steps == 0)
-        if is_first or (loader.review_step is not None and step >= loader.review_step):
+    def current(self, loader: Loader, grouping: Grouping, *, index: int, step: int) -> Sizes:
+        """Each worker's local batch size for the full global batch ``index`` of a pass."""
+        total = loader.global_batch
+        if not self._is_balanced(loader):
+            return equal_batch_sizes(total, len(self.workers))
+        is_due = loader.review_step is not None and step >= loader.review_step
+        if is_due or not (loader.batch_sizes or loader.early_sizes):
             self.rebalance(loader, grouping, step=step)
-        return loader.batch_sizes or self.warmup.sizes(loader, index=index, step=step, least=self.min_batch_size)
+        purpose = self.config.capacity.purpose
+        # hpcps compare needs unequal batches on equal devices too; a DDP script splits them itself.
+        is_compared = purpose.records_gradients and step < NUM_COMPARED_STEPS and not loader.is_script
+        varies = purpose.alternates_sizes or (is_compared and not loader.batch_sizes)
+        takes_turns = total < len(self.workers) and not loader.batch_sizes
+        if takes_turns or (varies and not self.limits.has_costly_shapes(loader)):
+            return varied_batch_sizes(total, self.limits.high(loader), index, multiples=self.limits.multiples(loader))
+        return loader.batch_sizes or loader.early_sizes
 
-    def next_batch(
-        self, loader: Loader, grouping: Grouping, pass_: Pass, *, step: int
-    ) -> tuple[tuple[int, ...], Sequence[int]]:
+    def next_batch(self, loader: Loader, grouping: Grouping, pass_: Pass, *, step: int) -> tuple[Sizes, Sequence[int]]:
         """The sizes for the next batch of a pass, and the caps if it may be the last one.
 
         If shapes are expensive, a short last batch is split evenly, so that it has the same shapes in every epoch.
@@ -251,85 +136,117 @@ class BatchSizer:
         return sizes, high
 
     def update_lag(self, behind: Mapping[int, int]) -> bool:
-        """True if a worker has fallen behind the leading one, or has caught up, by enough to rebalance.
-
-        Args:
-            behind: each worker's lag in batches.
-        """
-        changed = self.config.heterogeneous and any(
-            abs(batches - self._behind[rank]) >= _LAG_CHANGE_BATCHES for rank, batches in behind.items()
-        )
+        """Take each worker's lag in batches; True if one has fallen behind or caught up by enough to rebalance."""
+        changed = any(abs(batches - self._behind[rank]) >= _LAG_CHANGE_BATCHES for rank, batches in behind.items())
         if changed:
             self._behind |= behind
         return changed
 
-    def check(self, message: LoaderOpen) -> None:
-        """Raise `PlanError` if the configured caps cannot hold a loader's global batch."""
-        partition = self.config.partition
-        num_workers = len(self._workers)
-        name = f"cannot split the batches of loader {message.loader}"
-        batch = message.global_batch
-        if partition.caps and len(partition.caps) != num_workers:
-            raise PlanError(
-                f"{name}: got {len(partition.caps)} values in partition.caps, need {num_workers} (one per worker); list"
-                " them in rank order, with 0 for a worker without a cap",
-                rank=message.rank,
-            )
-        high = [smallest_cap(partition.max_batch_size, each) or batch for each in self.limits.given_caps]
-        if sum(high) < batch:
-            max_size = f"{high[0]}" if len(set(high)) == 1 else ", ".join(map(str, high))
-            raise PlanError(
-                f"{name}: {num_workers} workers of at most {max_size} samples hold {sum(high)}, the global batch is"
-                f" {batch}; raise partition.max_batch_size or partition.caps, or lower global_batch",
-                rank=message.rank,
-            )
-        multiple = max(1, partition.multiple)
-        most = high[0] + sum(each - each % multiple for each in high[1:])
-        if multiple > 1 and not (num_workers - 1) * multiple < batch <= most:
-            raise PlanError(
-                f"{name}: {batch} samples do not give each of {num_workers} workers a multiple of {multiple} within its"
-                " cap; lower partition.multiple, or change global_batch",
-                rank=message.rank,
-            )
-        equal = equal_batch_sizes(batch, num_workers)
-        over = [rank for rank, n, max_size in zip(self._workers, equal, high, strict=True) if n > max_size]
-        if over and not self.config.heterogeneous:
-            raise PlanError(
-                f"{name}: equal local batches of {equal[0]} samples exceed partition.caps for rank {over[0]}; run with"
-                " --heterogeneous, raise its cap or lower global_batch",
-                rank=message.rank,
-            )
+    def rebalance(self, loader: Loader, grouping: Grouping, *, step: int) -> None:
+        """Choose a loader's sizes again: ``early_sizes`` until the speeds are known, and then ``batch_sizes``."""
+        if not self._is_balanced(loader):
+            return
+        speeds = self.speeds
+        high = self.limits.high(loader)
+        multiples = self.limits.multiples(loader)
+        is_optional = multiples is not None and multiples.may_halve and not multiples.is_strict
+        even = even_within(loader.global_batch, high, multiples=None if is_optional else multiples)
+        current = loader.batch_sizes or loader.early_sizes
+        # A first estimate may be wrong, so it gets at most one compilation.
+        may_compile = speeds.num_steps >= SURE_STEPS and current in ((), even)
+        is_held = self.limits.has_costly_shapes(loader) and not may_compile
+        if not speeds.known and (is_held or not speeds.is_timed or self.config.capacity.purpose.alternates_sizes):
+            is_legal = current and speeds.is_timed and np.less_equal(current, high).all()
+            loader.early_sizes = current if is_legal else even
+            return
+        lines = self._lines(grouping)
+        split = self._split(loader, lines, current=current or even, even=even, high=high)
+        split = self._with_few_shapes(loader, lines, split, high=high, step=step)
+        if not speeds.known:
+            is_new = split.counts != (current or even)
+            loader.early_sizes = split.counts
+            reason = f"warm-up: {split.reason}"
+        else:
+            is_new = split.counts != loader.batch_sizes
+            loader.batch_sizes = split.counts
+            self._report_speeds(loader, lines, split, is_new=is_new)
+            # Given speeds are ratios, and predict no seconds.
+            by_prior = f"by the given speeds, {split.speedup:.2f} times as fast as equal batch sizes"
+            reason = split.reason if speeds.measured else by_prior
+        if is_new:
+            self.report(SharesEvent(step=step, workers=self.workers, counts=split.counts, reason=reason))
 
-    def _with_few_shapes(
-        self, loader: Loader, fits: Sequence[CapacityFit], sizes: BatchSizes, *, step: int
-    ) -> BatchSizes:
+    def _is_balanced(self, loader: Loader) -> bool:
+        return loader.trains and not loader.is_even and self.config.heterogeneous
+
+    def _lines(self, grouping: Grouping) -> Lines:
+        """The workers' lines. Where each group waits only for its own exchange, its extra link time counts too."""
+        lines = self.speeds.lines
+        waits_alone = len(grouping.groups) > 1 and not (self.config.overlap or grouping.period)
+        if not (waits_alone and self.speeds.measured and all(self.speeds.links.counts)):
+            return lines
+        groups = np.array([grouping.group_of(rank).index for rank in self.workers])
+        waits_s = np.zeros(len(grouping.groups))
+        np.maximum.at(waits_s, groups, self.speeds.links.medians())
+        return lines.delayed(waits_s[groups] - waits_s.min())
+
+    def _split(self, loader: Loader, lines: Lines, *, current: Sizes, even: Sizes, high: Sequence[int]) -> Split:
+        """Keep the current sizes, return to even ones, or take the best ones."""
+        speeds = self.speeds
+        capacity = self.config.capacity
+        is_given = speeds.known and not speeds.measured
+        even_s = lines.finish_s(even)
+        uneven_frac = min(_MAX_UNEVEN_FRAC, _UNEVEN_S / even_s) if loader.is_script and not is_given else 0.0
+        band_frac = capacity.dead_band_frac
+        if current == even:
+            band_frac = max(band_frac + uneven_frac, 0.0 if is_given else _CLEAR_GAIN_FRAC / max(1, speeds.num_steps))
+        elif speeds.num_steps < capacity.settle_steps + capacity.history_steps:
+            band_frac *= _SETTLING_BAND_FRAC  # or the error of the first estimate would stay for the whole job
+        least = self.min_batch_size if speeds.known else max(1, self.min_batch_size)  # or it would not be timed
+        multiples = self.limits.multiples(loader)
+        decide = partial(split_batch, total=loader.global_batch, high=high, least=least, multiples=multiples)
+        ends_warmup = speeds.known and not loader.batch_sizes and current != even
+        split = decide(lines, current=() if ends_warmup else current, band_frac=band_frac)
+        if any(self._behind.values()):
+            late_s = split.best_s * np.minimum(0.5, np.array(list(self._behind.values())) / CATCH_UP_STEPS)
+            late = decide(lines.delayed(late_s), current=current, band_frac=capacity.dead_band_frac)
+            return replace(split, counts=late.counts, reason=late.reason)
+        gain_frac = 1 - split.best_s / even_s
+        is_small = gain_frac < max(capacity.dead_band_frac / 2, uneven_frac)
+        if split.counts != even and is_small and min(even) >= min(split.counts):
+            return replace(split, counts=even, reason=f"equal batch sizes: others would gain {max(0, gain_frac):.1%}")
+        return split
+
+    def _with_few_shapes(self, loader: Loader, lines: Lines, split: Split, *, high: Sequence[int], step: int) -> Split:
         """Replace sizes by ones that the workers have run, unless new shapes are cheap or worth their cost."""
         since = step if loader.wanted_since is None else loader.wanted_since
         loader.wanted_since = loader.review_step = None
-        if not self.limits.has_costly_shapes(loader) or sizes.counts == loader.batch_sizes:
-            return sizes
-        choice = FewShapes().decide(
-            fits,
-            sizes.counts,
-            current=loader.batch_sizes,
-            shapes=self.limits.shapes(loader),
-            high=self.limits.high(loader),
-            step=step,
-            waited_steps=step - since,
-        )
-        if choice.wait_steps:
+        if not self.limits.has_costly_shapes(loader) or split.counts == loader.batch_sizes:
+            return split
+        shapes = self.limits.shapes(loader)
+        known, wait_steps = few_shapes(lines, split.counts, loader.batch_sizes, shapes=shapes, high=high, step=step)
+        if wait_steps is not None and step >= since + wait_steps:
+            return split
+        if wait_steps:
             loader.wanted_since = since
-            loader.review_step = since + choice.wait_steps
-        return dataclasses.replace(sizes, counts=choice.counts, reason=choice.reason or sizes.reason)
+            loader.review_step = since + wait_steps
+        reason = f"new sizes would save {1 - split.best_s / lines.finish_s(known):.1%}, but need a compilation"
+        return replace(split, counts=known, reason=f"{reason} or autotuning")
 
-    def _memory_bound(
-        self, loader: Loader, fits: Sequence[CapacityFit], caps: Sequence[int]
-    ) -> tuple[tuple[int, ...], float]:
-        """The workers whose memory keeps them from a larger batch, and the speedup without that limit."""
-        given = self.limits.given_caps
-        if list(caps) == given:
-            return (), 1.0
-        decide = partial(self.partition.decide, fits, loader.global_batch, least=self.min_batch_size)
-        free = decide(caps=given)
-        bound = self.limits.memory_bound(free.counts)
-        return bound, decide(caps=caps).best_s / free.best_s if bound else 1.0
+    def _report_speeds(self, loader: Loader, lines: Lines, split: Split, *, is_new: bool) -> None:
+        """Report the lines with new sizes, or if the gain of balancing or of more memory has changed."""
+        caps = self.limits.caps(loader)
+        bound: tuple[int, ...] = ()
+        memory_gain = 1.0
+        if caps != self.limits.given_caps:
+            decide = partial(split_batch, lines, loader.global_batch, least=self.min_batch_size)
+            free = decide(high=self.limits.given_high(loader.global_batch))
+            bound = self.limits.memory_bound(free.counts)
+            memory_gain = decide(high=self.limits.high(loader)).best_s / free.best_s if bound else 1.0
+        gains = split.speedup, memory_gain
+        self.progress.s_star = split.speedup
+        if is_new or not np.allclose(gains, self._reported_gains, rtol=_S_STAR_CHANGE_FRAC):
+            self._reported_gains = gains
+            self.report(
+                self.speeds.to_event(caps=tuple(caps), s_star=gains[0], memory_bound=bound, memory_gain=memory_gain)
+            )

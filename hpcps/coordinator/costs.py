@@ -6,18 +6,18 @@ which the weights are learned.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import msgspec
+import numpy as np
 
 from hpcps.coordinator.speeds import Report
 from hpcps.core.config import CapacityConfig
 from hpcps.core.events import CostsEvent
 from hpcps.errors import DataError, version_error
-from hpcps.policy.capacity import CapacityFit, TimedStep
-from hpcps.policy.learn_cost import CostRow, LearnCost
+from hpcps.policy.capacity import Floats, History
+from hpcps.policy.learn_cost import learn_weights
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 __all__ = ["CostTerms", "Costs", "CostTermsCache"]
@@ -82,21 +82,15 @@ class Costs:
 
     def __init__(self, config: CapacityConfig, workers: Sequence[int], *, report: Report) -> None:
         self._config = config
-        self._policy = LearnCost(config)
         self._report = report
-        kept = max(config.history_steps, config.warmup_steps)
-        self._rows: dict[int, deque[CostRow]] = {rank: deque(maxlen=kept) for rank in workers}
-        self._num_steps = dict.fromkeys(workers, 0)
-        self._num_since_fit = 0
-        self._due = config.warmup_steps * len(self._rows)
+        self._index = {rank: index for index, rank in enumerate(workers)}
+        self._steps: History | None = None
+        """The seconds and the feature sums of the steps on the dataset whose costs are learned."""
+        self._due_step = config.settle_steps
         self._learned = ""
-        self._weights: tuple[float, ...] = ()
-        self._known = False
-
-    @property
-    def weights(self) -> tuple[float, ...]:
+        self._weights = np.zeros(0)
+        self.weights: list[float] = []
         """The learned cost of each feature; empty: nothing is learned yet, and all samples cost the same."""
-        return self._weights if self._known else ()
 
     def on_loader(self, message: LoaderOpen, costs: str) -> None:
         """Check the costs of a loader that a worker has opened.
@@ -125,82 +119,76 @@ class Costs:
             )
         if not self._learned:
             self._learned = message.costs
-            self._weights = (1.0, *[0.0] * (message.num_features - 1))
+            self._weights = np.eye(message.num_features)[0]
+            num_kept = max(self._config.history_steps, self._config.warmup_steps)
+            self._steps = History(len(self._index), num_kept=num_kept, width=1 + message.num_features)
 
     def terms(
-        self, costs: str, counts: Sequence[int], *, fits: Sequence[CapacityFit], caps: Sequence[int]
+        self, costs: str, counts: Sequence[int], *, fits: Sequence[tuple[float, float]], caps: Sequence[int]
     ) -> CostTerms | None:
         """The cost terms of a group for one batch; None if all samples cost the same.
 
         Args:
             costs: digest of the loader's costs.
             counts: each member's local batch size if all samples cost the same.
-            fits: each member's step-time model; empty while any is unknown, and speeds then follow ``counts``.
+            fits: each member's fixed time and time per sample; empty while unknown, and speeds then follow ``counts``.
             caps: each member's maximum local batch size, 0: no cap. Raised to its count, so that the batch fits.
         """
         if not costs:
             return None
         raised = [max(cap, count) if cap else 0 for cap, count in zip(caps, counts, strict=True)]
         return CostTerms(
-            fixed_s=[fit.fixed_s for fit in fits] or [0.0] * len(counts),
-            unit_s=[fit.per_sample_s for fit in fits] or [1 / count if count else 2.0 for count in counts],
+            fixed_s=[fixed_s for fixed_s, _ in fits] or [0.0] * len(counts),
+            unit_s=[unit_s for _, unit_s in fits] or [1 / count if count else 2.0 for count in counts],
             caps=raised if any(raised) else [],
-            weights=list(self.weights) if costs == self._learned else [],
+            weights=self.weights if costs == self._learned else [],
         )
 
-    def record(self, request: AssignmentRequest) -> tuple[list[TimedStep], bool]:
-        """Return a worker's finished steps, and whether new weights have changed the work of past steps.
+    def record(self, request: AssignmentRequest) -> Sequence[float]:
+        """Return the work and the seconds of a worker's finished steps in turn, under the current weights.
 
         Raises:
             ProtocolError: the request does not have one sum per feature and step.
         """
-        timed = list(zip(request.timed[::2], request.timed[1::2], strict=True))
-        width = len(self._weights)
-        if width == 0 or not request.features:
-            return [TimedStep(work=work, seconds=time_s) for work, time_s in timed if work > 0], False
-        if len(request.features) != width * len(timed):
+        if self._steps is None or not request.features:
+            return request.timed
+        timed = np.reshape(request.timed, (-1, 2)).astype(np.float64)
+        if len(request.features) != len(self._weights) * len(timed):
             raise version_error(
                 f"cannot learn costs from rank {request.rank}: got {len(request.features)} feature sums for"
-                f" {len(timed)} steps, need {width} per step",
+                f" {len(timed)} steps, need {len(self._weights)} per step",
                 rank=request.rank,
             )
-        steps: list[TimedStep] = []
-        for index, (work, time_s) in enumerate(timed):
-            row = CostRow(features=tuple(request.features[index * width : (index + 1) * width]), seconds=time_s)
-            if row.features[0] > 0:
-                self._keep(request.rank, row)
-                steps.append(self._step(row))
-            elif work > 0:  # a step on another dataset
-                steps.append(TimedStep(work=work, seconds=time_s))
-        return steps, self._num_since_fit >= self._due and self._learn()
+        features = np.reshape(request.features, (len(timed), -1))
+        own = (features[:, 0] > 0) & (timed[:, 1] > 0)  # the others are steps on another dataset
+        self._steps.add(self._index[request.rank], np.column_stack([timed[:, 1], features])[own].ravel().tolist())
+        timed[own, 0] = np.maximum(features[own] @ self._weights, _MIN_WORK)
+        return list(map(float, timed.flat))
 
-    def steps(self) -> Mapping[int, Sequence[TimedStep]]:
-        """Each worker's recent steps on the dataset with learned costs, oldest first, under the current weights."""
-        return {rank: [self._step(row) for row in rows] for rank, rows in self._rows.items()}
-
-    def _keep(self, rank: int, row: CostRow) -> None:
-        self._num_steps[rank] += 1
-        if self._num_steps[rank] > self._config.drop_steps:
-            self._rows[rank].append(row)
-            self._num_since_fit += 1
-
-    def _step(self, row: CostRow) -> TimedStep:
-        work = sum(weight * total for weight, total in zip(self._weights, row.features, strict=True))
-        return TimedStep(work=max(work, _MIN_WORK), seconds=row.seconds)
-
-    def _learn(self) -> bool:
-        self._num_since_fit = 0
-        found = self._policy.decide([list(rows) for rows in self._rows.values()], current=self._weights)
-        if found is None:
+    def learn(self) -> bool:
+        """Fit the weights again if that is due; True if they have changed, and with them the work of past steps."""
+        if self._steps is None or (num_steps := min(self._steps.counts)) < self._due_step:
             return False
-        self._due = self._config.interval_steps * len(self._rows)
-        if not found.changed:
+        table = self._steps.table()[..., : num_steps - self._config.drop_steps]
+        if table[0].size < _STEPS_PER_WEIGHT * len(table):
             return False
-        self._weights = found.weights
-        self._known = True
-        self._report(CostsEvent(weights=found.weights, error_frac=found.error_frac, reason=found.reason))
-        return True
+        self._due_step = num_steps + self._config.interval_steps
+        found = learn_weights(table[1:], table[0], current=self._weights)
+        if found is not None:
+            self._weights, error_frac = found
+            self.weights = self._weights.tolist()
+            reason = f"learned from {table[0].size} steps of {len(self._index)} workers, error {error_frac:.1%}"
+            self._report(CostsEvent(weights=tuple(self.weights), error_frac=error_frac, reason=reason))
+        return found is not None
+
+    def steps(self) -> tuple[Floats, Floats, list[int]]:
+        """The work, the seconds and the number of each worker's steps on the dataset with learned costs."""
+        assert self._steps is not None
+        table = self._steps.table()
+        return np.maximum(np.tensordot(self._weights, table[1:], 1), _MIN_WORK), table[0], self._steps.counts
 
 
 _MIN_WORK = 1e-3
 """Lower bound on the work of a step, in average samples; it applies even if the samples are predicted to be free."""
+_STEPS_PER_WEIGHT = 10
+"""Steps of all workers that a fit needs for each weight."""

@@ -4,7 +4,7 @@ A new grouping starts for all workers at the same batch, one that is not assigne
 batches and then waits for the others. All reach that batch, because all take part in every batch. Only a script that
 leaves a pass early or alternates between two loaders could skip it; in that case the groups stay as they are.
 
-This module holds the decisions and their state; ``policy.regroup`` and ``policy.group_count`` choose the groups.
+This module holds the decisions and their state; `choose_groups` chooses the groups.
 Groups with local steps form as soon as the first steps are timed, because over a slow link every step of one
 group is expensive. Across an uplink the first step is enough: it is slower than later ones, and slow steps favor one
 group, so a split that wins by its time wins later too.
@@ -17,24 +17,24 @@ from collections.abc import Callable, Mapping, Sequence
 
 from hpcps.coordinator.merge_waits import MergeWaits
 from hpcps.coordinator.speeds import Report
-from hpcps.coordinator.stalls import Stalls
 from hpcps.core.config import RunConfig
 from hpcps.core.events import GroupingEvent, GroupingFixedEvent, GroupingKeptEvent, RowsEvent
 from hpcps.core.layout import Grouping
 from hpcps.core.units import counted
 from hpcps.errors import DataError
-from hpcps.policy.cost_model import ClusterFacts, WorkerFacts
-from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
-from hpcps.policy.grouping import GroupingDecision, GroupWorkers
-from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
+from hpcps.policy.cost_model import ClusterFacts, CostModel, WorkerFacts
+from hpcps.policy.grouping import GroupingDecision, choose_groups
+from hpcps.policy.local_steps import AUTO_PERIODS
 
 __all__ = ["Regrouping"]
 
 Facts = Mapping[int, WorkerFacts]
 """By world rank."""
 
-_WORKERS_PER_CHECK_STEP, _MAX_CHECK_STEPS = 16, 64
-"""The cost model reads all workers, so a large job consults it less often."""
+_MIN_CHECK_STEPS, _MAX_CHECK_STEPS, _WORKERS_PER_CHECK_STEP = 10, 64, 16
+"""Steps between two searches. The cost model reads all workers, so a large job consults it less often."""
+_SPEED_SIGMAS = 3.0
+"""Standard errors by which a speed must move, beyond ``grouping.margin_frac``, to change the groups by speed."""
 
 
 class Regrouping:
@@ -47,40 +47,31 @@ class Regrouping:
             embedding rows (``rows``), and when the groups become final (``grouping_fixed``).
 
     Attributes:
-        cluster: the known links, servers and model size.
-        stalls: the workers' recent stalls.
-        merge_waits: their waits for the responses to changes.
+        cluster: the known links, servers, model size and stalls.
+        merge_waits: the workers' waits for the responses to changes.
     """
 
     def __init__(self, config: RunConfig, workers: Sequence[int], *, report: Report) -> None:
-        self._given_size = 1 if config.sync_mode == "async" else config.sync_group_size
-        self._local_policy = ChooseLocalGroups(self._given_size, config.fixed_period)
-        self._local = self._local_policy if config.wants_local_steps and not config.ddp else None
-        """That policy while the workers support local steps; a DDP script says so once it has a model."""
-        self._is_timed = False
-        """The policy has seen step times."""
-        self._is_measured = False
-        """It has seen the measured ones. The first steps are slower, and may suggest too short a period."""
-        self.cluster = ClusterFacts(is_on_workers=False)
-        self.stalls = Stalls(workers)
-        self.merge_waits = MergeWaits()
-        self._count = ChooseGroups(config.staleness, config.sync_group_size)
-        self._by_speed: GroupingDecision | None = None
-        """The grouping by speed, while the cost model has chosen another one."""
-        self._has_reported = False
-        self._check_steps = max(CONFIRM_STEPS, min(_MAX_CHECK_STEPS, len(workers) // _WORKERS_PER_CHECK_STEP))
-        self._next_check = 0
-        """The step of this grouping at which the cost model is next consulted."""
         self._config = config
         self._report = report
-        self._groups = GroupWorkers(config.sync_mode, config.sync_group_size)
-        self._together = GroupWorkers("sync", 0)
-        self._policy = Regroup(config.grouping, config.sync_group_size)
-        self._decision = self._together.decide(dict.fromkeys(workers, 1.0), generation=0)
+        self._given_size = 1 if config.sync_mode == "async" else config.sync_group_size
+        self._is_local = config.wants_local_steps and not config.ddp
+        """The workers support local steps; a DDP script says so once it has a model."""
+        self.cluster = ClusterFacts(is_on_workers=False)
+        self.merge_waits = MergeWaits()
+        self._decision = GroupingDecision(grouping=Grouping.of([workers], generation=0), follows_speeds=True)
+        self._speeds: dict[int, float] = {}
+        """The speeds by which workers are grouped. Each stays until the measured one has clearly moved away."""
         self._is_formed = config.sync_mode == "sync" or config.ddp
+        """The groups have been split, or have been kept by measured speeds."""
+        self._is_measured = False
+        """A search has seen the measured speeds. The first steps are slower, and may suggest too short a period."""
+        self._check_steps = max(_MIN_CHECK_STEPS, min(_MAX_CHECK_STEPS, len(workers) // _WORKERS_PER_CHECK_STEP))
+        self._next_check = 0
+        """The step of this grouping at which the next search is due."""
         self._restart_reason = ""
         """The reason for starting a new generation of the same groups; empty: none is requested."""
-        self._speeds_changed = self._fixed = False
+        self._fixed = False
         self._inside: dict[int, tuple[int, int]] = {}
         """The loader and epoch of each worker that is inside a pass."""
         self._given = dict.fromkeys(workers, 0)
@@ -98,7 +89,7 @@ class Regrouping:
     @property
     def may_split_at_uplink(self) -> bool:
         """Whether the workers are one group across an uplink, and may make local steps instead."""
-        is_whole = self._local is not None and len(self.grouping.groups) == 1
+        is_whole = self._is_local and len(self.grouping.groups) == 1
         return is_whole and any(host.rack for host in self.cluster.rates)
 
     # --- events -------------------------------------------------------------------------------------
@@ -110,35 +101,24 @@ class Regrouping:
             facts: returns the facts of each worker.
             known: the speeds are known or irrelevant.
         """
-        if self._is_formed or any(self._given.values()) or not (known or self._config.sync_mode == "async"):
-            return
-        if self._local is not None:
-            untimed = {rank: WorkerFacts(speed=worker.speed) for rank, worker in facts().items()}
-            if self._given_size:
-                self._adopt(self._local_groups(untimed))
-        else:
-            # Unmeasured speeds predict no meaningful throughput.
-            self._adopt(dataclasses.replace(self._initial_groups(facts()), samples_per_s=0.0, before_samples_per_s=0.0))
+        is_ready = (known or self._config.sync_mode == "async") and (self._given_size or not self._is_local)
+        if is_ready and not self._is_formed and not any(self._given.values()):
+            self._adopt(self._decide(facts(), 0))
+            self._is_formed = True
 
     def support_local_steps(self, is_supported: bool) -> None:
         """Record whether groups can step their own optimizers. If not, they push gradients, or a DDP script is one."""
-        if (self._local is not None) != is_supported:
-            self._local = self._local_policy if is_supported else None
+        if self._is_local != is_supported:
+            self._is_local = is_supported
             self._is_formed = (self._config.ddp and not is_supported) or len(self.grouping.groups) > 1
-            self._is_timed = False
             self._is_measured = False
-            self._by_speed = None
-            if self.grouping.period and not self._config.ddp:  # the policy for gradients needs its speed classes
-                self._decision = dataclasses.replace(self._decision, classes=self.grouping.ranks)
 
     def resume(self, groups: Sequence[Sequence[int]], period: int) -> None:
         """Continue with the groups of local steps that a checkpoint has, unless the settings ask for others."""
         fits = not self._given_size or self._given_size in map(len, groups)
-        if self._local is not None and fits and not self._is_formed and not any(self._given.values()):
+        if self._is_local and fits and not self._is_formed and not any(self._given.values()):
             period = self._config.fixed_period or period
             grouping = Grouping.of(groups, generation=self.grouping.generation + 1, period=period)
-            self._is_formed = True
-            self._is_timed = True
             self._is_measured = True
             self._adopt(
                 GroupingDecision(grouping=grouping, reason=f"as in the checkpoint; {counted(period, 'local step')}")
@@ -158,7 +138,7 @@ class Regrouping:
         """
         self.batches_per_step = max(self.batches_per_step, batches_per_step)
         if self._inside.setdefault(rank, (loader, epoch)) != (loader, epoch) and not self._fixed:
-            if not self._is_formed and self._local is None:
+            if not self._is_formed and not self._is_local:
                 raise DataError(
                     f"cannot train on two loaders at once at rank {rank}: speeds are still being measured to form"
                     " groups; finish one loader before starting the other, or set capacity.prior",
@@ -194,10 +174,6 @@ class Regrouping:
         if self._inside.get(rank) == (loader, epoch):
             del self._inside[rank]
 
-    def on_speeds(self) -> None:
-        """Record that a worker's speed has changed."""
-        self._speeds_changed = True
-
     def request_restart(self, reason: str) -> None:
         """Request a new generation at the next safe point, to change something that all workers use."""
         self._restart_reason = reason
@@ -219,92 +195,65 @@ class Regrouping:
         before = self.grouping
         if self._fixed or num_steps == 0 or index % self.batches_per_step:
             return False
-        if self._local is not None:
-            self._consider_local(facts if measured else early, num_steps, measured=measured)
-        elif self._due(num_steps, measured):
-            self._next_check = num_steps + self._check_steps
-            self._adopt(self._decide(facts(), num_steps))
+        is_waiting = not self._config.fixed_period and self.merge_waits.is_due(before, step=num_steps)
+        is_due = self._due(num_steps, measured)
+        if (is_waiting or is_due) and (found := facts() if measured or early is None else early()) is not None:
+            if is_waiting:
+                self._lengthen_period(found, num_steps)
+            if is_due:
+                self._next_check = num_steps + min(num_steps, self._check_steps)
+                self._adopt(self._decide(found, num_steps), is_news=measured and not self._is_measured)
+                self._is_formed |= measured
+                self._is_measured = measured
         if self._restart_reason and self.grouping.generation == before.generation:
             self._restart()
         self._restart_reason = ""
         return self.grouping.generation != before.generation
 
-    def _consider_local(self, facts: Callable[[], Facts | None] | None, num_steps: int, *, measured: bool) -> None:
-        if not self._config.fixed_period and self.merge_waits.is_due(self.grouping, step=num_steps):
-            self._lengthen_period(facts() if facts is not None else None, num_steps)
-        is_split = len(self.grouping.groups) > 1
-        is_held = self._is_timed and self.grouping.generation > 0 and num_steps < self._config.grouping.hold_steps
-        # In a DDP script each group has state that hpcps cannot see, such as a scheduler that has skipped a step.
-        may_change = self._config.grouping.regroup and not (self._config.ddp and is_split)
-        is_final = self._is_formed and not may_change and (is_split or self._is_timed)
-        keeps_members = is_held or is_final
-        if (keeps_members and self._is_measured) or num_steps < self._next_check:
-            return
-        found = facts() if facts is not None else None
-        if found is None and not self._config.heterogeneous:
-            found = {rank: WorkerFacts(speed=1.0) for rank in self._given}
-        if found is not None:
-            self._next_check = num_steps + min(num_steps, self._check_steps)
-            decision = self._local_groups(found)
-            self._is_measured = measured
-            if not keeps_members or set(decision.grouping.ranks) == set(self.grouping.ranks):
-                self._is_timed = measured or len(decision.grouping.groups) > 1
-                self._adopt(decision)
-
-    def _lengthen_period(self, facts: Facts | None, num_steps: int) -> None:
-        step_s = max((worker.step_s for worker in (facts or {}).values()), default=0.0)
+    def _lengthen_period(self, facts: Facts, num_steps: int) -> None:
+        step_s = max(worker.step_s for worker in facts.values())
         if step_s and self.merge_waits.judge(self.grouping, step=num_steps, step_s=step_s):
             period = self.merge_waits.least_period
             reason = f"{counted(period, 'local step')}, because the groups have waited for the servers' responses"
             self._adopt(GroupingDecision(grouping=dataclasses.replace(self.grouping, period=period), reason=reason))
 
-    def _local_groups(self, facts: Facts) -> GroupingDecision:
-        assert self._local is not None
-        cluster = dataclasses.replace(self.cluster, stalls_s=self.stalls.recent(), is_on_workers=True)
-        self._by_speed = self._initial_groups(facts)
-        least_period = self.merge_waits.least_period
-        return self._local.decide(self._by_speed, facts, cluster, present=self.grouping, least_period=least_period)
+    def _keeps_members(self, num_steps: int) -> bool:
+        is_held = self.grouping.generation > 0 and num_steps < self._config.grouping.hold_steps
+        # In a DDP script each group has state that hpcps cannot see, such as a scheduler that has skipped a step.
+        is_final = not self._config.grouping.regroup or (self._config.ddp and len(self.grouping.groups) > 1)
+        return self._is_formed and (is_held or is_final)
 
     def _due(self, num_steps: int, measured: bool) -> bool:
-        if self._config.ddp:
+        """Whether to search. Groups that push gradients wait for measured speeds; a period is corrected until then."""
+        if self._config.ddp and not self._is_local:
             return len(self.grouping.groups) > 1
-        if self._config.sync_mode != "hybrid" or not measured:
+        if num_steps < self._next_check or not (self._is_local or (measured and self._config.sync_mode == "hybrid")):
             return False
-        ask_step = self._decision.ask_step
-        again = self._speeds_changed or (ask_step is not None and num_steps >= ask_step)
-        if not again and num_steps >= self._next_check:
-            self._next_check = num_steps + self._check_steps
-            again = bool(self._by_speed or self.cluster.hosts or self.stalls.recent())
-        return not self._is_formed or (self._config.grouping.regroup and again)
+        return not self._keeps_members(num_steps) or (self._is_local and not self._is_measured)
 
     def _decide(self, facts: Facts, num_steps: int) -> GroupingDecision:
-        if self._config.ddp:
-            self._by_speed = None
-            speeds = {rank: worker.speed for rank, worker in facts.items()}
-            decision = self._together.decide(speeds, generation=self.grouping.generation + 1, workers=facts)
-            rate = self._decision.samples_per_s
-            reason = "no local steps: one group of all workers"
-            return dataclasses.replace(decision, reason=reason, before_samples_per_s=rate)
-        is_first = not self._is_formed
-        if is_first:
-            by_speed = self._initial_groups(facts)
-        else:
-            present = self._by_speed or self._decision
-            by_speed = self._policy.decide(RegroupFacts(present=present, workers=facts, num_steps=num_steps))
-        if not is_first and self.grouping.generation and num_steps < self._config.grouping.hold_steps:
-            return self._decision if self._by_speed else by_speed
-        chosen = self.grouping.ranks if self._by_speed else None
-        cluster = dataclasses.replace(self.cluster, stalls_s=self.stalls.recent())
-        decision = self._count.decide(by_speed, facts, cluster, present=chosen, is_first=is_first)
-        self._by_speed = None if decision is by_speed else by_speed
-        grouping = dataclasses.replace(decision.grouping, generation=self.grouping.generation + 1)
-        return dataclasses.replace(decision, grouping=grouping)
-
-    def _initial_groups(self, facts: Facts) -> GroupingDecision:
-        """Choose groups without regard to the current ones."""
-        speeds = {rank: worker.speed for rank, worker in facts.items()}
-        self._is_formed = True
-        return self._groups.decide(speeds, generation=self.grouping.generation + 1, workers=facts)
+        config = self._config
+        if config.ddp and not self._is_local:
+            whole = Grouping.of([facts], generation=self.grouping.generation + 1)
+            return GroupingDecision(grouping=whole, reason="no local steps: one group of all workers")
+        for rank, worker in facts.items():
+            held = self._speeds.get(rank) if self._is_measured else None
+            margin = 1 + config.grouping.margin_frac + _SPEED_SIGMAS * worker.error_frac
+            if held is None or not held / margin <= worker.speed <= held * margin:
+                self._speeds[rank] = worker.speed
+        periods = [config.fixed_period] if config.fixed_period else AUTO_PERIODS
+        periods = [each for each in periods if each >= self.merge_waits.least_period] if self._is_local else []
+        cluster = dataclasses.replace(self.cluster, is_on_workers=self.cluster.is_on_workers or self._is_local)
+        decision = choose_groups(
+            CostModel(facts, cluster, config.staleness),
+            self._speeds,
+            self._decision,
+            size=self._given_size,
+            periods=periods,
+            keeps_members=self._keeps_members(num_steps),
+        )
+        forced = f"; --sync-group-size {config.sync_group_size} forces this grouping" if config.sync_group_size else ""
+        return dataclasses.replace(decision, reason=f"{config.sync_mode}: {decision.reason}{forced}")
 
     def _restart(self) -> None:
         """Start a new generation of the same groups, with all clocks at the same step."""
@@ -313,18 +262,17 @@ class Regrouping:
         self._given = dict.fromkeys(self._given, 0)
         self._report(RowsEvent(generation=grouping.generation, reason=self._restart_reason))
 
-    def _adopt(self, decision: GroupingDecision) -> None:
-        self._speeds_changed = False
+    def _adopt(self, decision: GroupingDecision, *, is_news: bool = False) -> None:
+        """Follow a decision. One that changes nothing is reported only if it is news."""
         if set(decision.grouping.ranks) == set(self.grouping.ranks):
             grouping = self.grouping
             if decision.grouping.period not in (0, grouping.period):  # that needs no merge, so no new generation
                 grouping = dataclasses.replace(grouping, period=decision.grouping.period)
-            if grouping is not self.grouping or (self._by_speed is not None and not self._has_reported):
+            if grouping is not self.grouping or (is_news and len(grouping.groups) == 1):
                 self._report(GroupingKeptEvent(generation=grouping.generation, reason=decision.reason))
-            self._has_reported = self._by_speed is not None
             self._decision = dataclasses.replace(decision, grouping=grouping)
             return
-        self._has_reported = self._by_speed is not None
+        self._is_formed = True
         self._decision = decision
         self._next_check = 0
         self._given = dict.fromkeys(self._given, 0)

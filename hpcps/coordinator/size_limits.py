@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from hpcps.coordinator.batches import Loader
 from hpcps.core.config import PartitionConfig
-from hpcps.policy.partition import even_within, smallest_cap, upper_bounds
+from hpcps.errors import PlanError
+from hpcps.policy.partition import equal_batch_sizes, even_within, smallest_cap
 from hpcps.policy.shapes import Multiples, Shapes, default_multiple
-from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 
 __all__ = ["SizeLimits"]
 
@@ -36,6 +37,8 @@ class SizeLimits:
     def __init__(self, config: PartitionConfig, workers: Sequence[int]) -> None:
         self._config = config
         self._workers = tuple(workers)
+        self.given_caps = list(config.caps or (0,) * len(workers))
+        """The configured caps; 0: none."""
         self._reported: dict[int, _Reported] = {}
         self._fields: dict[int, tuple[int, bool, int, float]] = {}
         """The limit fields of each worker's latest request, as it sent them."""
@@ -75,10 +78,44 @@ class SizeLimits:
             )
         return now != (before or assumed)
 
-    @property
-    def given_caps(self) -> list[int]:
-        """The configured caps; 0: none."""
-        return list(self._config.caps or (0,) * len(self._workers))
+    def check(self, message: LoaderOpen, *, is_equal: bool) -> None:
+        """Raise `PlanError` if the configured limits cannot hold a loader's global batch, or its equal parts."""
+        num_workers = len(self._workers)
+        batch = message.global_batch
+        high = self.given_high(batch)
+        multiple = max(1, self._config.multiple)
+        most = high[0] + sum(each - each % multiple for each in high[1:])
+        equal = equal_batch_sizes(batch, num_workers)
+        over = [rank for rank, size, cap in zip(self._workers, equal, high, strict=False) if size > cap]
+        if len(high) != num_workers:
+            problem = (
+                f"got {len(high)} values in partition.caps, need {num_workers} (one per worker); list them in rank"
+                " order, with 0 for a worker without a cap"
+            )
+        elif sum(high) < batch:
+            sizes = f"{high[0]}" if len(set(high)) == 1 else ", ".join(map(str, high))
+            problem = (
+                f"{num_workers} workers of at most {sizes} samples hold {sum(high)}, the global batch is {batch}; raise"
+                " partition.max_batch_size or partition.caps, or lower global_batch"
+            )
+        elif multiple > 1 and not (num_workers - 1) * multiple < batch <= most:
+            problem = (
+                f"{batch} samples do not give each of {num_workers} workers a multiple of {multiple} within its cap;"
+                " lower partition.multiple, or change global_batch"
+            )
+        elif over and is_equal:
+            problem = (
+                f"equal local batches of {equal[0]} samples exceed partition.caps for rank {over[0]}; run with"
+                " --heterogeneous, raise its cap or lower global_batch"
+            )
+        else:
+            return
+        raise PlanError(f"cannot split the batches of loader {message.loader}: {problem}", rank=message.rank)
+
+    def given_high(self, total: int, caps: Sequence[int] = ()) -> list[int]:
+        """Each worker's maximum local batch size under the settings, or under other caps; without any, the total."""
+        most = self._config.max_batch_size or total
+        return [min(cap or most, most) for cap in caps or self.given_caps]
 
     def caps(self, loader: Loader) -> list[int]:
         """Each worker's maximum local batch size, the smaller of the configured and the measured one; 0: no cap.
@@ -91,7 +128,7 @@ class SizeLimits:
         reported = self._all()
         if not any(own.max_samples or own.awaits_memory for own in reported):
             return given
-        high = upper_bounds(total, len(given), max_batch_size=self._config.max_batch_size, caps=given)
+        high = self.given_high(total)
         measured = held = [own.max_samples for own in reported]
         if not loader.costs and any(own.awaits_memory for own in reported):
             room = list(map(smallest_cap, measured, high))
@@ -104,8 +141,7 @@ class SizeLimits:
 
     def high(self, loader: Loader) -> list[int]:
         """Each worker's maximum local batch size under all limits; without any, the global batch."""
-        caps = self.caps(loader)
-        return upper_bounds(loader.global_batch, len(caps), max_batch_size=self._config.max_batch_size, caps=caps)
+        return self.given_high(loader.global_batch, self.caps(loader))
 
     def memory_bound(self, counts: Sequence[int]) -> tuple[int, ...]:
         """World ranks of the workers whose measured memory cap is below these sizes."""

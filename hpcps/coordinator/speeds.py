@@ -1,424 +1,182 @@
-"""Estimates each worker's speed: a linear fit of step time over work, scaled by a level that tracks recent steps.
+"""Keeps the workers' recent steps, and decides when `SpeedFit` fits their speeds again.
 
-The fit covers compute only; link time is tracked separately. Every report of every worker passes
-through here, so a step costs only a few floating-point operations. The line is refitted every
-``capacity.interval_steps`` steps, and sooner after a change. This module chooses no batch sizes and reads no clock.
-
-Recent steps are kept as plain numbers: as objects, those of 1,000 workers cost a garbage collection 0.1 s.
+A report is only stored. A fit covers all workers at once, and is due once the steps since the last one have lasted far
+longer than it takes. The fit covers compute only; link time is tracked separately. This module reads no clock.
 """
 
 from __future__ import annotations
 
 import math
-import statistics
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+
+import numpy as np
 
 from hpcps.core.config import CapacityConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import DataError
-from hpcps.policy.capacity import EARLY_STEPS, RESHAPE_GAP_FRAC, CapacityFit, FitCapacity, TimedStep
-from hpcps.policy.change_point import ChangeDecision, DetectChange, LevelState
+from hpcps.policy.capacity import MIN_DURATION_S, MIN_STALLS, Floats, History, Lines, SpeedFit, find_stalls
 
-__all__ = ["Report", "Speeds", "StepHistory"]
+__all__ = ["SURE_STEPS", "Report", "Speeds"]
 
 Report = Callable[[Event], None]
 """Receives every decision, for the log and the event file."""
 
+FIT_GAP_S, FIT_GAP_PER_WORKER_S = 0.05, 0.0005
+"""Compute time between two fits, about a hundred times what a fit and a split cost."""
+PROMPT_STEPS = 8
+"""Each of the first steps gets a fit, because a straggler sets the pace until it is found."""
+SURE_STEPS = 4
+"""Steps that always give an estimate. Two or three must together outlast a preemption by the OS."""
+START_STEPS = 3
+"""The first steps, which are slow for many reasons, count until there are this many others."""
 KEPT_LINKS = 15
-"""The link's busy time is the median of this many steps, so a codec trial or a stall in up to seven does not show."""
-
-SETTLED_STEPS = 8
-"""After this many steps without an alarm, the fit counts as validated at the work of the latest step."""
-
-MIN_FITS, FIT_STEPS = 32, 8
-"""Fits of many workers are due at the same step. Beyond the first number, they are spread over so many steps."""
-
-RECENT = 5
-"""The step time before an alarm is the median of this many steps."""
-
-
-@dataclass(slots=True)
-class _Worker:
-    """The speed estimate of one worker."""
-
-    history: StepHistory
-    """Timed steps since the last change, oldest first."""
-    due: int
-    """Steps between the last fit and the next one."""
-    fit: CapacityFit | None = None
-    """The linear fit; its error is that of a single step."""
-    level: LevelState = field(default_factory=LevelState)
-    reported_level: float = 0.0
-    """Logarithm of the level at the last rebalancing."""
-    min_work: float = math.inf
-    """The smallest work at which the fit was validated."""
-    max_work: float = 0.0
-    """The largest such work."""
-    last_work: float = 0.0
-    """The most recent such work."""
-    num_steps: int = 0
-    since_fit: int = 0
-    link_s: deque[float] = field(default_factory=lambda: deque(maxlen=KEPT_LINKS))
-    may_end_early: bool = False
-    """Its warm-up ends as soon as a few steps agree."""
-
-    @property
-    def measured(self) -> bool:
-        return self.fit is not None and self.fit.num_steps > 0
+"""A link's busy time is the median of this many steps, so a stall in up to seven does not show."""
+STALL_STEPS = 256
+"""Number of recent steps whose stalls the cost model sees."""
 
 
 class Speeds:
-    """The step-time models of all workers.
+    """The step times of all workers. Arrays are in rank order.
 
     Args:
         config: how speed is measured.
         workers: world ranks of the workers, ascending.
-        report: receives an event for every change point.
+        report: receives an event for every change of speed.
 
     Attributes:
-        num_changes: first fits and change points so far.
+        fit: the lines of the steps so far.
+        num_steps: the fewest steps of a worker at the last fit.
+        is_timed: those steps give a first estimate.
+        links: the busy time of each worker's link in its recent steps.
 
     Raises:
         DataError: priors are given, but not one per worker.
     """
 
     def __init__(self, config: CapacityConfig, workers: Sequence[int], *, report: Report) -> None:
+        if config.prior and len(config.prior) != len(workers):
+            raise DataError(
+                f"cannot use capacity.prior: got {len(config.prior)} speeds, need {len(workers)} (one per worker);"
+                " give one speed for each worker in rank order"
+            )
         self._config = config
         self._report = report
-        self._fit = FitCapacity(config)
-        self._detect = DetectChange(config)
-        kept = max(config.history_steps, config.warmup_steps)
-        self._workers = {rank: _Worker(history=StepHistory(kept), due=config.warmup_steps) for rank in workers}
-        self._unmeasured = set(self._workers)
-        self._spread = math.sqrt(2 * math.log(len(self._workers)))
-        self._fits: list[CapacityFit] | None = None
-        self.num_changes = 0
-        self._max_fits = self._spare_fits = max(MIN_FITS, len(workers) / FIT_STEPS)
-        """The fits that all workers may get in one step, and what is left of that budget."""
-        self._take_priors()
-
-    @property
-    def known(self) -> bool:
-        """True once every worker has a model, from a prior or from measurement."""
-        return bool(self._config.prior) or self.measured
+        self._workers = tuple(workers)
+        self._index = {rank: index for index, rank in enumerate(workers)}
+        self._steps = History(len(workers), num_kept=max(config.history_steps, config.warmup_steps), width=2)
+        self.links = History(len(workers), num_kept=KEPT_LINKS, width=1)
+        # A profile states the error of a slope; a run must not follow it.
+        self.fit = SpeedFit(len(workers), slope_sigmas=0.0 if config.purpose.needs_exact_times else 2.0)
+        self.num_steps = 0
+        self.is_timed = False
+        self._unfitted_s = 0.0
+        self._stalls_s: dict[tuple[int, int], float] = {}
+        """By worker index and step."""
 
     @property
     def measured(self) -> bool:
-        """True once every worker's model comes from measurement."""
-        return not self._unmeasured
+        """True once the warm-up is over."""
+        return self.num_steps >= self._config.settle_steps
 
     @property
-    def fits(self) -> list[CapacityFit]:
-        """The fits in rank order, scaled by the current level; workers without a fit are left out.
+    def known(self) -> bool:
+        """True if the warm-up is over, or speeds are given for it."""
+        return bool(self._config.prior) or self.measured
 
-        ``error_frac`` is the uncertainty of the level. A prior applies until its worker is measured; if other workers
-        are already measured, it is converted to their units.
-        """
-        if self._fits is None:
-            unit = self._prior_unit() if self._unmeasured else 1.0
-            self._fits = [_current_fit(worker, unit) for worker in self._workers.values() if worker.fit is not None]
-        return list(self._fits)
+    @property
+    def lines(self) -> Lines:
+        """The lines that batch sizes follow. Given speeds hold for the warm-up, and for a worker without samples."""
+        if not self._config.prior:
+            return self.fit.lines
+        lines, given = self.fit.lines, Lines.of(self._config.prior)
+        if not self.measured:
+            return given
+        is_timed = np.array(self._steps.counts) > 0
+        unit_s = np.median((lines.per_sample_s / given.per_sample_s)[is_timed])
+        per_sample_s = np.where(is_timed, lines.per_sample_s, unit_s * given.per_sample_s)
+        return Lines(lines.fixed_s, per_sample_s, lines.error_frac)
 
-    def fits_in(self, groups: Sequence[Sequence[int]]) -> list[CapacityFit]:
-        """The fits, with each group's link time beyond that of the fastest group added to its members' fixed cost.
+    def record(self, rank: int, timed: Sequence[float], *, link_s: Sequence[float] = ()) -> None:
+        """Record a worker's finished steps: the work and the seconds of each in turn, and its link's busy times."""
+        if not (min(timed, default=1) > 0 and sum(timed) < math.inf):
+            steps = zip(timed[::2], timed[1::2], strict=True)
+            timed = [number for step in steps if min(step) > 0 and sum(step) < math.inf for number in step]
+        self._steps.add(self._index[rank], timed)
+        self.links.add(self._index[rank], link_s)
+        self._unfitted_s += sum(timed[1::2])
 
-        Args:
-            groups: world ranks of the members of each group. With fewer than two groups, or while any link is
-                unknown, the fits cover compute only.
-        """
-        links = self.link_s
-        fits = self.fits
-        if len(groups) < 2 or len(links) < len(self._workers):
-            return fits
-        slowest = [max(links[rank] for rank in group) for group in groups]
-        waits = {rank: wait_s for group, wait_s in zip(groups, slowest, strict=True) for rank in group}
-        shared = min(waits.values())
-        return [fit.delayed(waits[rank] - shared) for rank, fit in zip(self._workers, fits, strict=True)]
+    def change_unit(self, work: Floats, seconds: Floats, counts: Sequence[int]) -> None:
+        """Replace the recent steps by the same ones in a new unit of work, given as `SpeedFit.update` takes them."""
+        for index, steps in enumerate(np.stack([work, seconds], axis=-1)):
+            num_steps = self._steps.counts[index]
+            self._steps.add(index, steps[: counts[index]][::-1].ravel().tolist())
+            self._steps.counts[index] = num_steps
+        self.fit.overhead[:] = 0.0
+        self._unfitted_s = math.inf
+
+    def update(self) -> bool:
+        """Fit the lines again if that is due; True if it was."""
+        config = self._config
+        # With given speeds the workers do not take turns, so some may never get a sample.
+        num_steps = min(filter(None, self._steps.counts) if config.prior else self._steps.counts, default=0)
+        num_new = num_steps - self.num_steps
+        is_prompt = num_steps <= PROMPT_STEPS or self.num_steps < config.settle_steps <= num_steps
+        gap_s = FIT_GAP_S + FIT_GAP_PER_WORKER_S * len(self._workers)
+        is_due = self._unfitted_s >= gap_s * len(self._workers) or num_new >= (
+            1 if is_prompt else config.interval_steps
+        )
+        # A raised setting announces a start so long that no median would hide it.
+        is_start_long = config.drop_steps > CapacityConfig().drop_steps
+        num_usable = num_steps - config.drop_steps * is_start_long
+        if not is_due or num_usable < 1:
+            return False
+        work, seconds = self._steps.table()
+        counts = np.array(self._steps.counts)
+        stalls_s = find_stalls(work, seconds)
+        for index, age in np.argwhere(stalls_s).tolist():
+            self._stalls_s[index, int(counts[index]) - 1 - age] = stalls_s[index, age]
+        if config.rebalance or not self.measured:
+            num_dropped = config.drop_steps if is_start_long else np.clip(counts - START_STEPS, 0, config.drop_steps)
+            for change in self.fit.update(work, seconds, counts, num_dropped=num_dropped):
+                if self.measured and abs(math.log(change.ratio)) > math.log1p(config.change_frac):
+                    reason = f"{change.num_steps} steps took {change.ratio:.3f} times as long as before"
+                    rank = self._workers[change.worker]
+                    self._report(ChangeEvent(worker=rank, ratio=change.ratio, steps=change.num_steps, reason=reason))
+        duration_s = num_usable * self.fit.lines.finish_s(work[:, 0])
+        self.is_timed = num_usable >= SURE_STEPS or (num_usable > 1 and duration_s >= MIN_DURATION_S)
+        self.num_steps = num_steps
+        self._unfitted_s = 0.0
+        return True
+
+    def stalls_s(self) -> dict[int, Floats]:
+        """By world rank, the time lost in each recent step, which shows who stalls together; empty: too few stalls."""
+        begin = max(1, self.num_steps - STALL_STEPS)
+        self._stalls_s = {key: seconds for key, seconds in self._stalls_s.items() if key[1] >= begin}
+        found = {key: seconds for key, seconds in self._stalls_s.items() if key[1] < self.num_steps}
+        if len(found) < MIN_STALLS:
+            return {}
+        lost_s = np.zeros((len(self._workers), self.num_steps - begin))
+        for (index, step), seconds in found.items():
+            lost_s[index, step - begin] = seconds
+        return dict(zip(self._workers, lost_s, strict=True))
 
     def to_event(
         self, *, caps: tuple[int, ...], s_star: float, memory_bound: tuple[int, ...] = (), memory_gain: float = 1.0
     ) -> CapacityEvent:
-        """The event that reports the compute fits, their uncertainty and the link times."""
-        fits = self.fits
-        links = self.link_s
+        """The event that reports the lines, their errors and the link times."""
+        lines = self.lines
+        work = self._steps.table()[0]
         return CapacityEvent(
-            workers=tuple(self._workers),
-            fixed_s=tuple(fit.fixed_s for fit in fits),
-            per_sample_s=tuple(fit.per_sample_s for fit in fits),
-            error_frac=tuple(fit.error_frac for fit in fits),
-            per_sample_error_s=tuple(fit.slope_error_s for fit in fits),
-            known_samples=tuple(fit.known for fit in fits),
-            most_samples=tuple(worker.max_work for worker in self._workers.values()),
-            link_s=tuple(links.get(rank, 0.0) for rank in self._workers),
+            workers=self._workers,
+            fixed_s=tuple(lines.fixed_s.tolist()),
+            per_sample_s=tuple(lines.per_sample_s.tolist()),
+            error_frac=tuple(lines.error_frac.tolist()),
+            per_sample_error_s=tuple((lines.per_sample_s * self.fit.slope_error_frac).tolist()),
+            known_samples=tuple(work[:, :2].mean(axis=1).tolist()),
+            most_samples=tuple(work.max(axis=1).tolist()),
+            link_s=tuple(self.links.medians().tolist()),
             caps=caps,
             s_star=s_star,
             memory_bound=memory_bound,
             memory_gain=memory_gain,
         )
-
-    @property
-    def noise_frac(self) -> float:
-        """The uncertainty of the measured speeds; a smaller predicted gain is not significant.
-
-        The slowest of n equal workers appears slower by about sqrt(2 ln n) standard errors. The error falls with the
-        number of steps behind a level.
-        """
-        worst = max((worker.level.error_frac for worker in self._workers.values() if worker.measured), default=0.0)
-        return worst * self._spread
-
-    @property
-    def link_s(self) -> dict[int, float]:
-        """The running median of each worker's link busy time per step, for the links that are known."""
-        return {rank: statistics.median(worker.link_s) for rank, worker in self._workers.items() if worker.link_s}
-
-    def record(
-        self,
-        rank: int,
-        steps: Sequence[TimedStep],
-        *,
-        link_s: Sequence[float] = (),
-        micro_batch: int = 0,
-    ) -> bool:
-        """Record a worker's report.
-
-        Args:
-            rank: world rank of the worker.
-            steps: its finished steps.
-            link_s: the busy time of its link in each step; empty: unknown.
-            micro_batch: its micro-batch size; 0: none. Steps of many micro-batches have little noise.
-
-        Returns:
-            True if the local batch sizes should be recomputed. That is the case after a new fit or a change point, if
-            the level drifted by more than half the dead band and more than its noise explains, or if a level whose
-            noise could hide gains has become more precise.
-        """
-        worker = self._workers[rank]
-        self._fits = None
-        worker.link_s.extend(link_s)
-        worker.may_end_early = micro_batch > 0 and not self._config.purpose.needs_exact_times
-        moved = False
-        self._spare_fits = min(self._max_fits, self._spare_fits + len(steps) * self._max_fits / len(self._workers))
-        for step in steps:
-            worker.num_steps += 1
-            if worker.num_steps > self._config.drop_steps and (self._config.rebalance or not worker.measured):
-                moved |= self._step(rank, worker, step)
-        if moved:
-            worker.reported_level = worker.level.level
-        return moved
-
-    def note_balanced(self) -> None:
-        """Record that the local batch sizes follow the current levels; later drift is measured from them."""
-        for worker in self._workers.values():
-            worker.reported_level = worker.level.level
-
-    def restart_units(self, steps: Mapping[int, Sequence[TimedStep]]) -> None:
-        """Replace the step history after the unit of work has changed, and refit.
-
-        An average sample is one unit before and after, so a line that cannot or must not be refitted stays nearly
-        correct.
-
-        Args:
-            steps: each worker's recent steps in the new unit, oldest first; only those since its last change are used.
-        """
-        self._fits = None
-        for rank, worker in self._workers.items():
-            if not self._config.rebalance and rank not in self._unmeasured:
-                continue
-            since = list(steps[rank])[-len(worker.history) :] if worker.history else []
-            worker.history.replace(since)
-            line = self._fit.decide(since, prior=worker.fit)
-            if line is not None:
-                self._unmeasured.discard(rank)
-                worker.level = LevelState.of_fit([each.seconds / line.seconds(each.work) for each in since])
-                self._adopt(worker, line, due=self._config.warmup_steps)
-
-    def _step(self, rank: int, worker: _Worker, step: TimedStep) -> bool:
-        """Record one step; True if the worker's model has changed."""
-        worker.history.append(step)
-        worker.since_fit += 1
-        fit = worker.fit
-        if fit is None or fit.num_steps == 0:
-            return self._first_fit(rank, worker)
-        before = worker.level
-        predicted_s = fit.seconds(step.work)
-        decision = self._detect.decide(step.seconds / predicted_s, before, seconds=max(step.seconds, predicted_s))
-        worker.level = decision.state
-        if decision.changed:
-            self.num_changes += 1
-            self._change(rank, worker, decision)
-            return True
-        if not worker.level.may_be_changing:
-            if worker.level.num_steps >= SETTLED_STEPS and step.work != worker.last_work:
-                worker.min_work, worker.max_work = min(worker.min_work, step.work), max(worker.max_work, step.work)
-                worker.last_work = step.work
-            if worker.since_fit >= worker.due and self._may_fit() and self._refit(worker, fit):
-                return True
-        if worker.level.num_steps.bit_length() > before.num_steps.bit_length() and self._hides_gains(before):
-            return True
-        moved = abs(worker.level.level - worker.reported_level)
-        return moved > self._config.dead_band_frac / 2 and moved > worker.level.error_frac * self._spread
-
-    def _may_fit(self) -> bool:
-        """Take one fit from the budget; False if it is used up."""
-        if self._spare_fits < 1:
-            return False
-        self._spare_fits -= 1
-        return True
-
-    def _hides_gains(self, level: LevelState) -> bool:
-        """True if a level was so uncertain that gains above the dead band had to be ignored."""
-        return level.error_frac * self._spread > self._config.dead_band_frac
-
-    def _refit(self, worker: _Worker, fit: CapacityFit) -> bool:
-        """Refit to the steps since the last change, if there are enough, and double the interval to the next fit."""
-        steps = worker.history.steps()
-        line = self._fit.decide(steps, prior=fit)
-        if line is None:
-            return False
-        last = steps[-1]
-        worker.level = worker.level.after_refit(num_steps=len(steps), last_ratio=last.seconds / line.seconds(last.work))
-        self._adopt(worker, line, due=2 * worker.due)
-        return True
-
-    def _change(self, rank: int, worker: _Worker, decision: ChangeDecision) -> None:
-        """Drop the steps before a change point, unless the alarm only shows a wrong fit at a new batch size."""
-        steps = worker.history.steps()
-        begin = max(0, len(steps) - decision.num_steps)
-        if self._refit_across_sizes(worker, steps, begin):
-            return
-        if decision.notable:
-            self._report(
-                ChangeEvent(worker=rank, ratio=decision.ratio, steps=decision.num_steps, reason=decision.reason)
-            )
-        worker.history.replace(steps[begin:])
-        worker.since_fit = 0
-        if decision.notable:
-            worker.min_work = worker.max_work = worker.last_work = steps[-1].work
-        worker.due = min(self._config.warmup_steps, self._config.interval_steps)
-
-    def _refit_across_sizes(self, worker: _Worker, steps: list[TimedStep], begin: int) -> bool:
-        """If an alarm coincides with a new batch size, try to adopt the line through both sizes; True if adopted.
-
-        An alarm at a size at which the fit was validated is a real change of speed. The validated range is reset in
-        either case, so that a wrong fit cannot make a worker oscillate between two sizes.
-
-        Args:
-            worker: the worker.
-            steps: its step history.
-            begin: index of the first step after the change point.
-        """
-        if begin == 0:
-            return False
-        new = _median_step(steps[begin:])
-        fit = worker.fit
-        assert fit is not None
-        known = _median_step(steps[:begin][-RECENT:])
-        line = self._fit.bridge(known, new, prior=fit, tolerance_frac=2 * worker.level.sigma)
-        if line is None:
-            return False
-        held = worker.min_work * (1 - RESHAPE_GAP_FRAC) < new.work < worker.max_work / (1 - RESHAPE_GAP_FRAC)
-        worker.min_work = worker.max_work = worker.last_work = new.work
-        if held:
-            return False
-        last = steps[-1]
-        worker.level = worker.level.after_refit(
-            num_steps=len(steps) - begin, last_ratio=last.seconds / line.seconds(last.work)
-        )
-        self._adopt(worker, line, due=self._config.warmup_steps)
-        return True
-
-    def _first_fit(self, rank: int, worker: _Worker) -> bool:
-        """Fit a worker's first line if there are enough steps; True on success."""
-        if len(worker.history) < (EARLY_STEPS if worker.may_end_early else self._config.warmup_steps):
-            return False
-        if not self._may_fit():
-            return False
-        steps = worker.history.steps()
-        line = self._fit.decide(steps) or (self._fit.decide_early(steps) if worker.may_end_early else None)
-        if line is None:
-            return False
-        if not self._config.purpose.needs_exact_times:  # a profile states the error instead
-            line = self._fit.simplify(line, steps)
-        self.num_changes += 1
-        self._unmeasured.discard(rank)
-        worker.level = LevelState.of_fit([step.seconds / line.seconds(step.work) for step in steps])
-        self._adopt(worker, line, due=self._config.warmup_steps)
-        return True
-
-    def _adopt(self, worker: _Worker, fit: CapacityFit, *, due: int) -> None:
-        if not worker.measured:
-            sizes = worker.history.works
-            worker.min_work = min(sizes)
-            worker.max_work = max(sizes)
-            worker.last_work = statistics.fmean(sizes)
-        worker.fit = fit
-        worker.since_fit = 0
-        worker.due = min(due, self._config.interval_steps)
-
-    def _prior_unit(self) -> float:
-        """Seconds per sample at a prior speed of 1: the median over the measured workers, or 1 if there are none."""
-        speeds = dict(zip(self._workers, self._config.prior, strict=False))
-        costs = [
-            worker.fit.per_sample_s * math.exp(worker.level.level) * speeds[rank]
-            for rank, worker in self._workers.items()
-            if rank in speeds and worker.fit is not None and worker.fit.num_steps > 0
-        ]
-        return statistics.median(costs) if costs else 1.0
-
-    def _take_priors(self) -> None:
-        prior = self._config.prior
-        if prior and len(prior) != len(self._workers):
-            raise DataError(
-                f"cannot use capacity.prior: got {len(prior)} speeds, need {len(self._workers)} (one per worker);"
-                " give one speed for each worker in rank order"
-            )
-        for worker, speed in zip(self._workers.values(), prior, strict=False):
-            worker.fit = CapacityFit(fixed_s=0.0, per_sample_s=1 / speed, error_frac=1.0, num_steps=0)
-
-
-def _current_fit(worker: _Worker, unit: float) -> CapacityFit:
-    """A worker's fit scaled by its level, or its prior converted to the unit of the measured workers."""
-    fit = worker.fit
-    assert fit is not None
-    if fit.num_steps == 0:
-        return fit.scaled(unit, error_frac=fit.error_frac)
-    ratio = math.exp(worker.level.level)
-    return fit.scaled(ratio, error_frac=worker.level.error_frac, known=worker.last_work)
-
-
-def _median_step(steps: Sequence[TimedStep]) -> TimedStep:
-    """A step with the median work and the median duration."""
-    return TimedStep(
-        work=statistics.median(step.work for step in steps), seconds=statistics.median(step.seconds for step in steps)
-    )
-
-
-class StepHistory:
-    """The last ``max_steps`` steps, oldest first."""
-
-    __slots__ = ("_seconds", "works")
-
-    def __init__(self, max_steps: int) -> None:
-        self.works: deque[float] = deque(maxlen=max_steps)
-        self._seconds: deque[float] = deque(maxlen=max_steps)
-
-    def __len__(self) -> int:
-        return len(self.works)
-
-    def append(self, step: TimedStep) -> None:
-        """Add the newest step."""
-        self.works.append(step.work)
-        self._seconds.append(step.seconds)
-
-    def replace(self, steps: Iterable[TimedStep]) -> None:
-        """Keep only these steps."""
-        self.works.clear()
-        self._seconds.clear()
-        for step in steps:
-            self.append(step)
-
-    def steps(self) -> list[TimedStep]:
-        """Return all steps."""
-        return [TimedStep(work=work, seconds=seconds) for work, seconds in zip(self.works, self._seconds, strict=True)]

@@ -52,9 +52,9 @@ Fraction: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 class CapacityConfig(Section, frozen=True, kw_only=True):
     """Measurement of worker speeds."""
 
-    warmup_steps: Annotated[int, Meta(ge=20), "number of timed steps before the first fit of the speed model"] = 20
+    warmup_steps: Annotated[int, Meta(ge=20), "number of timed steps after which speeds count as measured"] = 20
     drop_steps: Annotated[Count, "number of initial steps that the speed model ignores"] = 2
-    interval_steps: Annotated[Count, "steps between periodic refits of the speed estimate"] = 100
+    interval_steps: Annotated[Count, "most steps between two fits of the speeds, and of learned sample costs"] = 100
     dead_band_frac: Annotated[
         Fraction,
         "local batch sizes change only if that saves this fraction of the step time; less right after the warm-up",
@@ -83,7 +83,7 @@ class CapacityConfig(Section, frozen=True, kw_only=True):
 
     @property
     def settle_steps(self) -> int:
-        """Number of steps before the first fit."""
+        """Number of steps of the warm-up."""
         return self.drop_steps + self.warmup_steps
 
 
@@ -124,7 +124,9 @@ class GroupingConfig(Section, frozen=True, kw_only=True):
 
     regroup: Annotated[bool, "regroup workers when their speeds change; off: keep the first groups"] = True
     hold_steps: Annotated[Count, "minimum number of steps per worker between two regroupings"] = 50
-    margin_frac: Annotated[Fraction, "hysteresis before a worker leaves its speed class, as a fraction"] = 0.1
+    margin_frac: Annotated[Fraction, "change of a worker's speed that can move it to another group, as a fraction"] = (
+        0.1
+    )
 
 
 class RoutingConfig(Section, frozen=True, kw_only=True):

@@ -9,19 +9,16 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
 from hpcps.coordinator.cluster_facts import with_event
-from hpcps.coordinator.stalls import MIN_STALL_FRAC, MIN_STALL_S, MIN_STALLS
 from hpcps.core.cluster import HostLink
 from hpcps.core.units import counted, format_bytes
 from hpcps.errors import ConfigError, DataError
 from hpcps.forecast.flags import Typed, refusal
-from hpcps.forecast.scenario import DDP_BUCKET_BYTES, Scenario
-from hpcps.policy.capacity import CapacityFit
+from hpcps.forecast.scenario import DDP_BUCKET_BYTES, Pace, Scenario
+from hpcps.policy.capacity import MIN_STALLS, Floats, SpeedFit, find_stalls
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.cost_model import ClusterFacts
 from hpcps.policy.racks import place_in_racks
@@ -34,7 +31,6 @@ _SERVER_BYTES_PER_S = 1e9
 """Assumed for a server that was not measured: about what one core sums and applies."""
 GOODPUT_FRAC = 0.95
 """The part of a nominal link rate that packet headers leave."""
-_Floats = npt.NDArray[np.float64]
 MAX_STEPS = 1000
 """Steps to read per rank."""
 RECENT_STEPS = 16
@@ -60,9 +56,9 @@ class Measured:
         notes: what the user should know about the source.
     """
 
-    fits: Sequence[CapacityFit]
+    fits: Sequence[Pace]
     caps: Sequence[int]
-    stalls_s: Sequence[Sequence[float]] = ()
+    stalls_s: Sequence[Floats] = ()
     jitter_frac: float = 0.0
     exchange_factor: float = 1.0
     network: ClusterFacts
@@ -99,7 +95,7 @@ def _of_profile(profile: Profile, path: Path) -> Measured:
     network = _by_links({each.rank: each.host for each in profile.ranks}, list(speeds), profile.links)
     ranks = [rank for host in network.hosts[: network.num_nodes] for rank in host]
     return Measured(
-        fits=[CapacityFit(fixed_s=speeds[rank].fixed_s, per_sample_s=speeds[rank].per_sample_s) for rank in ranks],
+        fits=[Pace(1 / speeds[rank].per_sample_s, speeds[rank].fixed_s) for rank in ranks],
         caps=[speeds[rank].max_samples for rank in ranks],
         network=network,
         num_servers=max(1, len(profile.ranks) - len(speeds)),
@@ -126,18 +122,18 @@ def _of_run(run: RunEvents) -> Measured:
         hosts = {each.rank: each.host for each in run.runs}
         network = _by_links(hosts, workers, run.networks[0].links if run.networks else ())
     ranks = [rank for host in network.hosts[: network.num_nodes] for rank in host]
-    shapes = {}
-    caps = {}
+    fit = SpeedFit(len(ranks))
+    caps = [0] * len(ranks)
     for fitted in run.capacities[-1:]:
-        shapes = dict(zip(fitted.workers, zip(fitted.fixed_s, fitted.per_sample_s, strict=True), strict=True))
-        caps = dict(zip(fitted.workers, fitted.caps, strict=True))
-    timed = [steps[rank][drop_steps:][:num_steps] for rank in ranks]
-    paces = [
-        _Pace.of(own.num_samples, own.compute_s, *shapes.get(rank, (0.0, 1.0)))
-        for rank, own in zip(ranks, timed, strict=True)
-    ]
+        order = np.searchsorted(fitted.workers, ranks)
+        fit.overhead = np.divide(fitted.fixed_s, fitted.per_sample_s)[order]
+        caps = np.take(fitted.caps, order).tolist()
+    timed = [steps[rank][drop_steps:][:num_steps][::-1] for rank in ranks]
+    work = np.array([own.num_samples for own in timed], dtype=np.float64)
+    seconds = np.maximum(1e-12, [own.compute_s for own in timed])
+    fit.update(work[:, :RECENT_STEPS], seconds[:, :RECENT_STEPS], np.full(len(ranks), num_steps))
+    stalls_s = find_stalls(*(np.pad(each, [(0, 0), (1, 1)], "reflect") for each in (work, seconds)))[:, 1:-1]
     busy_s = sum(each.busy_s for each in run.loads)
-    num_stalls = sum(np.count_nonzero(each.stalls_s) for each in paces)
     notes = []
     if num_steps + drop_steps < config.capacity.settle_steps + RECENT_STEPS:
         notes.append(f"the run has only {num_steps + drop_steps} steps, so its speeds are uncertain")
@@ -146,16 +142,16 @@ def _of_run(run: RunEvents) -> Measured:
     return Measured(
         is_ddp=config.ddp,
         notes=notes,
-        fits=[each.fit for each in paces],
-        caps=[caps.get(rank, 0) for rank in ranks],
-        stalls_s=[each.stalls_s.tolist() for each in paces] if num_stalls >= MIN_STALLS else (),
-        jitter_frac=math.sqrt(np.mean([each.jitter_frac**2 for each in paces])),
+        fits=list(map(Pace, (1 / fit.lines.per_sample_s).tolist(), fit.lines.fixed_s.tolist())),
+        caps=caps,
+        stalls_s=list(stalls_s) if np.count_nonzero(stalls_s) >= MIN_STALLS else (),
+        jitter_frac=float(fit.noise_frac.mean()),
         exchange_factor=_exchange_factor(run, network),
         network=network,
         num_servers=max(1, len(run.runs) - len(workers)),
         server_bytes_per_s=sum(each.raw_bytes for each in run.loads) / busy_s if busy_s else 0.0,
         model_bytes=max(1, model_bytes_of(run)),
-        global_batch=round(float(np.median(np.sum([own.num_samples for own in timed], axis=0)))),
+        global_batch=round(float(np.median(work.sum(axis=0)))),
     )
 
 
@@ -167,30 +163,6 @@ def _exchange_factor(run: RunEvents, network: ClusterFacts) -> float:
         return 1.0
     one_byte = Volume(raw_bytes=1, push_bytes=(1,) * network.num_nodes, response_bytes=1)
     return max(1.0, 1 / rate / place_in_racks(network.rates, one_byte).seconds)
-
-
-class _Pace(NamedTuple):
-    """One worker's step time as a line, its jitter around that line, and its stall in each step."""
-
-    fit: CapacityFit
-    jitter_frac: float
-    stalls_s: _Floats
-
-    @classmethod
-    def of(cls, sizes: _Floats, compute_s: _Floats, fixed_s: float, per_sample_s: float) -> _Pace:
-        """Scale a line to the last steps. A stall is measured against the median of the steps around it."""
-        shape_s = fixed_s + per_sample_s * sizes
-        ratios = np.maximum(1e-12, compute_s / shape_s)
-        around = np.lib.stride_tricks.sliding_window_view(
-            np.pad(ratios, RECENT_STEPS // 2, "reflect"), RECENT_STEPS + 1
-        )
-        usual_s = np.median(around, axis=1) * shape_s
-        is_stall = compute_s - usual_s > np.maximum(MIN_STALL_S, MIN_STALL_FRAC * usual_s)
-        recent = ratios[~is_stall][-RECENT_STEPS:]
-        level = float(recent.mean())
-        stalls_s = np.where(is_stall, compute_s - usual_s, 0.0)
-        fit = CapacityFit(fixed_s=level * fixed_s, per_sample_s=level * per_sample_s)
-        return cls(fit, float(recent.std()) / level, stalls_s)
 
 
 def _by_links(hosts: Mapping[int, str], workers: Sequence[int], links: Sequence[HostLink]) -> ClusterFacts:
@@ -256,16 +228,16 @@ def read_scenario(options: argparse.Namespace) -> Scenario:
     ).with_codec(typed.get("--compression", "none"))
 
 
-def _fits(typed: Typed, measured: Measured | None) -> list[CapacityFit]:
+def _fits(typed: Typed, measured: Measured | None) -> list[Pace]:
     """With measurements, speed 1 is that of the slowest measured worker."""
     known = list(measured.fits) if measured else []
     slowest = min(known, key=lambda fit: fit.speed, default=None)
     if known and typed.values.keys().isdisjoint(("--speeds", "--sample-time", "--fixed-time")):
         return known
     speeds = typed.get("--speeds", [fit.speed / slowest.speed for fit in known] if slowest else None)
-    sample_s = typed.get("--sample-time", slowest.per_sample_s if slowest else None)
+    sample_s = typed.get("--sample-time", 1 / slowest.speed if slowest else None)
     fixed_s = typed.get("--fixed-time", slowest.fixed_s if slowest else 0.0)
-    return [CapacityFit(fixed_s=fixed_s, per_sample_s=sample_s / speed) for speed in speeds]
+    return [Pace(speed / sample_s, fixed_s) for speed in speeds]
 
 
 def _network(typed: Typed, measured: Measured | None, *, num_workers: int) -> ClusterFacts:

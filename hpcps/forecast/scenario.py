@@ -5,21 +5,20 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from hpcps.compression.rules import codec_of_responses
 from hpcps.core.codecs import CodecSpec
-from hpcps.core.config import PartitionConfig, StalenessConfig
+from hpcps.core.layout import Grouping
 from hpcps.core.units import MiB
-from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.chunk_placement import HostRates
+from hpcps.policy.capacity import Lines
 from hpcps.policy.cost_model import ASYNC_FACTOR, ClusterFacts, CostModel, Prediction, WorkerFacts
-from hpcps.policy.group_count import ChooseGroups, ChooseLocalGroups
-from hpcps.policy.grouping import GroupWorkers
-from hpcps.policy.partition import Partition, equal_batch_sizes
+from hpcps.policy.grouping import GroupingDecision, choose_groups, speed_classes
+from hpcps.policy.local_steps import AUTO_PERIODS
+from hpcps.policy.partition import equal_batch_sizes, split_batch
 from hpcps.policy.shapes import Multiples
-from hpcps.policy.speed_classes import cut_by_speed, in_order
 
-__all__ = ["DDP_BUCKET_BYTES", "MODES", "Forecast", "Outlook", "Scenario", "forecast"]
+__all__ = ["DDP_BUCKET_BYTES", "MODES", "Forecast", "Outlook", "Pace", "Scenario", "forecast"]
 
 MODES = ("sync", "hybrid", "async")
 """From exact to most stale."""
@@ -31,6 +30,13 @@ COORDINATOR_S = 35e-6
 """The coordinator's time per worker and step, as ``make bench ONLY=scale`` measures it."""
 SLOW_LINK_FACTOR = 1.5
 COMPUTE_BOUND_FACTOR = 1.2
+
+
+class Pace(NamedTuple):
+    """A worker's samples per second at large batch sizes, and its time per step that is independent of the size."""
+
+    speed: float
+    fixed_s: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +54,7 @@ class Scenario:
         notes: what the user should know about the inputs.
     """
 
-    fits: Mapping[int, CapacityFit]
+    fits: Mapping[int, Pace]
     cluster: ClusterFacts
     global_batch: int
     caps: Mapping[int, int] = field(default_factory=dict)
@@ -59,8 +65,8 @@ class Scenario:
 
     def slowest_workers(self) -> tuple[int, ...]:
         """Return the slowest speed class; empty if there is only one."""
-        classes = cut_by_speed(in_order({rank: fit.speed for rank, fit in self.fits.items()}))
-        return tuple(sorted(rank for _, rank in classes[-1])) if classes[1:] else ()
+        classes = speed_classes({rank: fit.speed for rank, fit in self.fits.items()})
+        return tuple(sorted(classes[-1])) if classes[1:] else ()
 
     def workers_on_slow_links(self) -> tuple[int, ...]:
         """Return the workers whose links are about as slow as the slowest; empty if that is all of them."""
@@ -100,7 +106,7 @@ class Scenario:
         cluster = self.cluster
         rank = 1 + max(*self.fits, *cluster.servers)
         num_servers = len(cluster.servers)
-        like: tuple[HostRates, ...] = cluster.rates[-1:]
+        like = cluster.rates[-1:]
         cluster = dataclasses.replace(
             cluster,
             hosts=(*cluster.hosts, (rank,)) if like else (),
@@ -172,39 +178,29 @@ def forecast(scenario: Scenario) -> Forecast:
     """
     ranks = sorted(scenario.fits)
     cluster = scenario.cluster
-    staleness = StalenessConfig()
-    fits = [scenario.fits[rank] for rank in ranks]
-
-    def facts(sizes: tuple[int, ...]) -> dict[int, WorkerFacts]:
-        return {rank: WorkerFacts.of(fit, size) for rank, fit, size in zip(ranks, fits, sizes, strict=True)}
-
-    sizes = Partition(PartitionConfig()).decide(
-        fits,
-        scenario.global_batch,
-        caps=[scenario.caps.get(rank, 0) for rank in ranks],
-        multiples=Multiples(sizes=(cluster.micro_batch,) * len(ranks)) if cluster.micro_batch else None,
-    )
-    workers = facts(sizes.counts)
-    modes = {}
-    model = CostModel(workers, cluster, staleness)
+    total = scenario.global_batch
+    paces, fixed_s = zip(*(scenario.fits[rank] for rank in ranks), strict=True)
+    lines = Lines.of(paces, fixed_s=fixed_s)
+    multiples = Multiples(sizes=(cluster.micro_batch,) * len(ranks)) if cluster.micro_batch else None
+    sizes = split_batch(lines, total, high=[scenario.caps.get(rank) or total for rank in ranks], multiples=multiples)
+    workers = WorkerFacts.of(ranks, lines, sizes.counts)
+    model = CostModel(workers, cluster)
     speeds = {rank: each.speed for rank, each in workers.items()}
     least_s = max(sizes.best_s, COORDINATOR_S * len(ranks))  # the cost model lets groups share fractions of a sample
-    together = GroupWorkers("sync", 0).decide(speeds, generation=0).grouping
-    for mode in MODES[: 2 if scenario.is_ddp else None]:
-        decision = GroupWorkers(mode, 0).decide(speeds, generation=1, workers=workers)
-        if mode == "hybrid" and cluster.is_on_workers:
-            decision = ChooseLocalGroups(0, 0).decide(decision, workers, cluster, present=together)
-        elif mode == "hybrid":
-            decision = ChooseGroups(staleness, 0).decide(decision, workers, cluster, present=None, is_first=True)
-        groups = decision.grouping.ranks
-        period = decision.grouping.period
+    whole = GroupingDecision(grouping=Grouping.of([ranks], generation=0))
+    decisions = (
+        whole,
+        choose_groups(model, speeds, whole, periods=AUTO_PERIODS),
+        choose_groups(model, speeds, whole, size=1),
+    )
+    modes = {}
+    for mode, decision in zip(MODES[: 2 if scenario.is_ddp else None], decisions, strict=False):
+        groups, period = decision.grouping.ranks, decision.grouping.period
         found = model.predict(groups, period=period)
+        factor = max(found.step_factor, ASYNC_FACTOR if len(groups) > 1 and not period else 1.0)
         modes[mode] = Outlook(
-            seconds=max(least_s, found.seconds),
-            num_groups=len(groups),
-            period=period,
-            step_factor=max(found.step_factor, ASYNC_FACTOR if len(groups) > 1 and not period else 1.0),
+            seconds=max(least_s, found.seconds), step_factor=factor, num_groups=len(groups), period=period
         )
-    ddp = CostModel(facts(equal_batch_sizes(scenario.global_batch, len(ranks))), cluster, staleness)
+    ddp = CostModel(WorkerFacts.of(ranks, lines, equal_batch_sizes(total, len(ranks))), cluster)
     ddp_s = ddp.predict_ddp(scenario.ddp_bucket_bytes)
     return Forecast(ddp_s=ddp_s, modes=modes, batch_sizes=sizes.counts, compute_s=sizes.best_s)

@@ -1,310 +1,259 @@
-"""Estimates each worker's speed by fitting a line to its timed steps.
+"""Estimates speeds: one robust line per worker through its recent steps, with a test for changes.
 
-Model: a step with work n (samples, or their cost in units of a mean sample) takes ``fixed_s + per_sample_s * n``
-seconds. The fit uses medians instead of least squares, so a minority of outliers cannot move it. The caller times the
-steps, drops the first ones and keeps the history. Histories are short, so plain Python is faster than numpy.
+A step with work n (samples, or their cost in units of a mean sample) takes ``per_sample_s * (overhead + n)`` seconds.
+
+- The *level*, ``per_sample_s``, is the median over the steps since the last change, so stalls cannot move it.
+- The *overhead* starts at 0, because steps of one size cannot show it. Steps of two sizes move it only as far as they
+  prove. A split by a line with too little overhead moves too few samples and never too many; the next fit moves more.
+- A *change* is found by Page's CUSUM test on the residuals. The steps before it are then left out.
+
+All workers are fitted at once. Arrays have one row per worker, and one column per step with the newest step first.
+
+Source: K. R. Nair and M. P. Shrivastava, Sankhya 6 (1942), the line; E. S. Page, Biometrika 41 (1954), the test.
 """
 
 from __future__ import annotations
 
-import bisect
-import itertools
-import math
-import statistics
+from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from hpcps.core.config import CapacityConfig
-from hpcps.errors import DataError, PlanError
+import numpy as np
+import numpy.typing as npt
 
-__all__ = ["EARLY_STEPS", "RESHAPE_GAP_FRAC", "CapacityFit", "FitCapacity", "TimedStep"]
+__all__ = ["MIN_DURATION_S", "MIN_STALLS", "Change", "Floats", "History", "Ints", "Lines", "SpeedFit", "find_stalls"]
 
-Pairs = Sequence[tuple[float, float]]
-Sizes = Sequence[tuple[float, float, int]]
-"""The distinct sizes in ascending order, each with its median time and its number of steps."""
+Floats = npt.NDArray[np.float64]
+Ints = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
 
-CONE_FACTOR = 3.0
-"""Steps that are off by more than this factor are excluded from the fit: well above noise, well below a stall."""
+NOISE_FLOOR = 0.02
+"""Lower bound on the relative standard deviation of a step, so that steady steps do not make every shift a change."""
+MEDIAN_ERROR = 1.25
+"""Standard error of a median relative to that of a mean."""
+MEDIAN_DIFFERENCE = 0.954
+"""Median absolute difference of two standard normal variables."""
 
 MIN_GAP_FRAC = 0.2
-"""Minimum gap between two batch sizes that gives a slope, as a fraction of the larger size. With 10 % noise and ten
-steps per size, a gap of 0.2 gives the slope to about 30 %. The sizes of a probe are 0.4 apart.
-"""
-
-RESHAPE_GAP_FRAC = 0.4
-"""Minimum gap that changes the shape of an existing fit; with a smaller gap the fit is only scaled. In a running job
-batch sizes change because the worker's speed did, which biases the slope: a 10 % speed change with sizes 0.2 apart puts
-the slope off by half.
-"""
-
-WIDE_FIXED_SIGMAS = 2.0
-"""Standard errors that confirm a first fixed cost, with sizes at least `RESHAPE_GAP_FRAC` apart."""
-NARROW_FIXED_SIGMAS = 6.0
-"""The same with closer sizes, whose slope may be mostly noise or drift."""
-
-SIGMA_OF_SLOPE = 1.25 * 1.48
-"""Standard error of a median slope relative to least squares, times standard deviation over MAD."""
-
+"""Two sizes give a slope if they differ by this fraction of the larger one. Between closer ones it is mostly drift."""
 MIN_SLOPE_FRAC = 0.02
-"""Lower bound on the slope, as a fraction of the lowest mean cost per sample at any size; keeps the slope above 0. The
-mean cost at a local batch size of 1 is a whole step, so a bound based on that would keep the size at 1 forever.
+"""The part of a step that is always taken to depend on its size, which keeps the slope above 0."""
+
+ALLOWANCE, THRESHOLD = 1.25, 8.0
+"""CUSUM parameters k and h, in standard deviations of a step. By Siegmund's approximation (Sequential Analysis, 1985,
+eq. 2.57) normal noise raises a false alarm every 1e9 steps, or every 1e6 if it is underestimated by a fifth.
 """
+CLIP = 4.0
+"""Largest contribution of one step, so that a change needs three steps, and two stalls in a row are none."""
+MIN_DURATION_S = 0.1
+"""A shorter slowdown is no change, however many steps it affects: the OS can preempt a process for that long."""
 
-_LATEST_STEPS = 5
-"""A worker's latest size is the median work of this many steps, since samples may differ in cost."""
-
-EARLY_STEPS, EARLY_STEP_S, EARLY_ERROR_FRAC = 6, 0.2, 0.03
-"""The warm-up may end after this many steps, if each takes at least this long and is this close to the line."""
-
-
-@dataclass(slots=True, kw_only=True, unsafe_hash=True)
-class TimedStep:
-    """One timed step of one worker. Never modified; a frozen class would be slower to create.
-
-    Args:
-        work: number of samples, or their cost in units of a mean sample; finite and above 0.
-        seconds: step time, finite and above 0.
-
-    Raises:
-        DataError: the time is out of range.
-    """
-
-    work: float
-    seconds: float
-
-    def __post_init__(self) -> None:
-        if not (self.seconds > 0 and math.isfinite(self.seconds)):
-            raise DataError(
-                f"cannot use a timed step of work {self.work}: got {self.seconds} s,"
-                " need a finite time above 0 s; measure with a monotonic clock"
-            )
+MIN_STALL_FRAC = 0.5
+"""A stall adds at least this fraction of a step, and at least `MIN_DURATION_S`."""
+MIN_STALLS = 3
+"""Counted over all workers. Fewer stalls are chance events and predict nothing."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CapacityFit:
-    """A worker's fitted step time.
+@dataclass(frozen=True, slots=True)
+class Lines:
+    """The step times of some workers.
 
     Args:
         fixed_s: time per step that is independent of the batch size, 0 or more.
         per_sample_s: time per additional sample, above 0.
-        error_frac: median relative residual of the steps.
-        slope_error_s: standard error of ``per_sample_s``; may exceed it if step times barely depend on the size.
-        known: work at which recent steps confirmed the fit.
-        num_steps: number of timed steps in the fit; 0 if the fit was specified by hand.
-
-    Raises:
-        PlanError: a cost is out of range.
+        error_frac: relative standard error of a predicted time.
     """
 
-    fixed_s: float
-    per_sample_s: float
-    error_frac: float = 0.0
-    slope_error_s: float = 0.0
-    known: float = 0.0
-    num_steps: int = 0
+    fixed_s: Floats
+    per_sample_s: Floats
+    error_frac: Floats
 
-    def __post_init__(self) -> None:
-        fixed_ok = self.fixed_s >= 0 and math.isfinite(self.fixed_s)
-        if not (fixed_ok and self.per_sample_s > 0 and math.isfinite(self.per_sample_s)):
-            raise PlanError(
-                f"cannot describe a worker's capacity: got {self.fixed_s} s per step and {self.per_sample_s} s"
-                " per sample, need finite values, the first 0 or more, the second above 0; correct the fit"
-            )
+    @classmethod
+    def of(cls, speeds: npt.ArrayLike, *, fixed_s: npt.ArrayLike = 0.0) -> Lines:
+        """Exact lines for speeds in samples per second."""
+        per_sample_s = 1 / np.asarray(speeds, dtype=np.float64)
+        zeros = np.zeros_like(per_sample_s)
+        return cls(zeros + np.asarray(fixed_s), per_sample_s, zeros)
 
-    @property
-    def speed(self) -> float:
-        """Throughput at large batch sizes, in samples per second."""
-        return 1.0 / self.per_sample_s
+    def __len__(self) -> int:
+        return len(self.fixed_s)
 
-    def scaled(self, ratio: float, *, error_frac: float, known: float = 0.0) -> CapacityFit:
-        """Return the fit of a device that takes ``ratio`` times as long."""
-        return CapacityFit(
-            fixed_s=self.fixed_s * ratio,
-            per_sample_s=self.per_sample_s * ratio,
-            error_frac=error_frac,
-            slope_error_s=self.slope_error_s * ratio,
-            known=known,
-            num_steps=self.num_steps,
-        )
+    def seconds(self, counts: npt.ArrayLike) -> Floats:
+        """Predict each worker's step. A worker without samples skips the step."""
+        work = np.asarray(counts)
+        return np.where(work > 0, self.fixed_s + self.per_sample_s * work, 0.0)
 
-    def delayed(self, seconds: float) -> CapacityFit:
-        """Return the fit with more fixed time per step."""
-        return replace(self, fixed_s=self.fixed_s + seconds) if seconds else self
+    def finish_s(self, counts: npt.ArrayLike, *, sigmas: float = 0.0) -> float:
+        """Predict the slowest worker's step, with so many standard errors added to each line."""
+        return float(np.max(self.seconds(counts) * np.exp(sigmas * self.error_frac)))
 
-    def seconds(self, work: float) -> float:
-        """Predict the step time. A worker without samples skips the step, so zero work takes 0 s."""
-        return self.fixed_s + self.per_sample_s * work if work > 0 else 0.0
-
-    def error_s(self, work: float) -> float:
-        """Standard error of the prediction due to the slope; it grows with the distance from ``known``."""
-        return self.slope_error_s * abs(work - self.known)
+    def delayed(self, seconds: Floats) -> Lines:
+        """Return the lines with more fixed time."""
+        return replace(self, fixed_s=self.fixed_s + seconds)
 
 
-class FitCapacity:
-    """Fit a worker's step time as a function of its batch size.
+class History:
+    """The latest records of each worker, of ``width`` numbers each. Adding some allocates no object.
 
-    Source: P. K. Sen, J. Am. Stat. Assoc. 63 (1968), the median of pairwise slopes. Each pair of sizes is weighted by
-        its gap over the standard error of the difference of its medians.
+    Attributes:
+        counts: each worker's records so far, including those that are no longer kept.
     """
 
-    def __init__(self, config: CapacityConfig) -> None:
-        self._config = config
+    def __init__(self, num_workers: int, *, num_kept: int, width: int) -> None:
+        self._shape = num_workers, num_kept, width
+        self._rows = [array("d", [1.0]) * (num_kept * width) for _ in range(num_workers)]
+        self.counts = [0] * num_workers
 
-    def decide(self, steps: Sequence[TimedStep], *, prior: CapacityFit | None = None) -> CapacityFit | None:
-        """Fit the line, or return None while there are fewer than ``capacity.warmup_steps`` steps.
+    def add(self, worker: int, numbers: Sequence[float]) -> None:
+        """Add whole records, oldest first."""
+        row = self._rows[worker]
+        row.extend(numbers)
+        del row[: len(numbers)]
+        self.counts[worker] += len(numbers) // self._shape[2]
 
-        Args:
-            steps: timed steps of one worker, in any order.
-            prior: the previous fit, which is only rescaled if the sizes are less than ``RESHAPE_GAP_FRAC`` apart.
-                Without a prior, ``MIN_GAP_FRAC`` suffices for a slope; below that, the fixed cost is taken as 0.
-        """
-        return self._fit(steps, prior) if len(steps) >= self._config.warmup_steps else None
+    def table(self) -> Floats:
+        """Return the records, shape [width, workers, records], newest first. Those beyond a worker's count are 1."""
+        records = np.frombuffer(b"".join(self._rows)).reshape(self._shape)
+        return records[:, ::-1][:, : max(3, *self.counts)].transpose(2, 0, 1).copy()
 
-    def decide_early(self, steps: Sequence[TimedStep]) -> CapacityFit | None:
-        """Fit a first line to fewer steps; None unless they are long, have two sizes and all agree with it."""
-        if len(steps) < EARLY_STEPS or min(step.seconds for step in steps) < EARLY_STEP_S:
-            return None
-        sizes = [step.work for step in steps]
-        line = self._fit(steps, None)
-        agree = all(abs(step.seconds / line.seconds(step.work) - 1) <= EARLY_ERROR_FRAC for step in steps)
-        return line if agree and max(sizes) - min(sizes) >= MIN_GAP_FRAC * max(sizes) else None
-
-    def simplify(self, line: CapacityFit, steps: Sequence[TimedStep]) -> CapacityFit:
-        """Drop a first line's fixed cost unless the steps show it clearly.
-
-        The warm-up runs its sizes one after another, so the slope may be mostly noise or drift. A slope that is too
-        small moves too many samples after a change of speed, whereas the mean cost errs towards too few. Any fixed cost
-        makes the mean cost depend on the size, so it comes from the half of the steps nearest to the latest size.
-
-        Args:
-            line: the fit of the steps.
-            steps: oldest first.
-        """
-        works = [step.work for step in steps]
-        is_wide = max(works) - min(works) >= RESHAPE_GAP_FRAC * max(works)
-        sigmas = WIDE_FIXED_SIGMAS if is_wide else NARROW_FIXED_SIGMAS
-        if line.fixed_s >= sigmas * line.slope_error_s * statistics.fmean(works):
-            return line
-        latest = statistics.median(works[-_LATEST_STEPS:])
-        reach = statistics.median(abs(work - latest) for work in works)
-        per_sample_s = statistics.median(step.seconds / step.work for step in steps if abs(step.work - latest) <= reach)
-        return replace(line, fixed_s=0.0, per_sample_s=per_sample_s, slope_error_s=0.0)
-
-    def _fit(self, steps: Sequence[TimedStep], prior: CapacityFit | None) -> CapacityFit:
-        pairs = [(step.work, step.seconds) for step in steps]
-        kept = _inside_cone(pairs)
-        fixed_s, per_sample_s, is_new = _shape(kept, prior)
-        predicted = [fixed_s + per_sample_s * work for work, _ in pairs]
-        error_frac = statistics.median([abs(s - at) / at for (_, s), at in zip(pairs, predicted, strict=True)])
-        if is_new:
-            mean = statistics.fmean([work for work, _ in kept])
-            sizes_spread = math.sqrt(sum((work - mean) ** 2 for work, _ in kept))
-            slope_error_s = SIGMA_OF_SLOPE * error_frac * statistics.median(predicted) / sizes_spread
-        else:
-            slope_error_s = prior.slope_error_s * per_sample_s / prior.per_sample_s if prior is not None else 0.0
-        return CapacityFit(
-            fixed_s=fixed_s,
-            per_sample_s=per_sample_s,
-            error_frac=error_frac,
-            slope_error_s=slope_error_s,
-            num_steps=len(steps),
-        )
-
-    def bridge(
-        self, known: TimedStep, new: TimedStep, *, prior: CapacityFit, tolerance_frac: float
-    ) -> CapacityFit | None:
-        """Fit a line through a step at a known size and one at a new size; None if no valid line explains both.
-
-        A fit measured near the equal batch size may extrapolate badly. If the sizes are ``RESHAPE_GAP_FRAC`` apart and
-        time grows with size, but at most proportionally, the fit is assumed wrong and the device unchanged. Because
-        that is uncertain, the slope error also covers the slope of a device whose speed changed.
-
-        Args:
-            known: a step at a previously seen size.
-            new: a step at the new size.
-            prior: the fit that mispredicted it.
-            tolerance_frac: relative uncertainty of the new step's time.
-        """
-        sizes = sorted((known.work, new.work))
-        if sizes[1] - sizes[0] < RESHAPE_GAP_FRAC * sizes[1]:
-            return None
-        grows = known.seconds * new.work / known.work
-        stays = known.seconds
-        least = min(grows, stays)
-        most = max(grows, stays)
-        if not least * (1 - tolerance_frac) <= new.seconds <= most * (1 + tolerance_frac):
-            return None
-        slope = (new.seconds - known.seconds) / (new.work - known.work)
-        mean_cost_s = new.seconds / new.work
-        per_sample_s = min(max(slope, MIN_SLOPE_FRAC * min(mean_cost_s, known.seconds / known.work)), mean_cost_s)
-        paced_s = prior.per_sample_s * new.seconds / prior.seconds(new.work)
-        return CapacityFit(
-            fixed_s=max(0.0, new.seconds - per_sample_s * new.work),
-            per_sample_s=per_sample_s,
-            error_frac=tolerance_frac,
-            slope_error_s=abs(per_sample_s - paced_s) / 2,
-            num_steps=2,
-        )
+    def medians(self) -> Floats:
+        """Return the median of each worker's first number; 0 without records."""
+        values = self.table()[0]
+        return _median(values, _newest(values, np.array(self.counts)))
 
 
-def _inside_cone(steps: Pairs) -> Pairs:
-    """Keep the steps that some line of the model explains to within ``CONE_FACTOR``.
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A worker's last ``num_steps`` steps took ``ratio`` times as long as its line predicted."""
 
-    A line with non-negative terms through the median step (n0, t0) lies between the constant t0 and the ray t0 n / n0.
-    Time grows with size, so the median time belongs to the median size as long as most steps are inliers.
+    worker: int
+    ratio: float
+    num_steps: int
+
+
+class SpeedFit:
+    """The lines of all workers.
+
+    Args:
+        num_workers: their number.
+        slope_sigmas: a line keeps its slope while that is within so many standard errors of the measured one.
+
+    Attributes:
+        lines: the latest fit.
+        overhead: each worker's fixed time, in samples.
+        slope_error_frac: relative standard error of the last slope that was measured; 0: none was.
+        noise_frac: relative standard deviation of a step.
     """
-    works, times_s = zip(*steps, strict=True)
-    usual = statistics.median(works)
-    usual_s = statistics.median(times_s)
-    bounds = {work: (min(1.0, work / usual), CONE_FACTOR * max(1.0, work / usual)) for work in set(works)}
-    return [
-        (work, s)
-        for work, s in steps
-        if bounds[work][0] <= s / usual_s * CONE_FACTOR and s / usual_s <= bounds[work][1]
-    ]
+
+    def __init__(self, num_workers: int, *, slope_sigmas: float = 2.0) -> None:
+        self._slope_sigmas = slope_sigmas
+        self.lines = Lines.of(np.ones(num_workers))
+        self.overhead, self.slope_error_frac, self.noise_frac = np.zeros((3, num_workers))
+        self._num_old, self._num_seen = np.zeros((2, num_workers), dtype=np.int64)
+        """Each worker's steps before its last change, and those up to the last fit."""
+
+    def update(self, work: Floats, seconds: Floats, counts: Ints, *, num_dropped: Ints | int = 0) -> list[Change]:
+        """Fit the lines again, and return the changes since the last fit.
+
+        Args:
+            work: of each step, above 0.
+            seconds: the time of each step, above 0.
+            counts: each worker's steps so far; the newest of them are in the arrays.
+            num_dropped: its first steps that are left out.
+        """
+        sigma = self._measure_noise(self._logs(work, seconds, self.overhead), counts - np.maximum(1, num_dropped))
+        num_kept = np.minimum(work.shape[1], counts - np.maximum(self._num_old, num_dropped))
+        kept = _newest(work, num_kept)
+        # The slope comes first: a step that some line through the others explains is no change of speed.
+        overhead = self._fit_overhead(work, seconds, kept)
+        logs = self._logs(work, seconds, overhead)
+        tested = _newest(work, np.minimum(counts - self._num_seen, num_kept // 2))
+        shifts = (logs - _median(logs, kept & ~tested)[:, None]) * kept
+        runs = _changed_steps(shifts / sigma[:, None], np.maximum(seconds, seconds * np.exp(-shifts)))
+        self._num_old = np.where(runs, counts - runs, self._num_old)
+        self._num_seen = counts
+        self.overhead = np.where(runs, self.overhead, overhead)
+        num_kept = np.where(runs, runs, num_kept)
+        level = np.exp(_median(self._logs(work, seconds, self.overhead), _newest(work, num_kept)))
+        self.lines = Lines(level * self.overhead, level, MEDIAN_ERROR * sigma / np.sqrt(np.maximum(1, num_kept)))
+        changed = np.flatnonzero(runs).tolist()
+        return [Change(at, float(np.exp(np.median(shifts[at, : runs[at]]))), int(runs[at])) for at in changed]
+
+    @staticmethod
+    def _logs(work: Floats, seconds: Floats, overhead: Floats) -> Floats:
+        return np.log(seconds / (overhead[:, None] + work))
+
+    def _measure_noise(self, logs: Floats, num_steps: Ints) -> Floats:
+        """Estimate the noise from the differences of consecutive steps, which ignore changes; return a bound on it.
+
+        A few steps may agree by chance, so no worker is taken to be steadier than the median worker.
+        """
+        gaps = np.abs(np.diff(logs))
+        self.noise_frac = _median(gaps, _newest(gaps, num_steps - 1)) / MEDIAN_DIFFERENCE
+        self.noise_frac = np.maximum(self.noise_frac, np.median(self.noise_frac))
+        sigma: Floats = self.noise_frac * (1 + 1 / np.sqrt(np.maximum(1, np.minimum(num_steps - 1, gaps.shape[1]))))
+        return np.maximum(NOISE_FLOOR, sigma)
+
+    def _fit_overhead(self, work: Floats, seconds: Floats, kept: Mask) -> Floats:
+        """Move each slope towards that through the medians of the smaller and of the larger steps."""
+        overhead = self.overhead.copy()
+        most = work.max(axis=1, where=kept, initial=0.0)
+        rows = np.flatnonzero(work.min(axis=1, where=kept, initial=np.inf) <= (1 - MIN_GAP_FRAC) * most)
+        if not len(rows):
+            return overhead
+        work, seconds, kept = work[rows], seconds[rows], kept[rows]
+        large = kept & (work > work.mean(axis=1, where=kept, keepdims=True))
+        small = kept & ~large
+        low, low_s, high, high_s = (_median(each, half) for half in (small, large) for each in (work, seconds))
+        num_low, num_high = small.sum(axis=1), large.sum(axis=1)
+        # Slopes are relative to the mean time per sample at the larger size: 1 without overhead, 0 with nothing else.
+        gap = np.maximum(1 - low / high, 1e-9)
+        slope = (1 - low_s / high_s) / gap
+        error = MEDIAN_ERROR * self.noise_frac[rows] * np.sqrt(1 / num_low + 1 / num_high) / gap
+        margin = self._slope_sigmas * error
+        chosen = np.clip(high / (overhead[rows] + high), slope - margin, slope + margin).clip(MIN_SLOPE_FRAC, 1.0)
+        # Larger steps that are clearly shorter show a change of speed.
+        is_shown = (gap >= MIN_GAP_FRAC) & (np.minimum(num_low, num_high) >= 2) & (slope + 2 * error > -MIN_SLOPE_FRAC)
+        overhead[rows[is_shown]] = (high / chosen - high)[is_shown]
+        self.slope_error_frac[rows[is_shown]] = (error / chosen)[is_shown]
+        return overhead
 
 
-def _medians_by_size(steps: Pairs) -> Sizes:
-    by_size: dict[float, list[float]] = {}
-    for work, seconds in steps:
-        by_size.setdefault(work, []).append(seconds)
-    return [(size, statistics.median(times_s), len(times_s)) for size, times_s in sorted(by_size.items())]
+def _changed_steps(scores: Floats, seconds: Floats) -> Ints:
+    """Return how many of each worker's newest steps belong to a change; 0: none.
+
+    Summed from the newest step backwards, the CUSUM is largest at the step with which the change began.
+    """
+    evidence = np.clip(scores * np.sign(scores[:, :1]), -CLIP, CLIP) - ALLOWANCE
+    sums = np.cumsum(evidence, axis=1)
+    sums *= np.logical_and.accumulate(sums > 0, axis=1)
+    runs = sums.argmax(axis=1) + 1
+    duration_s = seconds.sum(axis=1, where=_newest(seconds, runs) & (evidence > 0))
+    return np.where((sums.max(axis=1) >= THRESHOLD) & (duration_s >= MIN_DURATION_S), runs, 0)
 
 
-def _shape(steps: Pairs, prior: CapacityFit | None) -> tuple[float, float, bool]:
-    """Return the fixed and per-sample time, and whether the slope comes from these steps."""
-    sizes = _medians_by_size(steps)
-    line = _line(sizes, min_gap_frac=MIN_GAP_FRAC if prior is None else RESHAPE_GAP_FRAC)
-    if line is not None:
-        return (*line, True)
-    if prior is None:
-        return 0.0, _mean_cost_s(sizes), False
-    scale = _weighted_median([(seconds / prior.seconds(size), count) for size, seconds, count in sizes])
-    return prior.fixed_s * scale, prior.per_sample_s * scale, False
+def find_stalls(work: Floats, seconds: Floats) -> Floats:
+    """Return the time that each step lost in a stall; 0 for the first and the last column.
+
+    A stall is a step that takes far longer than the one before and the one after it, even allowing for its size.
+    Balancing cannot remove it, but smaller groups limit the number of workers that wait for it.
+    """
+    before_s, after_s = (seconds[:, at] * np.maximum(1, work[:, 1:-1] / work[:, at]) for at in np.s_[:-2, 2:])
+    usual_s = np.maximum(before_s, after_s)
+    lost_s = seconds[:, 1:-1] - usual_s
+    stalls_s = np.zeros_like(seconds)
+    stalls_s[:, 1:-1] = lost_s * (lost_s > np.maximum(MIN_DURATION_S, MIN_STALL_FRAC * usual_s))
+    return stalls_s
 
 
-def _mean_cost_s(sizes: Sizes) -> float:
-    return _weighted_median([(seconds / size, count) for size, seconds, count in sizes])
+def _newest(like: Floats, counts: Ints) -> Mask:
+    return np.arange(like.shape[1]) < counts[:, None]
 
 
-def _line(sizes: Sizes, *, min_gap_frac: float) -> tuple[float, float] | None:
-    """Return the fixed and per-sample time, or None if no two sizes are far enough apart."""
-    slopes = [
-        ((high_s - low_s) / (high - low), (high - low) / math.sqrt(1.0 / num_low + 1.0 / num_high))
-        for (low, low_s, num_low), (high, high_s, num_high) in itertools.combinations(sizes, 2)
-        if high - low >= min_gap_frac * high
-    ]
-    if not slopes:
-        return None
-    slope = max(_weighted_median(slopes), MIN_SLOPE_FRAC * min(seconds / size for size, seconds, _ in sizes))
-    fixed_s = _weighted_median([(seconds - slope * size, count) for size, seconds, count in sizes])
-    return (fixed_s, slope) if fixed_s >= 0 else (0.0, _mean_cost_s(sizes))
-
-
-def _weighted_median(weighted: Pairs) -> float:
-    """Return the smallest value with half the weight at or below it; on an exact tie, the mean with the next."""
-    values, weights = zip(*sorted(weighted), strict=True)
-    reached = list(itertools.accumulate(weights))
-    index = bisect.bisect_left(reached, reached[-1] / 2)
-    is_tie = reached[index] == reached[-1] / 2 and index + 1 < len(values)
-    return float((values[index] + values[index + 1]) / 2 if is_tie else values[index])
+def _median(values: Floats, mask: Mask) -> Floats:
+    """Return the median of each row's chosen values; 0 without any. Of two it is the lower: accidents only add time."""
+    counts = mask.sum(axis=1)
+    if not counts.any():
+        return np.zeros(len(counts))
+    ordered = np.sort(np.where(mask, values, np.inf))
+    return np.where(counts, ordered[np.arange(len(counts)), (counts - 1) // 2], 0.0)

@@ -13,16 +13,18 @@ their time to a loss: the time of a global batch, times the steps that they need
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import statistics
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 
 from hpcps.core.config import StalenessConfig
-from hpcps.policy.capacity import CapacityFit
+from hpcps.policy.capacity import Floats, Lines
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.local_steps import step_factor
 from hpcps.policy.pull_wait import wait_limit_s
@@ -47,12 +49,11 @@ Ranks = tuple[tuple[int, ...], ...]
 """World ranks, by group or class."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerFacts:
+class WorkerFacts(NamedTuple):
     """The speed and step time of one worker.
 
     Args:
-        speed: throughput at large batch sizes, in any common unit; finite and above 0.
+        speed: throughput at its local batch size, in any common unit; finite and above 0.
         error_frac: relative standard error of the speed, 0 or more.
         num_samples: its local batch size in a full global batch, 0 or more.
         step_s: predicted step time at that size.
@@ -64,12 +65,11 @@ class WorkerFacts:
     step_s: float = 0.0
 
     @classmethod
-    def of(cls, fit: CapacityFit, num_samples: int) -> WorkerFacts:
-        """Evaluate a fit at a local batch size. A fit that was specified by hand counts as exact."""
-        error_frac = math.hypot(fit.error_frac, fit.slope_error_s / fit.per_sample_s) if fit.num_steps else 0.0
-        return cls(
-            speed=fit.speed, error_frac=error_frac, num_samples=num_samples, step_s=fit.seconds(float(num_samples))
-        )
+    def of(cls, ranks: Sequence[int], lines: Lines, sizes: Sequence[int]) -> dict[int, WorkerFacts]:
+        """Evaluate the workers' lines at their local batch sizes."""
+        speeds = np.maximum(sizes, 1) / lines.seconds(np.maximum(sizes, 1))
+        rows = zip(speeds.tolist(), lines.error_frac.tolist(), sizes, lines.seconds(sizes).tolist(), strict=True)
+        return dict(zip(ranks, itertools.starmap(cls, rows), strict=True))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +102,7 @@ class ClusterFacts:
     push_bytes: float = 0.0
     response_bytes: float = 0.0
     is_on_workers: bool = True
-    stalls_s: Mapping[int, Sequence[float]] = field(default_factory=dict)
+    stalls_s: Mapping[int, Floats] = field(default_factory=dict)
     exchange_factor: float = 1.0
     jitter_frac: float = 0.0
     micro_batch: int = 0
@@ -141,6 +141,7 @@ class CostModel:
 
     Attributes:
         is_timed: step times are known.
+        has_stalls: workers stall.
     """
 
     def __init__(
@@ -152,6 +153,7 @@ class CostModel:
         cluster = cluster or ClusterFacts()
         self._workers = workers
         self.is_timed = any(worker.step_s for worker in workers.values())
+        self.has_stalls = bool(cluster.stalls_s)
         self._cluster = cluster
         self._staleness = staleness or _DEFAULT_STALENESS
         self._host_of = {rank: number for number, host in enumerate(cluster.hosts) for rank in host}

@@ -1,7 +1,7 @@
 """Restricts local batch sizes: to multiples, and to the sizes that a device has already compiled or autotuned for.
 
 `partition` finds the best sizes without these restrictions, but with ``torch.compile`` or autotuning the first step at
-every new size is slow. `Multiples` rounds the sizes, so that fewer distinct ones occur. `FewShapes` returns to sizes
+every new size is slow. `Multiples` rounds the sizes, so that fewer distinct ones occur. `few_shapes` returns to sizes
 that have run, unless a new one saves enough, stays wanted for some steps, and recovers its cost. Both pick one allowed
 size per worker such that the sum stays the global batch, which is a subset sum problem. The price is a step that is
 somewhat longer than the best one, and a later reaction to a change of speed.
@@ -14,9 +14,9 @@ import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
-from hpcps.policy.capacity import CapacityFit
+from hpcps.policy.capacity import Lines
 
-__all__ = ["FewShapes", "Multiples", "ShapeChoice", "Shapes", "default_multiple", "finish_s"]
+__all__ = ["Multiples", "Shapes", "default_multiple", "few_shapes"]
 
 NUM_NEIGHBORS = 3
 """A size is rounded by at most this many of the largest multiple, which bounds the search."""
@@ -57,13 +57,11 @@ class Multiples:
     is_strict: bool = False
     may_halve: bool = False
 
-    def round(
-        self, fits: Sequence[CapacityFit], counts: Sequence[int], *, low: Sequence[int], high: Sequence[int]
-    ) -> tuple[int, ...]:
+    def round(self, lines: Lines, counts: Sequence[int], *, low: Sequence[int], high: Sequence[int]) -> tuple[int, ...]:
         """Return the fastest multiples near ``counts`` with the same sum, or ``counts`` if there are none.
 
         Args:
-            fits: step time model of each worker.
+            lines: the workers' step times.
             counts: local batch sizes.
             low: minimum size of each worker.
             high: maximum size of each worker.
@@ -76,13 +74,13 @@ class Multiples:
             for count, least, most in zip(counts, low, high, strict=True)
         ]
         options = [own[-own.start % size :: size] for own, size in zip(near, self.sizes, strict=True)]
-        found = _fastest(fits, options, counts)
+        found = _fastest(lines, options, counts)
         if self.is_strict:
-            return found or _fastest(fits, [near[0], *options[1:]], counts) or tuple(counts)
-        if found is not None and finish_s(fits, found) <= (1 + TOLERANCE_FRAC) * finish_s(fits, counts):
+            return found or _fastest(lines, [near[0], *options[1:]], counts) or tuple(counts)
+        if found is not None and lines.finish_s(found) <= (1 + TOLERANCE_FRAC) * lines.finish_s(counts):
             return found
         halved = replace(self, sizes=tuple(max(1, size // 2) for size in self.sizes))
-        return halved.round(fits, counts, low=low, high=high) if self.may_halve else tuple(counts)
+        return halved.round(lines, counts, low=low, high=high) if self.may_halve else tuple(counts)
 
 
 def default_multiple(equal_size: int) -> int:
@@ -102,76 +100,44 @@ class Shapes:
         return self.cost_s > 0 and size > 0 and size not in self.sizes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShapeChoice:
-    """Local batch sizes that account for the cost of new shapes.
+def few_shapes(
+    lines: Lines,
+    wanted: Sequence[int],
+    current: Sequence[int],
+    *,
+    shapes: Sequence[Shapes],
+    high: Sequence[int],
+    step: int,
+) -> tuple[tuple[int, ...], int | None]:
+    """Return the best split into sizes that have run, and the steps for which the wanted sizes wait; None: for good.
 
     Args:
-        counts: the sizes to use.
-        wait_steps: the wanted sizes are adopted once they have been wanted for this many steps; 0: nothing is pending.
-        reason: why the sizes differ from the wanted ones; empty if they do not.
+        lines: the workers' step times.
+        wanted: the best sizes if shapes were free.
+        current: the sizes in use; empty: this is the first split.
+        shapes: the known sizes of each worker.
+        high: maximum size of each worker. It takes precedence over the cost of a shape.
+        step: global batches so far; the run is assumed to last at least as long again.
     """
-
-    counts: tuple[int, ...]
-    wait_steps: int = 0
-    reason: str = ""
-
-
-class FewShapes:
-    """Prefer the sizes that the workers have already run, unless new ones bring a large and lasting gain."""
-
-    def decide(
-        self,
-        fits: Sequence[CapacityFit],
-        wanted: Sequence[int],
-        *,
-        current: Sequence[int],
-        shapes: Sequence[Shapes],
-        high: Sequence[int],
-        step: int,
-        waited_steps: int,
-    ) -> ShapeChoice:
-        """Choose between the wanted sizes and the best split into known ones.
-
-        Args:
-            fits: step time model of each worker.
-            wanted: the best sizes if shapes were free.
-            current: the sizes in use; empty: this is the first split.
-            shapes: the known sizes of each worker.
-            high: maximum size of each worker. It takes precedence over the cost of a shape.
-            step: global batches so far; the run is assumed to last at least as long again.
-            waited_steps: steps for which new sizes have been wanted.
-        """
-        costly = [own for own, size in zip(shapes, wanted, strict=True) if own.is_costly(size)]
-        options = [
-            sorted(size for size in {*own.sizes, best} if size <= most and not own.is_costly(size))
-            for own, best, most in zip(shapes, wanted, high, strict=True)
-        ]
-        known = _fastest(fits, options, current or wanted) if costly else None
-        if known is None:
-            return ShapeChoice(counts=tuple(wanted))
-        known_s = finish_s(fits, known)
-        num_shapes = max(len(own.sizes) for own in costly)
-        gain_s = known_s - finish_s(fits, wanted)
-        cost_s = max(own.cost_s for own in costly)
-        reason = f"new sizes would save {max(0.0, gain_s / known_s):.1%}, but need a compilation or autotuning"
-        if gain_s < GAIN_FRAC * min(num_shapes, 3) * known_s or gain_s * max(step, LONG_WAIT_STEPS) < cost_s:
-            return ShapeChoice(counts=known, reason=reason)
-        is_urgent = num_shapes < MAX_SHAPES and (num_shapes == 1 or gain_s >= URGENT_GAIN_FRAC * known_s)
-        wait_steps = LONG_WAIT_STEPS if not is_urgent else WAIT_STEPS if current else 0
-        if waited_steps < wait_steps:
-            return ShapeChoice(counts=known, wait_steps=wait_steps, reason=reason)
-        return ShapeChoice(counts=tuple(wanted))
+    costly = [own for own, size in zip(shapes, wanted, strict=True) if own.is_costly(size)]
+    options = [
+        sorted(size for size in {*own.sizes, best} if size <= most and not own.is_costly(size))
+        for own, best, most in zip(shapes, wanted, high, strict=True)
+    ]
+    known = _fastest(lines, options, current or wanted) if costly else None
+    if known is None:
+        return tuple(wanted), 0
+    known_s = lines.finish_s(known)
+    num_shapes = max(len(own.sizes) for own in costly)
+    gain_s = known_s - lines.finish_s(wanted)
+    cost_s = max(own.cost_s for own in costly)
+    if gain_s < GAIN_FRAC * min(num_shapes, 3) * known_s or gain_s * max(step, LONG_WAIT_STEPS) < cost_s:
+        return known, None
+    is_urgent = num_shapes < MAX_SHAPES and (num_shapes == 1 or gain_s >= URGENT_GAIN_FRAC * known_s)
+    return known, LONG_WAIT_STEPS if not is_urgent else WAIT_STEPS if current else 0
 
 
-def finish_s(fits: Sequence[CapacityFit], counts: Sequence[int], *, sigmas: float = 0.0) -> float:
-    """Predict the time of the slowest worker, with ``sigmas`` standard errors added to each fit."""
-    return max(fit.seconds(count) + sigmas * fit.error_s(count) for fit, count in zip(fits, counts, strict=True))
-
-
-def _fastest(
-    fits: Sequence[CapacityFit], options: Sequence[Sequence[int]], near: Sequence[int]
-) -> tuple[int, ...] | None:
+def _fastest(lines: Lines, options: Sequence[Sequence[int]], near: Sequence[int]) -> tuple[int, ...] | None:
     """Pick one size per worker, with the sum of ``near``, that minimizes the longest time; None if no choice has it.
 
     Bisect on the time limit. Each trial is a subset sum: bit n of an integer says that a sum of n units above the
@@ -185,8 +151,8 @@ def _fastest(
     if rest or total < 0:
         return None
     timed = [
-        [(fit.seconds(size), (size - low) // unit, size) for size in own]
-        for fit, own, low in zip(fits, options, lows, strict=True)
+        [((fixed_s + unit_s * size) * bool(size), (size - low) // unit, size) for size in own]
+        for fixed_s, unit_s, own, low in zip(lines.fixed_s, lines.per_sample_s, options, lows, strict=True)
     ]
     limits = sorted({seconds for own in timed for seconds, _, _ in own})
 

@@ -49,7 +49,7 @@ MAY_IMPORT = {
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
     "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.nested"
     " torch.gradient torch.step checkpoint.hooks checkpoint.reader checkpoint.saved_table checkpoint.keyed_rows",
-    "forecast": "policy telemetry compression.rules coordinator.cluster_facts coordinator.stalls",
+    "forecast": "policy telemetry compression.rules coordinator.cluster_facts",
     "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
     " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
     " torch.metrics checkpoint embedding",
@@ -84,7 +84,7 @@ LIBRARIES = {
     " torch.files.reader torch.files.table torch.files.text",
     "cupy": "kernels.gpu",
     "numpy": "policy kernels transport files protocol exchange comm compression telemetry worker server torch"
-    " checkpoint embedding demo ddp forecast coordinator.progress_meter",
+    " checkpoint embedding demo ddp forecast coordinator",
     "msgspec": "core transport protocol exchange telemetry worker server checkpoint embedding runtime cli"
     " coordinator torch ddp",
     "safetensors": "checkpoint.export_file",
@@ -115,7 +115,7 @@ GATED = """
     coordinator.lead_tracker coordinator.orders coordinator.position
     coordinator.assignments coordinator.pauses coordinator.merge_waits
     coordinator.backlog coordinator.balancing coordinator.leases
-    coordinator.regrouping coordinator.router coordinator.speeds coordinator.stalls coordinator.state_machine
+    coordinator.regrouping coordinator.router coordinator.speeds coordinator.state_machine
     worker.epoch worker.state_machine server.actions server.arrivals server.key_state server.shard_state
     server.state_machine checkpoint.messages
     protocol.table_spec embedding.partition embedding.protocol

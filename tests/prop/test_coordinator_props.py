@@ -13,31 +13,25 @@ from cluster import Cluster, Worker
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from hpcps.coordinator.regrouping import Facts, Regrouping
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
-from hpcps.core.layout import Group, Grouping
+from hpcps.core.layout import Grouping
 from hpcps.policy.grouping import GroupingDecision
-from hpcps.policy.regroup import RegroupFacts
 from hpcps.protocol.batch_messages import LoaderOpen
 
 
-class RandomGroups:
-    """A policy that forms any groups at any time."""
+def form_any_groups(regrouping: Regrouping, rng: random.Random, change_frac: float) -> None:
+    """In place of the policy: any groups at any time."""
 
-    def __init__(self, rng: random.Random, change_frac: float) -> None:
-        self.rng, self.change_frac = rng, change_frac
-
-    def decide(self, facts: RegroupFacts) -> GroupingDecision:
-        present = facts.present.grouping
-        if self.rng.random() > self.change_frac:
-            return GroupingDecision(grouping=present, reason="kept", changed=False, ask_step=0)
+    def decide(facts: Facts, num_steps: int) -> GroupingDecision:
         groups: dict[int, list[int]] = {}
-        for rank in facts.workers:
-            groups.setdefault(self.rng.randrange(len(facts.workers)), []).append(rank)
-        made = tuple(Group(index=index, workers=tuple(ranks)) for index, ranks in enumerate(groups.values()))
-        return GroupingDecision(
-            grouping=Grouping(generation=present.generation + 1, groups=made), reason="any", ask_step=0
-        )
+        for rank in facts:
+            groups.setdefault(rng.randrange(len(facts)), []).append(rank)
+        return GroupingDecision(grouping=Grouping.of(groups.values(), generation=regrouping.grouping.generation + 1))
+
+    regrouping._due = lambda num_steps, measured: measured and rng.random() <= change_frac
+    regrouping._decide = decide
 
 
 def job(
@@ -139,7 +133,7 @@ def regroup_at_random(
 ) -> Cluster:
     rng = random.Random(seed)
     made, workers = job(rng, num_workers=num_workers, num_samples=num_samples, batch=batch, mode="hybrid", ssp=ssp)
-    made._regrouping._policy = RandomGroups(rng, rng.choice([0.05, 0.3, 1.0]))  # type: ignore[assignment]
+    form_any_groups(made._regrouping, rng, rng.choice([0.05, 0.3, 1.0]))
     cluster = Cluster(made, workers, ahead=ahead, num_epochs=3, rng=rng, barrier=barrier, leave_at=leave_at)
     cluster.run()
     return cluster

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from hpcps.core.config import PartitionConfig
 from hpcps.policy.assign import AssignSamples
-from hpcps.policy.capacity import CapacityFit
-from hpcps.policy.partition import Partition
+from hpcps.policy.capacity import Lines
+from hpcps.policy.partition import split_batch
 
 costs_of = st.one_of(st.sampled_from([0.0, 1.0, 2.0, 3.0]), st.floats(0.01, 100))
 units = st.one_of(st.sampled_from([0.5, 1.0, 2.0]), st.floats(0.05, 20))
@@ -72,8 +72,8 @@ def test_never_worse_than_by_count_by_more_than_a_sample(
     fixed_s, unit_s = [list(each) for each in zip(*members, strict=True)]
     config, array = PartitionConfig(min_batch_size=least), np.array(costs)
     got = AssignSamples(config).decide(array, fixed_s, unit_s)
-    fits = [CapacityFit(fixed_s=a, per_sample_s=b) for a, b in members]
-    counts = Partition(config).decide(fits, len(costs)).counts
+    lines = Lines.of(1 / np.array(unit_s), fixed_s=fixed_s)
+    counts = split_batch(lines, len(costs), high=[len(costs)] * len(members), least=least).counts
     by_count = [member for member, count in enumerate(counts) for _ in range(count)]
     one_sample_s = max(costs) * max(unit_s)
     got_s = finish_s(array, got.tolist(), fixed_s, unit_s)

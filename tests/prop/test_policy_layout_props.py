@@ -7,9 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.core.cluster import Cluster, Host, RankPlace
-from hpcps.core.layout import TensorSpec, digest
+from hpcps.core.layout import Grouping, TensorSpec, digest
 from hpcps.core.units import GiB
-from hpcps.policy.grouping import GroupWorkers
+from hpcps.policy.cost_model import CostModel, WorkerFacts
+from hpcps.policy.grouping import GroupingDecision, choose_groups
 from hpcps.policy.placement import PlaceRoles
 from hpcps.policy.routing import PlaceShards
 
@@ -30,22 +31,28 @@ tensor_lists = st.lists(
 )
 
 
+def grouped(speeds: dict[int, float], size: int) -> Grouping:
+    model = CostModel({rank: WorkerFacts(speed) for rank, speed in speeds.items()})
+    whole = GroupingDecision(grouping=Grouping.of([sorted(speeds)], generation=2), follows_speeds=True)
+    return choose_groups(model, speeds, whole, size=size).grouping
+
+
 @settings(deadline=None, max_examples=300, derandomize=True)
-@given(speeds=speeds_by_rank, mode=st.sampled_from(["sync", "async", "hybrid"]), size=st.integers(0, 6))
-def test_groups_partition_the_workers(speeds: dict[int, float], mode: str, size: int) -> None:
-    grouping = GroupWorkers(mode, size).decide(speeds, generation=3).grouping
+@given(speeds=speeds_by_rank, size=st.integers(0, 6))
+def test_groups_partition_the_workers(speeds: dict[int, float], size: int) -> None:
+    grouping = grouped(speeds, size)
     assert grouping.generation == 3
     assert [group.index for group in grouping.groups] == list(range(len(grouping.groups)))
     assert sorted(rank for group in grouping.groups for rank in group.workers) == sorted(speeds)
     assert all(group.workers == tuple(sorted(group.workers)) for group in grouping.groups)
     for faster, slower in zip(grouping.groups, grouping.groups[1:], strict=False):
         assert min(speeds[rank] for rank in faster.workers) >= max(speeds[rank] for rank in slower.workers)
-    if mode == "hybrid" and size != 1 and len(speeds) > 1:
+    if size != 1 and len(speeds) > 1:
         assert min(len(group.workers) for group in grouping.groups) >= 2
-    if mode == "hybrid" and size > 1:
+    if size > 1:
         assert max(len(group.workers) for group in grouping.groups) <= size + 1
     backwards = dict(reversed(list(speeds.items())))
-    assert digest(GroupWorkers(mode, size).decide(backwards, generation=3).grouping) == digest(grouping)
+    assert digest(grouped(backwards, size)) == digest(grouping)
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 
 import numpy as np
@@ -10,13 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.core.config import CapacityConfig
-from hpcps.policy.learn_cost import CostRow, LearnCost, _non_negative
-
-POLICY = LearnCost(CapacityConfig())
+from hpcps.policy.learn_cost import _non_negative, learn_weights
 
 
-def rows(weights: list[float], speeds: list[float], *, fixed: float, noise: float, seed: int) -> list[list[CostRow]]:
+def rows(weights: list[float], speeds: list[float], *, fixed: float, noise: float, seed: int) -> np.ndarray:
     rng = np.random.default_rng(seed)
     lengths = rng.lognormal(0, 0.8, 3000)
     table = np.stack([np.ones(3000), lengths / lengths.mean(), lengths**2 / (lengths**2).mean()], axis=1)
@@ -25,8 +21,8 @@ def rows(weights: list[float], speeds: list[float], *, fixed: float, noise: floa
         chosen = [rng.integers(0, 3000, 6 + 6 * ((worker + step) % 2)) for step in range(24)]
         sums = [table[numbers].sum(axis=0) for numbers in chosen]
         times = [(fixed + float(each @ np.array(weights))) / speed * np.exp(noise * rng.normal()) for each in sums]
-        found.append([CostRow(features=tuple(a.tolist()), seconds=b) for a, b in zip(sums, times, strict=True)])
-    return found
+        found.append(np.column_stack([sums, times]))
+    return np.transpose(found, (2, 0, 1))
 
 
 @pytest.mark.slow
@@ -41,18 +37,13 @@ def rows(weights: list[float], speeds: list[float], *, fixed: float, noise: floa
 def test_weights(parts: list[float], speeds: list[float], fixed: float, noise: float, seed: int) -> None:
     truth = [part / sum(parts) for part in parts]
     made = rows(truth, speeds, fixed=fixed, noise=noise, seed=seed)
-    uniform = (1.0, 0.0, 0.0)
-    got = POLICY.decide(made, current=uniform)
-    assert got is not None
-    assert min(got.weights) >= 0
-    assert abs(sum(got.weights) - 1) < 1e-9
-    assert got.changed or got.weights == uniform
-    if noise == 0 and got.changed:
-        assert max(abs(a - b) for a, b in zip(got.weights, truth, strict=True)) < 0.02
-    slower = [[dataclasses.replace(row, seconds=1000 * row.seconds) for row in each] for each in made]
-    again = POLICY.decide(slower, current=uniform)
-    assert again is not None
-    assert np.allclose(again.weights, got.weights, atol=1e-6)
+    got, again = (learn_weights(made[:3], unit * made[3], current=np.eye(3)[0]) for unit in (1, 1000))
+    if got is None:
+        assert again is None and (noise or truth[0] > 0.9)
+        return
+    assert min(got[0]) >= 0 and abs(sum(got[0]) - 1) < 1e-9
+    assert noise or np.allclose(got[0], truth, atol=0.02)
+    assert np.allclose(again[0], got[0], atol=1e-6)
 
 
 @settings(deadline=None, max_examples=150, derandomize=True)

@@ -29,7 +29,6 @@ from torch import nn
 import hpcps.torch as ht
 from hpcps.cli.main import main
 from hpcps.core.layout import Group, Grouping
-from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision
 
 
@@ -60,15 +59,17 @@ def changing_groups(monkeypatch):
     )
     periods = itertools.cycle([8, 3, 5])
 
-    def decide(self, by_speed, workers, cluster, *, present, least_period):
-        ranks = sorted(workers)
+    def decide(model, speeds, decision, *, keeps_members, **options):
+        if keeps_members:
+            return decision
+        ranks, present = sorted(speeds), decision.grouping
         groups = tuple(Group(index=at, workers=tuple(ranks[i] for i in each)) for at, each in enumerate(next(choices)))
         period = next(periods) if len(groups) > 1 else 0
         return GroupingDecision(
             grouping=Grouping(generation=present.generation + 1, groups=groups, period=period), reason=""
         )
 
-    monkeypatch.setattr(ChooseLocalGroups, "decide", decide)
+    monkeypatch.setattr("hpcps.coordinator.regrouping.choose_groups", decide)
 
 
 @pytest.mark.slow

@@ -22,7 +22,6 @@ from hpcps.cli.main import main
 from hpcps.core.layout import Group, Grouping
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.embedding.optimizers import make_table, update_rows
-from hpcps.policy.group_count import ChooseLocalGroups
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.protocol.table_spec import TableSpec
 
@@ -222,13 +221,15 @@ def test_a_group_may_leave_its_loop_before_the_other():
 def test_regroupings_and_lost_messages(model, monkeypatch):
     choices = itertools.cycle([([0, 1], [2, 3]), ([0, 2], [1], [3]), ([0, 1, 2, 3],), ([0, 3], [1, 2])])
 
-    def decide(self, by_speed, workers, cluster, *, present, least_period):
-        ranks = sorted(workers)
+    def decide(model, speeds, decision, *, keeps_members, **options):
+        if keeps_members:
+            return decision
+        ranks, present = sorted(speeds), decision.grouping
         groups = tuple(Group(index=at, workers=tuple(ranks[i] for i in each)) for at, each in enumerate(next(choices)))
         grouping = Grouping(generation=present.generation + 1, groups=groups, period=3 * (len(groups) > 1))
         return GroupingDecision(grouping=grouping, reason="")
 
-    monkeypatch.setattr(ChooseLocalGroups, "decide", decide)
+    monkeypatch.setattr("hpcps.coordinator.regrouping.choose_groups", decide)
     config = settings(local_steps="auto", grouping={"hold_steps": 1}, compression={"rules": ["*=none"]})
     faults = Faults(seed=1, delay_s=0.002, drop_frac=0.2, repeat_frac=0.3)
     outcome = check(partial(train, habit="prefetch", epochs=6, **MODELS[model]), config, faults=faults)

@@ -7,25 +7,10 @@ from ranks import run_ranks
 from scripted_groups import cycle, follow
 
 import hpcps.torch as ht
-from hpcps.coordinator.regrouping import Regrouping
 from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, RunConfig, StalenessConfig
-from hpcps.core.layout import Group, Grouping
-from hpcps.policy.grouping import GroupingDecision
 
 LOCAL_BATCH = 3
 POINTS = 1 + torch.randn(12 * 30, 4, generator=torch.Generator().manual_seed(1))
-
-
-def _follow_with_local_steps(monkeypatch, groupings):
-    def consider(self, facts, num_steps, *, measured):
-        if num_steps >= 4:
-            ranks = sorted(self._given)
-            members = [tuple(ranks[number - 1] for number in group) for group in groupings()]
-            groups = tuple(Group(index=index, workers=workers) for index, workers in enumerate(members))
-            made = Grouping(generation=self.grouping.generation + 1, groups=groups, period=2 * (len(groups) > 1))
-            self._adopt(GroupingDecision(grouping=made, reason="scripted"))
-
-    monkeypatch.setattr(Regrouping, "_consider_local", consider)
 
 
 def run(monkeypatch, groupings, *, reduce="auto", codec="none", device="cpu", local_steps="off", num_servers=1):
@@ -58,8 +43,7 @@ def run(monkeypatch, groupings, *, reduce="auto", codec="none", device="cpu", lo
         compression=CompressionConfig(rules=(f"*={codec}",)),
         comm=CommConfig(shard_bytes=2048, reduce=reduce),
     )
-    follow(monkeypatch, cycle(groupings))
-    _follow_with_local_steps(monkeypatch, cycle(groupings))
+    follow(monkeypatch, cycle(groupings), period=2 * (local_steps != "off"))
     hosts = {rank: rank for rank in range(num_servers + num_workers)}
     outcome = run_ranks(worker, num_workers=num_workers, num_servers=num_servers, config=config, hosts=hosts)
     return outcome, -POINTS.sum(0) / batch

@@ -6,7 +6,6 @@ from ranks import as_read
 
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
-from hpcps.policy.regroup import Regroup
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
@@ -25,7 +24,6 @@ def coordinator(
     loaders: int = 1,
     bounds: tuple[int, int] = (1, 0),
     events: Events | None = None,
-    regroup_by: type[Regroup] = Regroup,
 ) -> Coordinator:
     config = RunConfig(
         sync_mode=mode,
@@ -38,7 +36,6 @@ def coordinator(
     )
     log: Events = [] if events is None else events
     made = Coordinator(config, range(1, num_workers + 1), report=lambda event: log.append(as_read(event)))
-    made._regrouping._policy = regroup_by(config.grouping, group_size)
     for loader in range(loaders):
         for rank in range(1, num_workers + 1):
             made.on_loader(

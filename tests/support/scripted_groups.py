@@ -8,10 +8,9 @@ from typing import TypeAlias
 
 import pytest
 
-from hpcps.coordinator import regrouping
-from hpcps.core.layout import Group, Grouping
+from hpcps.coordinator.regrouping import Facts, Regrouping
+from hpcps.core.layout import Grouping
 from hpcps.policy.grouping import GroupingDecision
-from hpcps.policy.regroup import RegroupFacts
 
 __all__ = ["Groups", "cycle", "follow"]
 
@@ -19,34 +18,33 @@ Groups: TypeAlias = Sequence[Sequence[int]]
 """Numbers of workers, counted from 1."""
 
 
-class Scripted:
-    """The next of some groupings whenever every worker has made some steps.
+def follow(
+    monkeypatch: pytest.MonkeyPatch, groupings: Callable[[], Groups], *, every: int = 4, period: int = 0
+) -> None:
+    """Let a coordinator of this process form the next of these groupings whenever every worker has made some steps.
 
-    Args:
-        groupings: gives the next one.
-        every: steps.
+    Groups that push gradients follow the script once the policy has formed some; those with a period, at once.
     """
+    is_due, decide = Regrouping._due, Regrouping._decide
 
-    def __init__(self, groupings: Callable[[], Groups], every: int) -> None:
-        self._groupings, self._every = groupings, every
+    def is_scripted(self: Regrouping) -> bool:
+        return bool(period) or (self._is_formed and not self._is_local and self._config.sync_mode == "hybrid")
 
-    def decide(self, facts: RegroupFacts) -> GroupingDecision:
-        """The next grouping, or the one in force."""
-        present = facts.present.grouping
-        if facts.num_steps < self._every:
-            return GroupingDecision(grouping=present, reason="held", changed=False, ask_step=self._every)
-        ranks = sorted(facts.workers)
-        wanted = [tuple(ranks[number - 1] for number in group) for group in self._groupings()]
-        groups = tuple(Group(index=index, workers=workers) for index, workers in enumerate(wanted))
-        made = Grouping(generation=present.generation + 1, groups=groups)
-        return GroupingDecision(grouping=made, reason="scripted", ask_step=self._every)
+    def due(self: Regrouping, num_steps: int, measured: bool) -> bool:
+        if not is_scripted(self):
+            return is_due(self, num_steps, measured)
+        return num_steps >= every and (measured or bool(period or self._config.capacity.prior))
 
+    def scripted(self: Regrouping, facts: Facts, num_steps: int) -> GroupingDecision:
+        if not (num_steps and is_scripted(self)):
+            return decide(self, facts, num_steps)
+        ranks = sorted(facts)
+        groups = [[ranks[number - 1] for number in group] for group in groupings()]
+        made = Grouping.of(groups, generation=self.grouping.generation + 1, period=period * (len(groups) > 1))
+        return GroupingDecision(grouping=made, reason="scripted")
 
-def follow(monkeypatch: pytest.MonkeyPatch, groupings: Callable[[], Groups], *, every: int = 4) -> None:
-    """Let a coordinator of this process, made from now on, form these groups once it has measured all workers."""
-    monkeypatch.setattr(regrouping, "Regroup", lambda config, size: Scripted(groupings, every))
-    # On a busy host the workers stall, and the cost model would then overrule the script.
-    monkeypatch.setattr(regrouping.ChooseGroups, "decide", lambda self, by_speed, *facts, **options: by_speed)
+    monkeypatch.setattr(Regrouping, "_due", due)
+    monkeypatch.setattr(Regrouping, "_decide", scripted)
 
 
 def cycle(groupings: Sequence[Groups]) -> Callable[[], Groups]:

@@ -8,16 +8,14 @@ import pytest
 from ranks import as_read
 
 from hpcps.coordinator.costs import Costs, CostTermsCache
-from hpcps.coordinator.speeds import Speeds
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.assign import AssignSamples
-from hpcps.policy.capacity import CapacityFit, TimedStep
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
-FITS = (CapacityFit(fixed_s=0.5, per_sample_s=0.1), CapacityFit(fixed_s=0.0, per_sample_s=0.3))
+FITS = ((0.5, 0.1), (0.0, 0.3))
 
 
 def opened(rank: int, *, costs: str = "", num_features: int = 0, loader: int = 0, trains: bool = True) -> LoaderOpen:
@@ -61,10 +59,6 @@ def costs_of(*workers: int, events: Events | None = None, **capacity: int) -> Co
     return Costs(config, workers, report=lambda event: log.append(as_read(event)))
 
 
-def speeds_of(config: CapacityConfig, *workers: int) -> Speeds:
-    return Speeds(config, workers, report=lambda event: None)
-
-
 # --- terms -------------------------------------------------------------------------------------------
 
 # counts, fits, caps; fixed seconds, unit seconds, caps as sent
@@ -81,7 +75,7 @@ TERMS = [
 def test_terms(
     name: str,
     counts: tuple[int, ...],
-    fits: tuple[CapacityFit, ...],
+    fits: tuple[tuple[float, float], ...],
     caps: tuple[int, ...],
     fixed_s: list[float],
     unit_s: list[float],
@@ -196,19 +190,18 @@ def test_members_see_different_sizes_in_a_probe() -> None:
 def test_work_is_taken_as_reported_where_costs_are_given() -> None:
     made = costs_of(1, 2)
     made.on_loader(opened(1, costs="given"), "given")
-    steps, renewed = made.record(request(1, timed=(2.5, 0.5, 0.0, 0.1)))
-    assert [(step.work, step.seconds) for step in steps] == [(2.5, 0.5)]
-    assert not renewed
+    assert made.record(request(1, timed=(2.5, 0.5, 0.0, 0.1))) == [2.5, 0.5, 0.0, 0.1]
+    assert not made.learn()
 
 
 def test_steps_before_a_worker_opened_its_loader_and_on_other_data_count_as_reported() -> None:
     made = costs_of(1)
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
-    steps, _ = made.record(request(1, timed=(4.0, 0.5)))
-    assert [step.work for step in steps] == [4.0]
-    steps, _ = made.record(request(1, timed=(4.0, 0.5, 3.0, 0.2, 0.0, 0.1), features=(0, 0, 0, 2, 5, 9, 0, 0, 0)))
-    assert [step.work for step in steps] == [4.0, 2.0], "the second by its features: two samples"
-    assert [len(rows) for rows in made.steps().values()] == [0], "the first two steps are not timed"
+    steps = made.record(request(1, timed=(4.0, 0.5)))
+    assert steps[::2] == [4.0]
+    steps = made.record(request(1, timed=(4.0, 0.5, 3.0, 0.2, 0.0, 0.1), features=(0, 0, 0, 2, 5, 9, 0, 0, 0)))
+    assert steps[::2] == [4.0, 2.0, 0.0], "the second by its features: two samples"
+    assert made.steps()[2] == [1]
 
 
 def test_sums_that_do_not_fit_the_steps_are_refused() -> None:
@@ -228,10 +221,9 @@ def feed(made: Costs, lengths: np.ndarray, *, power: int, speeds: tuple[float, .
             chosen = rng.integers(0, len(lengths), 6 + 4 * ((step + rank) % 2))
             sums = tuple(table[chosen].sum(axis=0).tolist())
             seconds = sums[power] / speed * (1 + 0.01 * rng.normal())
-            steps, new = made.record(request(rank, timed=(1.0, seconds), features=sums))
-            assert len(steps) == 1
-            if new:
-                renewed.append(step)
+            assert len(made.record(request(rank, timed=(1.0, seconds), features=sums))) == 2
+        if made.learn():
+            renewed.append(step)
     return renewed
 
 
@@ -240,7 +232,7 @@ def test_weights_are_learned_once_and_again_when_the_cost_changes() -> None:
     made = costs_of(1, 2, 3, events=events, interval_steps=30)
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
     lengths = np.random.default_rng(1).lognormal(0, 0.8, 2000)
-    assert made.weights == ()
+    assert made.weights == []
     assert feed(made, lengths, power=1, speeds=(3.0, 1.0, 1.0), num_steps=100) == [21], "2 dropped and 20 timed"
     assert made.weights == pytest.approx((0.0, 1.0, 0.0), abs=0.05)
     terms = made.terms("abc", (4, 4, 4), fits=(), caps=(0, 0, 0))
@@ -249,8 +241,8 @@ def test_weights_are_learned_once_and_again_when_the_cost_changes() -> None:
     other = made.terms("given", (4, 4, 4), fits=(), caps=(0, 0, 0))
     assert other is not None
     assert other.weights == [], "given costs have no weights"
-    for steps in made.steps().values():
-        rates = [step.seconds / step.work for step in steps]
+    work, seconds, _ = made.steps()
+    for rates in seconds / work:
         assert np.std(rates) / np.mean(rates) < 0.05, "reported in the unit that is learned"
     again = feed(made, lengths, power=2, speeds=(3.0, 1.0, 1.0), num_steps=150)
     assert 1 <= len(again) <= 2, "once among steps of both kinds, and once more among the new"
@@ -265,7 +257,7 @@ def test_learning_without_a_result_is_retried_at_the_interval() -> None:
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
     lengths = np.random.default_rng(1).lognormal(0, 0.8, 2000)
     assert feed(made, lengths, power=0, speeds=(1.0, 1.0), num_steps=120) == []
-    assert made.weights == ()
+    assert made.weights == []
 
 
 def test_too_few_steps_of_one_worker_change_no_weights() -> None:
@@ -274,8 +266,8 @@ def test_too_few_steps_of_one_worker_change_no_weights() -> None:
     rng = np.random.default_rng(1)
     for _ in range(100):
         length = float(rng.lognormal())
-        _, renewed = made.record(request(1, timed=(1.0, length), features=(1.0, length, length**2)))
-        assert not renewed
+        made.record(request(1, timed=(1.0, length), features=(1.0, length, length**2)))
+        assert not made.learn()
 
 
 def test_samples_with_zero_predicted_cost_count_as_some_work() -> None:
@@ -283,35 +275,8 @@ def test_samples_with_zero_predicted_cost_count_as_some_work() -> None:
     made.on_loader(opened(1, costs="abc", num_features=3), "abc")
     feed(made, np.random.default_rng(1).lognormal(0, 0.8, 2000), power=1, speeds=(1.0,), num_steps=60)
     assert made.weights[0] < 0.05
-    steps, _ = made.record(request(1, timed=(1.0, 1.0), features=(1e-9, 0.0, 0.0)))
-    assert steps[0].work == pytest.approx(1e-3)
-
-
-def test_lines_are_refitted_when_the_unit_of_work_changes() -> None:
-    """Forty steps reported by count, whose times go with another number: the same steps in that unit fit at once."""
-    speeds = speeds_of(CapacityConfig(warmup_steps=20, drop_steps=1), 1, 2)
-    rng = np.random.default_rng(2)
-    work = {rank: rng.lognormal(0, 0.6, 40) * 8 for rank in (1, 2)}
-    for rank in (1, 2):
-        steps = [TimedStep(work=8.0 + index % 3, seconds=0.01 * rank * work[rank][index]) for index in range(40)]
-        for step in steps:
-            speeds.record(rank, [step])
-    assert max(fit.error_frac for fit in speeds.fits) > 0.04
-    others = {rank: [TimedStep(work=each, seconds=0.01 * rank * each) for each in work[rank][1:]] for rank in work}
-    speeds.restart_units(others)
-    for rank, fit in enumerate(speeds.fits, start=1):
-        assert fit.per_sample_s == pytest.approx(0.01 * rank, rel=1e-6)
-        assert fit.fixed_s == pytest.approx(0.0, abs=1e-9)
-        assert fit.error_frac < 0.02
-    before = speeds.fits
-    speeds.restart_units({rank: others[rank][-5:] for rank in others})
-    assert speeds.fits == before, "five steps make no line: the old one stays"
-
-
-def test_a_worker_that_is_not_known_yet_waits_for_its_warm_up() -> None:
-    speeds = speeds_of(CapacityConfig(warmup_steps=20), 1)
-    speeds.restart_units({1: [TimedStep(work=1.0, seconds=1.0)] * 30})
-    assert not speeds.known, "steps that it has not seen itself are none since its last change"
+    steps = made.record(request(1, timed=(1.0, 1.0), features=(1e-9, 0.0, 0.0)))
+    assert steps[0] == pytest.approx(1e-3)
 
 
 def test_a_job_learns_costs_and_partitions_by_speed() -> None:
@@ -375,3 +340,9 @@ def test_terms_are_sent_once_and_a_worker_keeps_them() -> None:
     assert known.fill(short) == whole
     over, other = msgspec.structs.replace(assignment, end=True), msgspec.structs.replace(assignment, loader=3)
     assert (known.fill(over), known.fill(other)) == (over, other)
+
+
+def test_a_lone_worker_needs_ten_steps_per_weight() -> None:
+    made = costs_of(1)
+    made.on_loader(opened(1, costs="abc", num_features=3), "abc")
+    assert feed(made, np.random.default_rng(1).lognormal(0, 0.8, 2000), power=1, speeds=(1.0,), num_steps=50) == [41]

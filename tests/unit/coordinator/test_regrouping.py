@@ -9,33 +9,15 @@ import pytest
 from cluster import Cluster, Worker
 from regrouping_cases import Events, coordinator, request
 
-from hpcps.coordinator.speeds import Speeds
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig
 from hpcps.core.events import Event, GroupingEvent
-from hpcps.core.layout import Group, Grouping
+from hpcps.core.layout import Grouping
 from hpcps.errors import DataError
 from hpcps.policy.grouping import GroupingDecision
-from hpcps.policy.regroup import CONFIRM_STEPS, Regroup, RegroupFacts
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, LoaderOpen, RowMigrationRequest
 
-
-class Pairs(Regroup):
-    """In place of the policy: two workers change places as soon as it is asked."""
-
-    def decide(self, facts: RegroupFacts) -> GroupingDecision:
-        present = facts.present.grouping
-        first, second = (list(group.workers) for group in present.groups)
-        first[0], second[0] = second[0], first[0]
-        groups = tuple(Group(index=i, workers=tuple(sorted(ranks))) for i, ranks in enumerate((first, second)))
-        made = Grouping(generation=present.generation + 1, groups=groups)
-        return GroupingDecision(grouping=made, reason="changed places", ask_step=1)
-
-
-@pytest.fixture
-def measured_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Speeds need no measuring."""
-    monkeypatch.setattr(Speeds, "measured", property(lambda self: True))
+CHECK_STEPS = 10
 
 
 def measured(made: Coordinator, num_workers: int, seconds: Callable[[int], float] = lambda rank: 0.01) -> int:
@@ -98,7 +80,7 @@ def test_wrong_priors_are_corrected() -> None:
         [[1, 2, 3, 4], [5, 6, 7, 8]],
         [[1, 2], [3, 4], [5, 6], [7, 8]],
     ]
-    assert found[1][0] <= 50 + CONFIRM_STEPS + 5, "one hold after the start"
+    assert found[1][0] <= 50 + CHECK_STEPS + 5, "one hold after the start"
 
 
 @pytest.mark.slow
@@ -106,7 +88,7 @@ def test_a_worker_that_changes_class_is_moved_soon() -> None:
     units = {1: 0.001, 2: 0.001, 3: 0.001, 4: 0.002, 5: 0.002}
     _, found = simulate(units, {200: {1: 0.002}}, num_steps=300)
     assert [groups for _, groups in found] == [[[1, 2, 3], [4, 5]], [[2, 3], [1, 4, 5]]]
-    assert 180 < found[1][0] <= 200 + 20 + CONFIRM_STEPS + 5
+    assert 180 < found[1][0] <= 200 + 20 + CHECK_STEPS + 5
 
 
 @pytest.mark.slow
@@ -189,8 +171,20 @@ class Story:
             prior=(2.0, 2.0, 1.0, 1.0),
             loaders=loaders,
             events=self.events,
-            regroup_by=Pairs,
         )
+        self.is_due = False
+        if mode == "hybrid":
+            self.made._balancing.early_facts = lambda loader: {}
+            self.made._regrouping._due = lambda num_steps, measured: self.is_due
+            self.made._regrouping._decide = self.change_places
+
+    def change_places(self, *facts: object) -> GroupingDecision:
+        present = self.made.grouping
+        first, second = map(list, present.ranks)
+        first[0], second[0] = second[0], first[0]
+        self.is_due = False
+        made = Grouping.of([sorted(first), sorted(second)], generation=present.generation + 1)
+        return GroupingDecision(grouping=made, reason="changed places")
 
     def ask(self, rank: int, index: int, **settings: object) -> BatchAssignment:
         ((_, assignment),) = self.made.on_request(request(rank, index, **settings))  # type: ignore[arg-type]
@@ -201,7 +195,7 @@ class Story:
         """Each worker gets a batch, then speeds are other ones."""
         for rank in range(1, 5):
             self.ask(rank, 0, **settings)
-        self.made._regrouping.on_speeds()
+        self.is_due = True
 
     @property
     def groups(self) -> list[tuple[int, ...]]:
@@ -212,12 +206,11 @@ class Story:
         return [fields["reason"] for name, fields in self.events if name == "grouping_fixed"]
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_all_change_groups_at_the_same_batch_whichever_is_ahead() -> None:
     story = Story()
     for rank, index in ((1, 0), (2, 0), (3, 0), (4, 0), (1, 1), (1, 2)):
         assert story.ask(rank, index).generation == 1
-    story.made._regrouping.on_speeds()
+    story.is_due = True
     assert story.ask(4, 1).generation == 1, "made before, so to be stepped through"
     first = story.ask(1, 3)
     assert story.groups == [(2, 3), (1, 4)]
@@ -228,7 +221,6 @@ def test_all_change_groups_at_the_same_batch_whichever_is_ahead() -> None:
         assert [story.ask(rank, index).generation for index in (1, 2, 3)] == [1, 1, 2]
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_groups_may_change_before_all_have_reached_the_last_change() -> None:
     story = Story()
     story.begin()
@@ -236,19 +228,18 @@ def test_groups_may_change_before_all_have_reached_the_last_change() -> None:
     assert story.ask(1, 2).generation == 2, "no batch of it for the others yet: nothing is known of these groups"
     for rank in (2, 3, 4):
         assert story.ask(rank, 1).generation == 2
-    story.made._regrouping.on_speeds()
+    story.is_due = True
     assert [story.ask(4, index).generation for index in (2, 3)] == [2, 3]
     assert [story.ask(1, index).generation for index in (3, 4)] == [3, 3]
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_groups_change_while_some_are_in_the_epoch_before() -> None:
     """Two batches an epoch; the fastest worker is through with the first epoch when others have not begun the last."""
     story = Story(num_samples=24)
     story.begin()
-    story.made._regrouping._speeds_changed = False
+    story.is_due = False
     assert [story.ask(1, index).end for index in (1, 2)] == [False, True]
-    story.made._regrouping.on_speeds()
+    story.is_due = True
     assert story.ask(1, 0, epoch=1).generation == 2
     for rank in (2, 3, 4):
         last = story.ask(rank, 1)
@@ -256,7 +247,6 @@ def test_groups_change_while_some_are_in_the_epoch_before() -> None:
         assert story.ask(rank, 0, epoch=1).generation == 2
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_groups_stay_in_an_epoch_that_a_worker_left() -> None:
     """A worker that left would not reach the batch where all wait for all."""
     story = Story(mode="async")
@@ -271,7 +261,6 @@ def test_groups_stay_in_an_epoch_that_a_worker_left() -> None:
     assert story.ask(1, 1, epoch=1).generation == 2
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_a_peek_at_the_first_batch_has_no_effect() -> None:
     story = Story(num_samples=24, loaders=2, mode="async")
     peeked = [story.ask(1, index, loader=1) for index in range(3)]
@@ -285,7 +274,6 @@ def test_a_peek_at_the_first_batch_has_no_effect() -> None:
     assert story.ask(1, 0, loader=1).start == 0
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_a_worker_that_leaves_before_a_new_grouping_still_joins_it() -> None:
     story = Story(mode="async")
     for rank in range(1, 5):
@@ -296,7 +284,6 @@ def test_a_worker_that_leaves_before_a_new_grouping_still_joins_it() -> None:
     assert (end.end, end.generation, end.groups) == (True, 2, [[1], [2], [3], [4]])
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_groups_change_between_steps_of_several_batches() -> None:
     story = Story()
     story.begin(batches_per_step=2, done=1)
@@ -305,19 +292,17 @@ def test_groups_change_between_steps_of_several_batches() -> None:
     assert [story.ask(3, index).generation for index in (1, 2)] == [1, 2]
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_loaders_one_after_the_other_are_fine() -> None:
     story = Story(num_samples=24, loaders=2)
     story.begin()
-    story.made._regrouping._speeds_changed = False
+    story.is_due = False
     assert [story.ask(1, index).end for index in (1, 2)] == [False, True]
-    story.made._regrouping.on_speeds()
+    story.is_due = True
     assert story.ask(1, 0, loader=1).generation == 2
     assert story.ask(2, 1).generation == 1
     assert not story.fixed
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_groups_stay_where_two_loaders_are_read_at_once() -> None:
     story = Story(loaders=2)
     story.begin(done=1)
@@ -339,7 +324,6 @@ def test_two_loaders_at_once_are_refused_while_groups_are_to_be_found() -> None:
     coordinator(2, loaders=2, mode="sync").on_request(request(1, 0))
 
 
-@pytest.mark.usefixtures("measured_at_once")
 def test_workers_may_meet_within_an_epoch() -> None:
     """They do so at the same batch, before any of them reaches the new groups."""
     story = Story()

@@ -78,6 +78,12 @@ def test_equal_workers_stay_equal_despite_noise_a_slow_start_and_a_stall(num_wor
         assert sizes == [[32] * num_workers] * 30
 
 
+@pytest.mark.parametrize("speeds", [(3, 1), (3, 2, 1, 1)])
+def test_balancing_begins_within_five_steps_despite_a_slow_first_one(speeds: tuple[float, ...]) -> None:
+    sizes = run(speeds, 32 * len(speeds), noise=0.03, extra_s=lambda rank, step: 1.0 * (step == 0))
+    assert max(size / speed for size, speed in zip(sizes[4], speeds, strict=True)) < 1.1 * sum(sizes[4]) / sum(speeds)
+
+
 def test_a_long_start_is_corrected_or_skipped_by_the_setting() -> None:
     def extra_s(rank: int, step: int) -> float:
         return 1.0 * (rank == 1 and step < 4)
@@ -96,7 +102,7 @@ def test_a_prior_holds_for_the_whole_warm_up() -> None:
     assert run((1, 3), 64, prior=(3.0, 1.0), warmup_steps=500) == [[48, 16]] * 30
 
 
-def test_a_probe_alternates_until_noise_cannot_hide_a_gain() -> None:
+def test_a_probe_alternates_its_sizes() -> None:
     assert run((3, 1), 64, probe=True)[:20] == [[40, 24], [24, 40]] * 10
     assert run((1, 1), 64, probe=True, noise=0.3)[-1] != [32, 32]
 

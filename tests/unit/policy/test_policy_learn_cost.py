@@ -5,12 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpcps.core.config import CapacityConfig
-from hpcps.policy.learn_cost import CostRow, LearnCost
+from hpcps.policy.learn_cost import learn_weights
 
 SPEEDS = (3.0, 2.0, 1.0, 1.0)
 UNIFORM = (1.0, 0.0, 0.0)
-Rows = list[list[CostRow]]
+Rows = np.ndarray
+"""By worker and step: the sums of the features, and the seconds."""
+
+
+def learn(made: Rows, current: tuple[float, ...] = UNIFORM) -> tuple[np.ndarray, float] | None:
+    return learn_weights(made[..., :3].transpose(2, 0, 1), made[..., 3], current=np.array(current))
 
 
 def rows(
@@ -27,7 +31,7 @@ def rows(
     rng = np.random.default_rng(seed)
     lengths = np.ones(4000) if same_length else rng.lognormal(0, 0.8, 4000)
     table = np.stack([np.ones(4000), lengths / lengths.mean(), lengths**2 / (lengths**2).mean()], axis=1)
-    found: Rows = []
+    found = []
     for worker, speed in enumerate(SPEEDS):
         found.append([])
         for step in range(num_steps):
@@ -35,8 +39,8 @@ def rows(
             seconds = (fixed + float(sums @ np.array(weights))) / speed * np.exp(noise * rng.normal())
             if rng.random() < stall_frac:
                 seconds *= 6
-            found[-1].append(CostRow(features=tuple(sums.tolist()), seconds=float(seconds)))
-    return found
+            found[-1].append([*sums, seconds])
+    return np.array(found)
 
 
 # what steps cost: weights, fixed work, noise, stalls; how near the weights are found
@@ -55,78 +59,43 @@ def test_weights_are_recovered(
     name: str, weights: tuple[float, ...], fixed: float, noise: float, stalls: float, within: float
 ) -> None:
     made = rows(weights, fixed=fixed, noise=noise, stall_frac=stalls)
-    got = LearnCost(CapacityConfig()).decide(made, current=UNIFORM)
-    assert got is not None
-    assert got.changed
-    assert sum(got.weights) == pytest.approx(1.0)
-    assert min(got.weights) >= 0
-    assert got.weights == pytest.approx(weights, abs=within), name
-    assert got.error_frac < 1.5 * max(noise, 0.02)
-    assert "learned from 96 steps of 4 workers" in got.reason
+    got, error_frac = learn(made)
+    assert sum(got) == pytest.approx(1.0) and min(got) >= 0
+    assert got == pytest.approx(weights, abs=within), name
+    assert error_frac < 1.5 * max(noise, 0.02)
 
 
 def test_the_order_of_steps_and_workers_does_not_matter() -> None:
     made = rows((0.2, 0.8, 0.0))
-    policy = LearnCost(CapacityConfig())
-    one, other = (
-        policy.decide(made, current=UNIFORM),
-        policy.decide([each[::-1] for each in made[::-1]], current=UNIFORM),
-    )
-    assert one is not None
-    assert other is not None
-    assert one.weights == pytest.approx(other.weights, rel=1e-9, abs=1e-12)
+    assert learn(made)[0] == pytest.approx(learn(made[::-1, ::-1])[0], rel=1e-9, abs=1e-12)
 
 
 def test_accurate_weights_are_kept() -> None:
     """The true weights stay, and so do near ones: others predict hardly better."""
-    policy = LearnCost(CapacityConfig())
-    first = policy.decide(rows((0.0, 1.0, 0.0), seed=1), current=UNIFORM)
-    assert first is not None
-    for seed in range(2, 8):
-        again = policy.decide(rows((0.0, 1.0, 0.0), seed=seed), current=first.weights)
-        assert again is not None
-        assert not again.changed
-        assert again.weights == first.weights
+    first, _ = learn(rows((0.0, 1.0, 0.0), seed=1))
+    assert not any(learn(rows((0.0, 1.0, 0.0), seed=seed), first) for seed in range(2, 8))
 
 
 def test_where_length_costs_nothing_all_samples_stay_alike() -> None:
-    got = LearnCost(CapacityConfig()).decide(rows((1.0, 0.0, 0.0)), current=UNIFORM)
-    assert got is not None
-    assert not got.changed
-    assert got.weights == UNIFORM
+    assert learn(rows((1.0, 0.0, 0.0))) is None
 
 
 def test_another_cost_replaces_the_one_in_use() -> None:
-    got = LearnCost(CapacityConfig()).decide(rows((0.0, 0.0, 1.0)), current=(0.0, 1.0, 0.0))
-    assert got is not None
-    assert got.changed
-    assert got.weights[2] == pytest.approx(1.0, abs=0.06)
-
-
-def test_too_few_steps_give_no_weights() -> None:
-    policy = LearnCost(CapacityConfig(warmup_steps=20))
-    enough = rows((0.0, 1.0, 0.0), num_steps=20)
-    assert policy.decide(enough, current=UNIFORM) is not None
-    assert policy.decide([*enough[:3], enough[3][:19]], current=UNIFORM) is None, "19 steps of one worker"
-    assert policy.decide([enough[0]], current=UNIFORM) is None, "20 steps in all for 4 numbers"
-    assert policy.decide([], current=UNIFORM) is None
+    assert learn(rows((0.0, 0.0, 1.0)), (0.0, 1.0, 0.0))[0][2] == pytest.approx(1.0, abs=0.06)
 
 
 def test_identical_features_give_no_weights() -> None:
     """Where all samples have one length, its weight cannot be told from the sample's own: no change, and no failure."""
-    got = LearnCost(CapacityConfig()).decide(rows((0.5, 0.5, 0.0), same_length=True), current=UNIFORM)
-    assert got is not None
-    assert not got.changed
+    assert learn(rows((0.5, 0.5, 0.0), same_length=True)) is None
 
 
 def test_times_that_do_not_depend_on_samples_give_no_weights() -> None:
-    made = [[CostRow(features=row.features, seconds=1.0) for row in each] for each in rows((0.0, 1.0, 0.0))]
-    assert LearnCost(CapacityConfig()).decide(made, current=UNIFORM) is None
+    made = rows((0.0, 1.0, 0.0))
+    made[..., 3] = 1.0
+    assert learn(made) is None
 
 
 def test_a_step_whose_samples_should_cost_nothing_is_no_division_by_zero() -> None:
     made = rows((0.0, 1.0, 0.0))
-    made[0][0] = CostRow(features=(4.0, 0.0, 0.0), seconds=made[0][0].seconds)
-    got = LearnCost(CapacityConfig()).decide(made, current=(0.0, 1.0, 0.0))
-    assert got is not None
-    assert got.weights[1] > 0.9
+    made[0, 0, :3] = 4.0, 0.0, 0.0
+    assert learn(made, (0.0, 1.0, 0.0)) is None
