@@ -24,7 +24,8 @@ from hpcps.checkpoint.start_source import answer_start
 from hpcps.checkpoint.writer import CheckpointWriter
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.messages import BulkKind
-from hpcps.server.feature import Feature, ServerContext
+from hpcps.server.context import ServerContext
+from hpcps.server.feature import Feature
 from hpcps.server.parts import ServerParts
 
 __all__ = ["CheckpointFeature"]
@@ -64,7 +65,7 @@ class CheckpointFeature(Feature):
         context = self._context
         writer = self._writer = CheckpointWriter(context, parts, replicas=self._replicas, hook=self._hook)
         context.handlers.on_control(WorkerPaused, writer.on_paused)
-        context.handlers.on_bulk(BulkKind.SAVED_STATE, writer.on_upload)
+        parts.on_saved = writer.on_upload
         context.handlers.on_control(OpenDirectory, lambda message: self._respond(self._open_directory(writer, message)))
         context.handlers.on_control(LoadCheckpoint, lambda message: self._respond(self._load(writer, message)))
         self._job.tensors = parts.tensors

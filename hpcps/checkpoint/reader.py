@@ -28,7 +28,7 @@ from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import read_file
 from hpcps.protocol.arrays import Array
 from hpcps.protocol.layout_wire import route_from_json, tensors_from_json
-from hpcps.protocol.shard_upload import PUSH_RESIDUAL
+from hpcps.protocol.messages import PUSH_RESIDUAL
 
 __all__ = ["CheckpointReader", "Parts", "SavedShard", "copy_shard", "file_layout", "tensor_mismatches"]
 

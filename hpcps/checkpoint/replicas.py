@@ -24,8 +24,7 @@ from hpcps.checkpoint.directory import write_index
 from hpcps.checkpoint.messages import CommitReplica, FileWritten, OpenDirectory
 from hpcps.comm.channel import BulkMessage, Bytes, Channel
 from hpcps.files.hdf5_file import FileInfo
-from hpcps.protocol.messages import BulkKind
-from hpcps.server.bulk_messages import unreadable_header
+from hpcps.protocol.messages import BulkKind, read_head
 
 __all__ = ["ReplicaStore", "find_holders", "last_written_s", "shortfall", "write_problem"]
 
@@ -63,10 +62,8 @@ def unpack_file(head: bytes) -> FileTransfer:
     Raises:
         ProtocolError: a field is missing or has the wrong type, or the path leaves the replica directory.
     """
-    try:
-        return msgspec.msgpack.decode(head, type=FileTransfer)
-    except (ValueError, RecursionError) as error:
-        raise unreadable_header(head, f"{error}") from error
+    transfer: FileTransfer = read_head(head, FileTransfer)
+    return transfer
 
 
 def find_holders(server: int, hosts: Sequence[str], replicas: int) -> tuple[int, ...]:

@@ -28,7 +28,7 @@ from hpcps.errors import ConfigError, StorageError
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.layout_wire import tensors_from_json, to_json
 from hpcps.protocol.update_rule import RuleSpec
-from hpcps.server.feature import Handlers
+from hpcps.server.context import Handlers
 
 __all__ = ["JobDescription", "Resumer"]
 

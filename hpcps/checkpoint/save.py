@@ -33,7 +33,7 @@ from hpcps.coordinator.service import CoordinatorService
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import FileInfo
 from hpcps.protocol.control_base import ControlMessage
-from hpcps.server.feature import Handlers
+from hpcps.server.context import Handlers
 
 __all__ = ["Saver"]
 

@@ -18,8 +18,8 @@ import numpy as np
 from hpcps.checkpoint.reader import Parts
 from hpcps.core.layout import Shard
 from hpcps.core.units import MiB
-from hpcps.protocol.arrays import Array, Bytes, pack_arrays, padded_bytes
-from hpcps.protocol.shard_upload import RESIDUAL, upload_head
+from hpcps.protocol.arrays import Array, Bytes, describe_arrays, pack_arrays, padded_bytes
+from hpcps.protocol.messages import RESIDUAL, Upload
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["ShardStage"]
@@ -31,8 +31,7 @@ _SLICE_BYTES = 2 * MiB
 
 
 class _Upload(NamedTuple):
-    shard: Shard
-    head: bytes
+    frame: Upload
     body: Bytes
     then: Callable[[], None] | None
 
@@ -58,7 +57,7 @@ class ShardStage:
     @property
     def keys(self) -> list[int]:
         """The shard of each staged upload."""
-        return [upload.shard.key for upload in self._uploads]
+        return [upload.frame.key for upload in self._uploads]
 
     def begin(self, location: str) -> None:
         """Start to stage a checkpoint."""
@@ -71,7 +70,7 @@ class ShardStage:
         channel = self._client.channel
         num_bytes = padded_bytes(shard.num_bytes)
         if name.startswith(RESIDUAL):  # not worth a lasting buffer
-            body, then = channel.borrow(self._server_of(shard), num_bytes)
+            body, then = channel.borrow(channel.servers[shard.server], num_bytes)
             body.fill(0)
         else:
             free = self._free[num_bytes]
@@ -89,15 +88,14 @@ class ShardStage:
     def send(self) -> None:
         """Start the staged uploads, and return at once."""
         for upload in self._uploads:
-            self._client.channel.bulk(self._server_of(upload.shard), upload.head, upload.body, then=upload.then)
+            self._client.send_frame(*upload)
         self._uploads = []
 
-    def _server_of(self, shard: Shard) -> int:
-        return self._client.roles.servers[shard.server]
-
     def _append(self, shard: Shard, arrays: Mapping[str, Array], body: Bytes, then: Callable[[], None] | None) -> None:
-        head = upload_head(self._client.rank, shard.key, arrays, location=self.location)
-        self._uploads.append(_Upload(shard, head, body, then))
+        frame = Upload(
+            key=shard.key, sender=self._client.rank, described=describe_arrays(arrays), location=self.location
+        )
+        self._uploads.append(_Upload(frame, body, then))
 
 
 def _copy(whole: Array, parts: Parts) -> None:

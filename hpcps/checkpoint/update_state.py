@@ -16,7 +16,7 @@ import msgspec
 
 from hpcps.checkpoint.reader import file_layout
 from hpcps.checkpoint.staging import ShardStage
-from hpcps.protocol.shard_upload import PUSH_RESIDUAL, RESIDUAL, VALUES
+from hpcps.protocol.messages import PUSH_RESIDUAL, RESIDUAL, VALUES
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.reduce.chunk_reducer import Residuals
 from hpcps.torch.server.rules import restore_numbers_
@@ -26,7 +26,7 @@ from hpcps.torch.update.on_servers import ServerUpdate
 from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.torch.update.state_transfer import StateTransfer, shard_range
 from hpcps.worker.client import Array
-from hpcps.worker.server_state import download_shard, upload_shards
+from hpcps.worker.server_state import download_shards, upload_values
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["publish_edits", "publish_values", "restore_update", "save_update"]
@@ -96,7 +96,7 @@ def restore_update(steps: Steps, saved: Mapping[str, Any]) -> None:
         update.reducer.restore_residuals(_download_residuals(steps, transfer, {}))
     for shard in client.own_shards():
         if client.compression.may_have_residual(shard):
-            residual = download_shard(client, shard, name).get(name)
+            residual = download_shards(client, [shard.key], name)[shard.key].get(name)
             if residual is not None:
                 client.compression.set_residual(shard, residual)
     update.refresh()
@@ -135,7 +135,7 @@ def publish_values(steps: Steps) -> None:
     client = steps.worker.client
     if steps.worker.worker_index == 0:
         values = ShardParameters([param for model in steps.models for param in model.params])
-        upload_shards(client, ((shard, {VALUES: values.read(shard)}) for shard in client.route.shards))
+        upload_values(client, ((shard.key, values.read(shard)) for shard in client.route.shards))
     steps.site.update.finish()
 
 
@@ -190,7 +190,8 @@ def _download_residuals(steps: Steps, transfer: StateTransfer, saved_late: Mappi
     residuals = []
     for name in (f"{RESIDUAL}{worker.worker_index}", _RESPONSE):
         shards = transfer.lossy_shards() if is_first or name != _RESPONSE else []
-        own = transfer.by_tensor({shard.key: download_shard(worker.client, shard, name).get(name) for shard in shards})
+        found = download_shards(worker.client, [shard.key for shard in shards], name)
+        own = transfer.by_tensor({key: arrays.get(name) for key, arrays in found.items()})
         own |= {late[key]: each for key, each in saved_late.get(name, {}).items() if key in late}
         residuals.append(own)
     return Residuals(*residuals)

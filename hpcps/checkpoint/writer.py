@@ -22,13 +22,13 @@ from hpcps.checkpoint.hooks import SnapshotHook
 from hpcps.checkpoint.messages import FileWritten, SnapshotStarted, WorkerPaused
 from hpcps.checkpoint.reader import CheckpointReader, SavedShard, copy_shard
 from hpcps.checkpoint.replicas import ReplicaStore, write_problem
-from hpcps.comm.channel import Array, BulkMessage
+from hpcps.comm.channel import Array, Message
 from hpcps.errors import StorageError
 from hpcps.files.hdf5_file import FileInfo, hdf5_version, write_file
 from hpcps.protocol.arrays import read_arrays
 from hpcps.protocol.control_wire import encode_control
-from hpcps.protocol.shard_upload import unpack_upload
-from hpcps.server.feature import ServerContext
+from hpcps.protocol.messages import Upload
+from hpcps.server.context import ServerContext
 from hpcps.server.parts import ServerParts
 from hpcps.server.shard_store import ShardStore
 
@@ -92,11 +92,10 @@ class Snapshot:
     def _copy(self, key: int) -> None:
         if key in self._pending:
             self._pending.remove(key)
-            store = self._store
-            values = store.values(key) if self._with_values else None
-            inner = store.optimizer_state(key) if self._with_optimizer else {}
-            state = {**inner, **store.outer_state(key)}
-            self._copies[key] = copy_shard(store.shard(key), values, state, spare=self._copies[key])
+            held = self._store.shards[key]
+            values = held.rule.values if self._with_values else None
+            state = {**(held.rule.state() if self._with_optimizer else {}), **held.outer.state()}
+            self._copies[key] = copy_shard(held.shard, values, state, spare=self._copies[key])
 
 
 class _PendingFile(NamedTuple):
@@ -135,7 +134,7 @@ class CheckpointWriter:
         self._snapshot = Snapshot(self._parts.store, self._hook)
         self._pending: _PendingFile | None = None
         """The file that waits for the snapshot and the uploads."""
-        self._uploads: defaultdict[str, list[tuple[dict[str, Array], BulkMessage]]] = defaultdict(list)
+        self._uploads: defaultdict[str, list[tuple[dict[str, Array], Message]]] = defaultdict(list)
         """By location, what workers that run the optimizer have staged: arrays, and the message that they are views of.
 
         They never enter the server's shards, which may have been updated by then.
@@ -199,15 +198,12 @@ class CheckpointWriter:
         while self._snapshot.copying and self._channel.shares_memory:  # the script may modify the shared parameters
             self._snapshot.copy_next()
 
-    def on_upload(self, head: bytes, bulk: BulkMessage) -> None:
-        """Keep a worker's upload for its checkpoint. No shard migrates during a save, but it may have just before."""
-        _, key, location, arrays = unpack_upload(head, bulk.body)
-        is_awaited = location not in self._recent or (self._pending is not None and self._pending.location == location)
-        target = None if key in self._store.keys else self._parts.migration.target(key)
-        if target is not None:
-            self._channel.bulk(self._channel.servers[target], bulk.head, bulk.body, then=bulk.release)
-        elif is_awaited:
-            self._uploads[location].append(({f"shards/{key}/{name}": each for name, each in arrays.items()}, bulk))
+    def on_upload(self, upload: Upload, bulk: Message) -> None:
+        """Keep a worker's upload for its checkpoint."""
+        location = upload.location
+        if location not in self._recent or (self._pending is not None and self._pending.location == location):
+            arrays = {f"shards/{upload.key}/{name}": each for name, each in upload.arrays(bulk.body).items()}
+            self._uploads[location].append((arrays, bulk))
         else:
             bulk.release()
 
@@ -241,7 +237,7 @@ class CheckpointWriter:
             self._hook.read_checkpoint(saved)
             store = self._store
             tensors = self._parts.tensors
-            self._loaded = {key: saved.shard(store.shard(key), tensors) for key in sorted(store.keys)}
+            self._loaded = {key: saved.shard(store.shards[key].shard, tensors) for key in sorted(store.keys)}
             return ""
         except StorageError as error:
             return str(error)
@@ -252,9 +248,10 @@ class CheckpointWriter:
         loaded = self._loaded
         self._loaded = {}
         for key, shard in loaded.items():
+            self._store.load(key, shard.values, version=self._parts.protocol.renew(key))
+            self._store.set_optimizer_state(key, shard.optimizer_state)
             residuals = {"owed": shard.residual_sum, **shard.residuals}
-            version = self._parts.protocol.renew(key)
-            self._store.resume_from(key, shard.values, shard.optimizer_state, residuals=residuals, version=version)
+            self._store.shards[key].residuals = {name: each for name, each in residuals.items() if each.any()}
 
     def _report(self, location: str, **fields: Any) -> None:
         self._release(location)

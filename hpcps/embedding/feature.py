@@ -18,7 +18,8 @@ from hpcps.embedding.snapshot import RowSnapshot
 from hpcps.protocol.control_wire import encode_control
 from hpcps.protocol.messages import BulkKind
 from hpcps.protocol.table_spec import RowInit
-from hpcps.server.feature import Feature, ServerContext
+from hpcps.server.context import ServerContext
+from hpcps.server.feature import Feature
 from hpcps.server.parts import ServerParts
 
 __all__ = ["EmbeddingFeature"]

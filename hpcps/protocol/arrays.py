@@ -2,7 +2,7 @@
 
     | JSON: names, dtypes, shapes | newline | the arrays, each aligned to 64 B |
 
-Bulk messages carry the three lists in their own header. `pack_arrays` writes directly into a send buffer and
+Bulk messages carry the three lists in their own header. A single array is its own body, and
 `unpack_arrays` returns views. safetensors can do neither, and is over ten times slower for a 64 MiB shard with Adam
 state. Every length, name and dtype is validated; nothing is unpickled or evaluated.
 """
@@ -22,9 +22,9 @@ from hpcps.errors import ProtocolError, version_error
 __all__ = [
     "Array",
     "Bytes",
+    "Description",
     "describe_arrays",
     "pack_arrays",
-    "packed_bytes",
     "padded_bytes",
     "read_arrays",
     "unpack_arrays",
@@ -33,15 +33,17 @@ __all__ = [
 
 Array: TypeAlias = npt.NDArray[Any]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
+Description: TypeAlias = tuple[list[str], list[str], list[list[int]]]
+"""The names, dtypes and shapes of some arrays."""
 
 _ALIGN_BYTES = 64
 _DTYPES = ("float32", "float64", "int32", "int64", "uint8", "bool")
-_HEADER = msgspec.json.Decoder(tuple[list[str], list[str], list[list[int]]])
+_HEADER = msgspec.json.Decoder(Description)
 
 
 def write_arrays(arrays: Mapping[str, Array]) -> bytes:
     """Serialize arrays together with their header."""
-    *header, body = pack_arrays(arrays)
+    header, body = pack_arrays(arrays)
     return b"".join((msgspec.json.encode(header), b"\n", body.data))
 
 
@@ -59,21 +61,14 @@ def read_arrays(data: bytes) -> dict[str, Array]:
         raise version_error(f"cannot read arrays of {len(data)} bytes: {error}") from error
 
 
-def packed_bytes(arrays: Mapping[str, Array]) -> int:
-    """Return the size of the body that `pack_arrays` writes."""
-    return sum(padded_bytes(array.nbytes) for array in arrays.values())
-
-
-def describe_arrays(arrays: Mapping[str, Array]) -> tuple[list[str], list[str], list[list[int]]]:
+def describe_arrays(arrays: Mapping[str, Array]) -> Description:
     """Return the names, dtypes and shapes of the arrays."""
     dtypes = [str(array.dtype) for array in arrays.values()]
     return list(arrays), dtypes, [list(array.shape) for array in arrays.values()]
 
 
-def pack_arrays(
-    arrays: Mapping[str, Array], out: Bytes | None = None
-) -> tuple[list[str], list[str], list[list[int]], Bytes]:
-    """Return the names, dtypes and shapes of the arrays, and a body with their bytes (``out``, if given).
+def pack_arrays(arrays: Mapping[str, Array]) -> tuple[Description, Bytes]:
+    """Return the description of the arrays, and a body with a copy of their bytes.
 
     Raises:
         ProtocolError: an array has an unsupported dtype.
@@ -83,16 +78,16 @@ def pack_arrays(
             raise ProtocolError(
                 f"cannot send {name!r} to another rank: its dtype is {array.dtype}, need one of {', '.join(_DTYPES)}"
             )
-    body = np.zeros(packed_bytes(arrays), np.uint8) if out is None else out
+    body = np.zeros(sum(padded_bytes(array.nbytes) for array in arrays.values()), np.uint8)
     at = 0
     for array in arrays.values():
         body[at : at + array.nbytes] = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
         at += padded_bytes(array.nbytes)
-    return (*describe_arrays(arrays), body)
+    return describe_arrays(arrays), body
 
 
 def unpack_arrays(names: list[str], dtypes: list[str], shapes: list[list[int]], body: Bytes) -> dict[str, Array]:
-    """Return the arrays as views of ``body``.
+    """Return the arrays as views of ``body``. A single array needs no padding.
 
     Raises:
         ValueError: the lists differ in length, a name repeats, a dtype is unsupported, or the body has the wrong size.
@@ -109,7 +104,7 @@ def unpack_arrays(names: list[str], dtypes: list[str], shapes: list[list[int]], 
             raise ValueError(f"array {name!r} ends at byte {at + num_bytes} of {body.size}")
         arrays[name] = body[at : at + num_bytes].view(dtype).reshape(shape)
         at += padded_bytes(num_bytes)
-    if at != body.size:
+    if at != body.size and not (len(names) == 1 and num_bytes == body.size):
         raise ValueError(f"{body.size} bytes of arrays, need {at}")
     return arrays
 

@@ -14,10 +14,9 @@ __all__ = [
     "Done",
     "DrainTo",
     "EndOfData",
-    "OptimizerStateMessage",
+    "StateResponse",
     "Move",
     "Moved",
-    "OptimizerStateRequest",
     "Register",
     "RegisterResponse",
     "RouteChange",
@@ -186,23 +185,6 @@ class EndOfData(ControlMessage, frozen=True, kw_only=True):
     shard_clocks: list[Natural] = field(default_factory=list)
 
 
-class OptimizerStateRequest(ControlMessage, frozen=True, kw_only=True):
-    """Worker to a shard's server, forwarded if the shard has moved: a request for its optimizer state.
-
-    Args:
-        rank: world rank of the worker.
-        key: the shard.
-        wants: ``values``: also the parameters; ``residual/<name>``: only that checkpointed residual; empty: the
-            default.
-    """
-
-    sender = Sender.RANK_OR_SERVER
-
-    rank: Natural
-    key: Natural
-    wants: str = ""
-
-
 class DecisionReport(ControlMessage, frozen=True, kw_only=True):
     """First worker to coordinator: a decision, for the log and the bottleneck diagnosis."""
 
@@ -210,18 +192,9 @@ class DecisionReport(ControlMessage, frozen=True, kw_only=True):
     event: OptimizerEvent | ExchangeEvent | PathEvent | ScriptEvent | TopologyEvent
 
 
-class OptimizerStateMessage(ControlMessage, frozen=True, kw_only=True):
-    """The optimizer state of a shard: a server's response, or the state that a worker wants the server to load.
+class StateResponse(ControlMessage, frozen=True, kw_only=True):
+    """Server to worker: the arrays that a `Download` of a shard has requested, or nothing after an `Upload`."""
 
-    Args:
-        rank: world rank of the worker.
-        key: the shard.
-        body: the packed arrays; empty when the server acknowledges a load.
-    """
-
-    sender = Sender.RANK_OR_SERVER
-
-    rank: Natural
     key: Natural
     body: bytes
 

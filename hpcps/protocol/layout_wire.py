@@ -1,4 +1,4 @@
-"""The JSON form of the shard layout, used on the wire and in checkpoints, and the frame sizes that it implies."""
+"""The JSON form of the shard layout, used on the wire and in checkpoints."""
 
 from __future__ import annotations
 
@@ -7,19 +7,12 @@ from typing import TypeVar
 
 import msgspec
 
-from hpcps.core.layout import Route, Shard, TensorSpec
+from hpcps.core.layout import Route, TensorSpec
 from hpcps.errors import version_error
-from hpcps.protocol.messages import FrameShape
-from hpcps.protocol.update_rule import RuleSpec
 
-__all__ = ["frame_shape", "route_from_json", "tensors_from_json", "to_json"]
+__all__ = ["route_from_json", "tensors_from_json", "to_json"]
 
 _T = TypeVar("_T")
-
-
-def frame_shape(shard: Shard, rule: RuleSpec) -> FrameShape:
-    """Return the sizes of a shard's frames."""
-    return FrameShape(num_options=len(rule.option_names) * len(rule.options), num_pieces=len(shard.pieces))
 
 
 def to_json(value: Route | tuple[TensorSpec, ...]) -> str:

@@ -1,65 +1,64 @@
-"""Wire formats of pushes and pull responses. Every received field is validated here.
+"""The frames about a shard, and the responses to them. Their types validate every received field.
 
-A push is one frame:
+    head   | `BulkKind.FRAME`, 1 B | the frame as MessagePack |
+    body   a payload, or arrays in the layout of `pack_arrays`
 
-    | header, 128 B | options, float64 | presence, 1 B per piece | payload |
-
-The payload is the group's mean gradient of one shard, the change of its values by local steps, or its initial values.
-It is encoded with ``codec``; ``weight`` is the number of samples behind it. Every frame gets one response:
-
-    | response header, 32 B | the shard's values, or their encoded delta from an earlier response |
-
-All fields are little-endian. Nothing is unpickled or evaluated.
+A frame goes to the server on which its sender believes the shard to be, and follows the shard from there.
+Nothing is unpickled or evaluated.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import enum
-import struct
-from dataclasses import dataclass
-from typing import Annotated
+import functools
+from typing import Annotated, Any
 
 import msgspec
 
 from hpcps.core.codecs import Codec
-from hpcps.errors import ProtocolError, version_error
+from hpcps.errors import version_error
+from hpcps.protocol.arrays import Array, Bytes, Description, unpack_arrays
 from hpcps.protocol.control_base import Natural, NonNegative
 
 __all__ = [
     "CURRENT",
-    "ResponseHeader",
     "FULL",
-    "FrameShape",
-    "HEADER_BYTES",
-    "Kind",
-    "MAGIC",
-    "Mark",
-    "PROTOCOL_VERSION",
+    "PUSH_RESIDUAL",
+    "RESIDUAL",
+    "VALUES",
     "BulkKind",
+    "Download",
+    "Frame",
+    "Kind",
+    "Mark",
+    "Pull",
     "PushHeader",
+    "ResponseHeader",
+    "Upload",
+    "WithArrays",
+    "read_head",
 ]
 
-MAGIC = 0x48505331
-"""First field of every frame; reads "1SPH" in memory."""
-PROTOCOL_VERSION = 4
-HEADER_BYTES = 128
 FULL = -1
 """The ``base_version`` of a response that carries full values."""
-
 CURRENT = -1
 """The ``base_version`` of a change whose base all groups have agreed on: it is not stale, whatever its version."""
 
-_LAYOUT = struct.Struct("<IHBB iiiii i qqq ddd qqqq ??")
+VALUES = "values"
+RESIDUAL = "residual/"
+PUSH_RESIDUAL = f"{RESIDUAL}pushes"
+"""Selects a checkpoint's residual of the pushes, without those of the group's sum."""
+
+_ENCODER = msgspec.msgpack.Encoder(enc_hook=lambda value: value.item())  # numpy scalars
+_decoder = functools.cache(msgspec.msgpack.Decoder)
 
 
 class Kind(enum.IntEnum):
-    """The type of a frame."""
+    """What a response responds to."""
 
-    INIT = 1
-    GRADIENT = 2
-    ASK = 3
-    """A pull without a push."""
+    GRADIENT = 1
+    ASK = 2
+    """A `Pull`."""
 
 
 class Mark(enum.IntFlag):
@@ -76,9 +75,8 @@ class Mark(enum.IntFlag):
 
 
 class BulkKind(enum.IntEnum):
-    """The type of a bulk message: the first byte of its header."""
+    """The type of a push or a bulk message: the first byte of its head."""
 
-    SHARD = 1
     FRAME = 2
     FILE = 3
     ROW_REQUEST = 4
@@ -86,100 +84,125 @@ class BulkKind(enum.IntEnum):
     ROW_VALUES = 6
     ROWS = 7
     ROW_CUT = 8
-    STATE = 9
-    SAVED_STATE = 10
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PushHeader:
-    """The header of one frame.
+def read_head(head: bytes, kind: Any) -> Any:
+    """Parse MessagePack into a struct, or into one of a union of frames.
+
+    Raises:
+        ProtocolError: a field is missing, of the wrong type or out of range.
+    """
+    try:
+        return _decoder(kind).decode(head)
+    except (ValueError, RecursionError) as error:
+        raise version_error(f"cannot read a header of {len(head)} bytes: {error}") from error
+
+
+class Frame(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag=True):
+    """A message about the shard ``key``, from the world rank ``sender``."""
+
+    key: Natural
+    sender: Natural
+
+    def pack(self) -> bytes:
+        """Return the head of the message."""
+        return bytes([BulkKind.FRAME]) + _ENCODER.encode(self)
+
+
+class PushHeader(Frame, frozen=True, kw_only=True):
+    """The body is a group's mean gradient of the shard, or its change by local steps. Each push gets one response.
 
     Args:
-        kind: initial values, a gradient or a pull.
         codec: encoding of the payload.
-        key: shard that the payload belongs to.
-        route_epoch: route epoch in which, as far as the sender knows, the shard moved to its current server.
         generation: generation of the sender's grouping.
         group: index of the sender's group, below ``num_groups``.
         num_groups: number of groups in that generation.
-        sender: world rank of the sender.
-        clock: step of the group, from 1; 0 for initial values, and the sequence number for a pull.
+        clock: step of the group, from 1.
         since_clock: the group's first step in this generation, from 1.
         base_version: version of the parameters that the gradient was computed on.
-        weight: number of samples (or tokens) that the payload averages, 0 or more.
-        share_frac: the group's fraction of the global batch, 0 to 1.
+        weight: number of samples (or tokens) that the payload averages.
+        share_frac: the group's fraction of the global batch.
         sample_cost: mean cost of the payload's samples relative to the dataset's mean; 1 if unknown.
         numel: elements of the shard.
-        meta_bytes: size of options and presence.
         payload_bytes: size of the payload.
         checksum: checksum of the payload; 0 if checksums are off.
         is_change: the payload is a change from local steps, and ``clock`` counts the pushes of this shard alone.
         assigns: some pieces of that change have `Mark.VALUES`; it is not compressed.
+        options: the optimizer's numeric options, by parameter group; none for a change.
+        presence: one byte per piece of the shard: whether it has a gradient, or its `Mark`.
     """
 
-    kind: Kind
     codec: Codec = Codec.NONE
-    key: Natural
-    route_epoch: int
     generation: Natural
     group: Natural
-    num_groups: int
-    sender: Natural
+    num_groups: Natural
     clock: Natural
-    since_clock: int = 1
+    since_clock: Natural = 1
     base_version: int
-    weight: NonNegative
-    share_frac: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    weight: NonNegative = 0.0
+    share_frac: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
     sample_cost: NonNegative = 1.0
     numel: Natural
-    meta_bytes: Natural
     payload_bytes: Natural
     checksum: int = 0
     is_change: bool = False
     assigns: bool = False
+    options: tuple[float, ...] = ()
+    presence: bytes = b""
 
-    def pack(self) -> bytes:
-        """Serialize the header to ``HEADER_BYTES`` bytes."""
-        head = _LAYOUT.pack(MAGIC, PROTOCOL_VERSION, *(getattr(self, name) for name in _NAMES))
-        return head.ljust(HEADER_BYTES, b"\0")
+    def __post_init__(self) -> None:
+        may_assign = self.is_change and self.codec is Codec.NONE
+        if not (self.group < self.num_groups and 1 <= self.since_clock <= self.clock and self.assigns <= may_assign):
+            raise ValueError(f"the fields of {self} contradict each other")
 
-    @staticmethod
-    def unpack(data: bytes) -> PushHeader:
-        """Parse and validate a header.
 
-        Raises:
-            ProtocolError: the data is too short, has the wrong magic or version, or a field is out of range.
-        """
+class Pull(Frame, frozen=True, kw_only=True):
+    """Requests the newest values for the sender's group. ``clock`` counts its pulls."""
+
+    clock: Natural
+
+
+class Download(Frame, frozen=True, kw_only=True):
+    """Requests the optimizer state for the sender alone, in a `StateResponse`.
+
+    ``wants`` is ``values`` for the parameters and the sum of a resumed checkpoint's residuals (``owed``) as well,
+    or the name of a residual for only that.
+    """
+
+    wants: str = ""
+
+
+class WithArrays(Frame, frozen=True, kw_only=True):
+    """A frame whose body has named arrays."""
+
+    described: Description
+
+    def arrays(self, body: Bytes) -> dict[str, Array]:
+        """Return the arrays as views of the body; raise ProtocolError if it does not match them."""
         try:
-            magic, version, *fields = _LAYOUT.unpack_from(data)
-            if (magic, version) != (MAGIC, PROTOCOL_VERSION):
-                raise ValueError(f"got magic {magic:#x} version {version}, need {MAGIC:#x} version {PROTOCOL_VERSION}")
-            header = msgspec.convert(dict(zip(_NAMES, fields, strict=True)), PushHeader)
-            if not header._is_consistent():
-                raise ValueError(f"the fields of {header} contradict each other")
-        except (struct.error, msgspec.ValidationError, ValueError) as error:
-            raise version_error(f"cannot read a push header: {error}", op="push") from error
-        return header
-
-    def _is_consistent(self) -> bool:
-        return (
-            self.group < self.num_groups
-            and (not self.assigns or (self.is_change and self.codec is Codec.NONE))
-            and (1 <= self.since_clock <= self.clock if self.kind is Kind.GRADIENT else self.codec is Codec.NONE)
-        )
+            return unpack_arrays(*self.described, body)
+        except ValueError as error:
+            raise version_error(f"cannot read the arrays of shard {self.key}: {error}", key=self.key) from error
 
 
-_NAMES = tuple(field.name for field in dataclasses.fields(PushHeader))
-"""The fields are declared in wire order."""
+class Upload(WithArrays, frozen=True, kw_only=True):
+    """Replaces the shard's ``values``, or else its optimizer state. An empty `StateResponse` acknowledges it.
+
+    Args:
+        is_held: the workers have these values too, so before the first update they remain version 0.
+        location: the arrays go into the file of this checkpoint instead, without an acknowledgement.
+    """
+
+    is_held: bool = False
+    location: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ResponseHeader:
-    """The header of the response to a frame.
+class ResponseHeader(msgspec.Struct, frozen=True, array_like=True):
+    """The body has a shard's values, or their encoded delta from an earlier response.
 
     Args:
         kind: kind of the frame.
-        key: the shard whose values follow; the response to initial values carries none.
+        key: the shard.
         clock: clock of the frame.
         version: version of the values.
         codec: codec of a delta. With full values, any codec but none announces that deltas from them may follow.
@@ -188,85 +211,17 @@ class ResponseHeader:
     """
 
     kind: Kind
-    key: int
-    clock: int
-    version: int
+    key: Natural
+    clock: Natural
+    version: Natural
     codec: Codec = Codec.NONE
     base_version: int = FULL
     is_predicted: bool = False
 
+    def __post_init__(self) -> None:
+        if self.base_version != FULL and (self.codec is Codec.NONE or not 0 <= self.base_version < self.version):
+            raise ValueError(f"the fields of {self} contradict each other")
+
     def pack(self) -> bytes:
-        """Serialize the header."""
-        age = 0 if self.base_version == FULL else self.version - self.base_version
-        kind = self.kind | _PREDICTED * self.is_predicted
-        return _RESPONSE_LAYOUT.pack(MAGIC, PROTOCOL_VERSION, kind, self.codec, self.key, age, self.clock, self.version)
-
-    @staticmethod
-    def unpack(data: bytes) -> ResponseHeader:
-        """Parse and validate a header.
-
-        Raises:
-            ProtocolError: the data has the wrong length, magic or version, or a field is out of range.
-        """
-        try:
-            magic, protocol_version, kind, codec, key, age, clock, version = _RESPONSE_LAYOUT.unpack(data)
-            fits = min(key, clock, version - age) >= 0 and (not age or codec != Codec.NONE)
-            if (magic, protocol_version) == (MAGIC, PROTOCOL_VERSION) and fits:
-                base = version - age if age else FULL
-                return ResponseHeader(
-                    kind=Kind(kind & ~_PREDICTED),
-                    is_predicted=kind >= _PREDICTED,
-                    key=key,
-                    clock=clock,
-                    version=version,
-                    codec=Codec(codec),
-                    base_version=base,
-                )
-        except (struct.error, ValueError):
-            pass
-        raise version_error(f"cannot read a response header: got {data!r}", op="response")
-
-
-_PREDICTED = 0x80
-_RESPONSE_LAYOUT = struct.Struct("<IHBB iI qq")
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FrameShape:
-    """The sizes that a receiver needs to parse the frames of one shard safely.
-
-    Args:
-        num_options: float64 option values (parameter groups times numeric options).
-        num_pieces: pieces of the shard, with one presence byte each.
-    """
-
-    num_options: int
-    num_pieces: int
-
-    @property
-    def meta_bytes(self) -> int:
-        """Size of options and presence."""
-        return 8 * self.num_options + self.num_pieces
-
-    def pack_meta(self, options: tuple[float, ...], presence: bytes) -> bytes:
-        """Serialize options and presence."""
-        if len(options) != self.num_options or len(presence) != self.num_pieces:
-            raise ProtocolError(
-                f"cannot pack a frame: got {len(options)} options and {len(presence)} presence bytes, need"
-                f" {self.num_options} and {self.num_pieces}; the number of optimizer options changed"
-            )
-        return struct.pack(f"<{self.num_options}d", *options) + presence
-
-    def unpack_meta(self, meta: bytes) -> tuple[tuple[float, ...], bytes]:
-        """Parse the options and presence of a frame.
-
-        Raises:
-            ProtocolError: ``meta`` is too short for this shape.
-        """
-        if len(meta) < self.meta_bytes:
-            raise ProtocolError(
-                f"cannot read a frame: got {len(meta)} bytes of options, need {self.meta_bytes}; the sender's model"
-                " differs"
-            )
-        options = struct.unpack_from(f"<{self.num_options}d", meta)
-        return options, bytes(meta[8 * self.num_options : self.meta_bytes])
+        """Return the head of the message."""
+        return _ENCODER.encode(self)

@@ -19,7 +19,8 @@ from hpcps.embedding.feature import EmbeddingFeature
 from hpcps.embedding.specs import adopt_weights, find_tables, note_job
 from hpcps.embedding.tables import Tables
 from hpcps.runtime.job import Job
-from hpcps.server.feature import Feature, ServerContext
+from hpcps.server.context import ServerContext
+from hpcps.server.feature import Feature
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.steps import Steps
 

@@ -5,21 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from hpcps.protocol.messages import Kind
-
-__all__ = ["Accumulate", "Action", "Close", "Load", "Reject", "Response"]
+__all__ = ["Accumulate", "Action", "Close", "Reject", "Response"]
 
 Token: TypeAlias = Any
 """The runtime's handle of a frame; opaque to the state machine."""
-
-
-@dataclass(frozen=True, slots=True)
-class Load:
-    """Load the frame's payload as the shard's values at this version, then release the frame."""
-
-    key: int
-    token: Token
-    version: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,32 +28,26 @@ class Accumulate:
 
 @dataclass(frozen=True, slots=True)
 class Close:
-    """Divide the window's sum by ``total_weight`` and update the shard to ``version``.
+    """Divide the window's sum by ``total_weight`` and update the shard to ``version``, and respond.
 
-    With a ``total_weight`` of 0 the values stay unchanged. The update counts as ``step_frac`` of a step. ``num_pushes``
-    is a metric. With ``is_change`` the sum holds changes from local steps, which the outer optimizer applies.
+    With a ``total_weight`` of 0 the values stay unchanged. The update counts as ``step_frac`` of a step. ``to`` has
+    the sender and the clock of each push. With ``is_change`` the sum holds changes, which the outer optimizer applies.
     """
 
     key: int
     version: int
     total_weight: float
     step_frac: float
-    num_pushes: int
+    to: tuple[tuple[int, int], ...]
     is_change: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """Send the shard's values to the workers that pushed, pulled or loaded them.
-
-    ``to`` lists world ranks, each with the clock of the frame that this response acknowledges as applied or rejected.
-    The response to a load (see ``kind``) carries no values, because the sender has them.
-    """
+    """Send the shard's unchanged values for a rejected push; ``to`` is as in `Close`."""
 
     key: int
-    version: int
     to: tuple[tuple[int, int], ...]
-    kind: Kind = Kind.GRADIENT
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,4 +63,4 @@ class Reject:
     dropped_in_a_row: int = 0
 
 
-Action: TypeAlias = Load | Accumulate | Close | Response | Reject
+Action: TypeAlias = Accumulate | Close | Response | Reject

@@ -19,7 +19,7 @@ from hpcps.compression import dispatch
 from hpcps.compression.encoder import fits
 from hpcps.compression.rules import codec_of_responses
 from hpcps.core.codecs import Codec, CodecSpec
-from hpcps.protocol.messages import FULL, Kind, PushHeader
+from hpcps.protocol.messages import FULL, PushHeader
 
 __all__ = ["Body", "ResponseStreams"]
 
@@ -48,9 +48,11 @@ class ResponseStreams:
     Args:
         memory: returns the server's free bytes, 0 if unknown. It is called once; the mirrors use at most half of that,
             and further groups receive full values.
+        is_on: False sends full values to all.
     """
 
-    def __init__(self, memory: Callable[[], int]) -> None:
+    def __init__(self, memory: Callable[[], int], *, is_on: bool = True) -> None:
+        self._is_on = is_on
         self._memory = memory
         self._spare_bytes: float | None = None
         self._codecs: dict[int, dict[int, Codec]] = {}
@@ -66,9 +68,7 @@ class ResponseStreams:
             self._codecs = {}
             for key in list(self._streams):
                 self.reset(key)
-        if header.kind is not Kind.GRADIENT:
-            self.reset(header.key)
-        elif header.weight > 0:
+        if self._is_on and header.weight > 0:
             self._codecs.setdefault(header.key, {})[header.sender] = codec_of_responses(header.codec)
 
     def reset(self, key: int) -> None:
@@ -77,15 +77,14 @@ class ResponseStreams:
             self._close(key, rank)
 
     def encode(self, key: int, rank: int, values: Array, *, version: int, is_new: bool) -> Body:
-        """Encode the response to a gradient; full values are returned without a copy.
+        """Encode a response; full values are returned without a copy.
 
         Only a version that no earlier response carried (``is_new``) opens a stream. A base version therefore identifies
         one set of values, even after the shard has migrated.
         """
         codec = self._codecs.get(key, {}).get(rank, Codec.NONE)
         stream = self._streams.get(key, {}).get(rank)
-        spec = CodecSpec(codec=codec)
-        if codec is Codec.NONE or not fits(spec, numel=values.size, dtype=values.dtype.name):
+        if codec is Codec.NONE or not fits(spec := CodecSpec(codec=codec), numel=values.size, dtype=values.dtype.name):
             self._close(key, rank)
             return Body(values)
         if stream is not None and version > stream.version:

@@ -1,11 +1,12 @@
-"""Measures a server's throughput at startup and counts its load while it runs.
+"""Measures a server's throughput at startup and reports its load while it runs.
 
-The hot path only updates counters; `LoadMeter.report` turns them into a message once per interval. The coordinator
+The hot path only updates `ServerStats`; `LoadMeter.report` turns its growth into a message. The coordinator
 evaluates the reports (`hpcps.coordinator.router`, `hpcps.policy.rebalance`).
 """
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import KW_ONLY, dataclass
@@ -17,6 +18,7 @@ from hpcps.core.codecs import Codec
 from hpcps.core.host_memory import free_memory
 from hpcps.core.units import MiB
 from hpcps.protocol.control import ServerLoad
+from hpcps.server.stats import ServerStats
 
 __all__ = ["LoadMeter", "measure_throughput"]
 
@@ -52,20 +54,22 @@ def measure_throughput(emulated_bytes_per_s: float = 0.0) -> float:
 
 @dataclass(eq=False, repr=False)
 class LoadMeter:
-    """The load counters of one server between two reports.
-
-    Busy time is the wall time spent on incoming messages. It includes waiting for a shared or throttled CPU and for the
-    progress thread, because both slow the shards down. It excludes shard migration.
+    """Reports the load of one server between two versions.
 
     Args:
         server: index of the server.
+        stats: its counters.
         interval_steps: versions of its newest shard between two reports, at least 1.
         memory: returns the free bytes, 0 if unknown.
         clock: monotonic seconds.
         cpu_clock: CPU seconds of this process.
+
+    Attributes:
+        queue: the most frames that a turn of this interval has found waiting.
     """
 
     server: int
+    stats: ServerStats
     _: KW_ONLY
     interval_steps: int
     memory: Callable[[], int] = free_memory
@@ -73,55 +77,12 @@ class LoadMeter:
     cpu_clock: Callable[[], float] = time.process_time
 
     def __post_init__(self) -> None:
-        self._version = -1
-        self._iteration_began_s = 0.0
-        self._clear()
+        self._begin(-1)
 
-    def _clear(self) -> None:
-        self._began_s = self.clock()
-        self._cpu_began_s = self.cpu_clock()
-        self._busy_s = self._excluded_s = 0.0
-        self._raw_bytes = self._queue = 0
-        self._pushes: dict[int, int] = {}
-        self._num_pushes = self._num_late = self._staleness_sum = 0
-
-    # --- called by the server loop ---------------------------------------------------------------------
-
-    def iteration_began(self) -> None:
-        """Start timing an iteration of the server loop."""
-        self._iteration_began_s = self.clock()
-        self._excluded_s = 0.0
-
-    def iteration_ended(self, *, worked: bool) -> None:
-        """End the iteration; it counts as busy only if it found work."""
-        if worked:
-            self._busy_s += max(0.0, self.clock() - self._iteration_began_s - self._excluded_s)
-
-    def exclude(self, seconds: float) -> None:
-        """Exclude time of this iteration that was not spent on gradients."""
-        self._excluded_s += seconds
-
-    def queued(self, num_frames: int) -> None:
-        """Record the number of frames that an iteration found waiting."""
-        self._queue = max(self._queue, num_frames)
-
-    def arrived(self, key: int, raw_bytes: int, *, times: int = 1) -> None:
-        """Record a push and its uncompressed size; ``times=-1`` undoes that for a push forwarded to another server."""
-        self._raw_bytes += times * raw_bytes
-        self._pushes[key] = self._pushes.get(key, 0) + times
-
-    def admitted(self, *, staleness: int, late: bool) -> None:
-        """Record a push that was admitted to a window.
-
-        Args:
-            staleness: versions between the gradient's parameters and the shard's.
-            late: the push missed the window of its own step.
-        """
-        self._num_pushes += 1
-        self._num_late += late
-        self._staleness_sum += staleness
-
-    # --- reporting -------------------------------------------------------------------------------------
+    def _begin(self, version: int) -> None:
+        self._version = version
+        self._began = copy.deepcopy(self.stats), self.clock(), self.cpu_clock()
+        self.queue = 0
 
     def report(self, version: int, keys: Iterable[int]) -> ServerLoad | None:
         """Return the load since the last report if an interval is complete, else None.
@@ -134,28 +95,30 @@ class LoadMeter:
         """
         if version < 0 or self._version < 0:
             if version != self._version:
-                self._version = version
-                self._clear()
+                self._begin(version)
             return None
         self._version = min(self._version, version)  # the newest shard may have migrated
         if version < self._version + self.interval_steps:
             return None
+        now = self.stats
+        then, began_s, began_cpu_s = self._began
         held = sorted(keys)
         load = ServerLoad(
             server=self.server,
             version=version,
-            seconds=self.clock() - self._began_s,
-            busy_s=self._busy_s,
-            cpu_s=self.cpu_clock() - self._cpu_began_s,
-            raw_bytes=max(0, self._raw_bytes),
+            seconds=self.clock() - began_s,
+            busy_s=max(0.0, now.working_s - then.working_s - (now.moving_s - then.moving_s)),
+            cpu_s=self.cpu_clock() - began_cpu_s,
+            raw_bytes=max(
+                0, now.raw_bytes - then.raw_bytes
+            ),  # a forwarded push may have arrived in an earlier interval
             keys=held,
-            pushes=[max(0, self._pushes.get(key, 0)) for key in held],
-            queue=self._queue,
+            pushes=[max(0, now.pushes[key] - then.pushes[key]) for key in held],
+            queue=self.queue,
             memory_bytes=self.memory(),
-            num_pushes=self._num_pushes,
-            num_late=self._num_late,
-            staleness=self._staleness_sum / max(1, self._num_pushes),
+            num_pushes=now.num_admitted - then.num_admitted,
+            num_late=now.num_missed - then.num_missed,
+            staleness=(now.staleness_sum - then.staleness_sum) / max(1, now.num_admitted - then.num_admitted),
         )
-        self._version = version
-        self._clear()
+        self._begin(version)
         return load

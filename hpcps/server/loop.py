@@ -1,8 +1,7 @@
-"""The event loop of a server: it validates pushes, accumulates them, closes windows and sends pull responses.
+"""The event loop of a server: it passes each message to its handler, or else to the coordinator.
 
-Connects the server's state machine to the channel, the shard store and shard migration. All other messages are
-dispatched to the handlers that features register (see `server.feature`). ``turn`` handles the queued events, and
-``serve`` repeats it until every worker is done. In a single-process job, the worker calls ``turn`` while it waits.
+The shards (`server.parts`) and the features (`server.feature`) register the handlers. ``turn`` handles queued events,
+and ``serve`` repeats it until every worker is done. In a single-process job, the worker calls ``turn`` while it waits.
 """
 
 from __future__ import annotations
@@ -10,11 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Any
 
 import msgspec
 
-from hpcps.comm.channel import BulkMessage, Channel, Control, Message, Push
+from hpcps.comm.channel import Channel, Control, Message
 from hpcps.comm.tracing import ServerTraces
 from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.coordinator.service import CoordinatorService
@@ -23,27 +21,15 @@ from hpcps.core.events import LoadEvent
 from hpcps.core.host_memory import free_memory
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import REAL_DEVICE, Device
-from hpcps.errors import ProtocolError, version_error
+from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import AssignmentRequest
-from hpcps.protocol.control import (
-    ClockSync,
-    Done,
-    EndOfData,
-    Move,
-    OptimizerStateMessage,
-    OptimizerStateRequest,
-    Register,
-    RegisterResponse,
-    ServerFacts,
-)
+from hpcps.protocol.control import ClockSync, Done, EndOfData, Register, RegisterResponse, ServerFacts
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
-from hpcps.protocol.messages import HEADER_BYTES, BulkKind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Response
-from hpcps.server.bulk_messages import unpack_head
-from hpcps.server.feature import Feature, Handlers, ServerContext
+from hpcps.server.context import ServerContext
+from hpcps.server.feature import Feature
 from hpcps.server.load import LoadMeter, measure_throughput
-from hpcps.server.parts import MakeRule, ServerParts, make_parts
+from hpcps.server.parts import MakeRule, ServerParts
 from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
 
@@ -97,31 +83,27 @@ class ServerLoop:
         self._workers = frozenset(self.roles.workers)
         self._done: set[int] = set()
         self._parts: ServerParts | None = None
-        self._moves: list[tuple[Move, float]] = []
-        """Shards to migrate at the end of this turn, each with the arrival time of its request."""
-        self._meter = LoadMeter(self._index, interval_steps=self.config.routing.interval_steps, memory=self.memory)
-        self._traces = ServerTraces(self.channel, self.events, num_workers=len(self.roles.workers))
         self.stats = ServerStats()
-        handlers = self._handlers = Handlers()
-        handlers.on_control(Register, lambda message: self._registered.update({message.rank: message}))
-        handlers.on_control(EndOfData, self._on_end_of_data)
-        handlers.on_control(Move, lambda message: self._moves.append((message, self.clock())))
-        handlers.on_control(Done, self._on_done)
-        handlers.on_bulk(BulkKind.FRAME, lambda head, bulk: self._on_frame(head, bulk))
-        self._features = self.make_features(
-            ServerContext(
-                channel=self.channel,
-                config=self.config,
-                roles=self.roles,
-                index=self._index,
-                hosts=self.hosts or [str(server) for server in self.roles.servers],
-                emulated=self.emulated,
-                clock=self.clock,
-                handlers=handlers,
-                coordinator=self._coordinator,
-                send_to_coordinator=self._send_to_coordinator,
-            )
+        interval_steps = self.config.routing.interval_steps
+        self._meter = LoadMeter(self._index, self.stats, interval_steps=interval_steps, memory=self.memory)
+        self._traces = ServerTraces(self.channel, self.events, num_workers=len(self.roles.workers))
+        self._context = ServerContext(
+            channel=self.channel,
+            config=self.config,
+            roles=self.roles,
+            index=self._index,
+            hosts=self.hosts or [str(server) for server in self.roles.servers],
+            emulated=self.emulated,
+            memory=self.memory,
+            clock=self.clock,
+            coordinator=self._coordinator,
+            send_to_coordinator=self._send_to_coordinator,
         )
+        handlers = self._handlers = self._context.handlers
+        handlers.on_control(Register, lambda message: self._registered.update({message.rank: message}))
+        handlers.on_control(EndOfData, lambda _: None)  # until there are shards
+        handlers.on_control(Done, self._on_done)
+        self._features = self.make_features(self._context)
 
     def serve(self) -> None:
         """Run until every worker is done."""
@@ -179,35 +161,25 @@ class ServerLoop:
 
     def turn(self) -> bool:
         """Handle all queued events; returns whether there were any."""
-        self._meter.iteration_began()
+        began_s = self.clock()
         events = self.channel.take()
-        queue = sum(isinstance(event, (Push, BulkMessage)) for event in events)
+        queue = sum(isinstance(event, Message) for event in events)
         self.stats.queue_max = max(self.stats.queue_max, queue)
-        self._meter.queued(queue)
+        self._meter.queue = max(self._meter.queue, queue)
         for event in events:
-            queue -= isinstance(event, (Push, BulkMessage))
+            queue -= isinstance(event, Message)
             if self._parts is not None:
                 self._parts.protocol.num_queued = queue
-            if isinstance(event, Push):
-                self._on_frame(event.head, event)
-            elif isinstance(event, BulkMessage):
-                self._on_bulk(event)
-            elif isinstance(event, Control):
+            if isinstance(event, Control):
                 self._on_control(event)
-        parts = self._parts
-        due = False
-        if parts is not None:
-            deadline_s = parts.protocol.next_deadline_s
-            due = deadline_s is not None and deadline_s <= self.clock()
-            if due:
-                self._execute(parts.protocol.on_timer(now_s=self.clock()))
-            parts.store.settle()
+            else:
+                self._on_bulk(event)
+        was_due = self._parts is not None and self._parts.poll()
         if self._coordinator is not None:
             self._coordinator.serve_requests(yields=True)
-        self._meter.iteration_ended(worked=bool(events) or due)
-        if parts is not None:
-            self._report_load(parts)
-            parts.optimizer_state.serve()
+        if events or was_due:
+            self.stats.working_s += self.clock() - began_s
+            self._report_load()
         for feature in self._features:
             feature.poll()
         if self._coordinator is not None:
@@ -216,11 +188,19 @@ class ServerLoop:
                 for message in own:
                     self._dispatch(message, self.channel.rank)
             self._finish_if_done(self._coordinator)
-        if parts is not None:
-            self._migrate(parts)
         return bool(events)
 
-    # --- control messages --------------------------------------------------------------------------
+    # --- messages ----------------------------------------------------------------------------------
+
+    def _on_bulk(self, message: Message) -> None:
+        handler = self._handlers.get(message.head[0]) if message.head else None
+        if handler is None:
+            lacks = "no shard layout yet" if self._parts is None else f"no handler for {message.head[:1]!r}"
+            raise version_error(
+                f"cannot accept a bulk message from rank {message.source}: rank {self.channel.rank} has {lacks}",
+                rank=self.channel.rank,
+            )
+        handler(message.head[1:], message)
 
     def _on_control(self, event: Control) -> None:
         message = decode_control(event.data)
@@ -240,7 +220,7 @@ class ServerLoop:
 
     def _dispatch(self, message: ControlMessage, source: int) -> None:
         """Pass a message to its registered handler, or else to the coordinator."""
-        handler = self._handlers.control.get(type(message))
+        handler = self._handlers.get(type(message))
         if handler is not None:
             handler(message)
         elif self._coordinator is not None:
@@ -251,16 +231,6 @@ class ServerLoop:
                 " the first server",
                 rank=self.channel.rank,
             )
-
-    def _on_end_of_data(self, message: EndOfData) -> None:
-        if self._parts is None:
-            return
-        protocol = self._parts.protocol
-        when: dict[str, Any] = {"generation": message.generation, "now_s": self.clock()}
-        if message.shard_clocks:
-            self._execute(protocol.on_end_of_changes(message.group, message.shard_clocks, **when))
-        else:
-            self._execute(protocol.on_end_of_data(message.group, message.clock, part=message.part, **when))
 
     def _on_done(self, message: Done) -> None:
         self._done.add(message.rank)
@@ -287,14 +257,13 @@ class ServerLoop:
         else:
             self.channel.send(self.roles.servers[0], encode_control(message))
 
-    def _report_load(self, parts: ServerParts) -> None:
-        if self.roles.is_single_process:
+    def _report_load(self) -> None:
+        if self._parts is None or self.roles.is_single_process:
             return
-        load = self._meter.report(parts.store.newest, parts.store.keys)
-        if load is None:
-            return
-        self.events.write(msgspec.convert(load, LoadEvent, from_attributes=True))
-        self._send_to_coordinator(load)
+        shards = self._parts.store.shards
+        if load := self._meter.report(max((held.version for held in shards.values()), default=-1), shards):
+            self.events.write(msgspec.convert(load, LoadEvent, from_attributes=True))
+            self._send_to_coordinator(load)
 
     def _finish_if_done(self, coordinator: CoordinatorService) -> None:
         """Once all workers are done and the coordinator is idle, let all servers exit."""
@@ -323,90 +292,10 @@ class ServerLoop:
             self.channel.send(rank, encode_control(RegisterResponse(refusal=refusal)))
         if refusal:
             return
-        parts = self._parts = make_parts(
-            self.channel,
-            first,
-            config=self.config,
-            roles=self.roles,
-            new_rule=self.make_rule,
-            stats=self.stats,
-            meter=self._meter,
-            emulated=self.emulated,
-            memory=self.memory,
-            clock=self.clock,
-        )
-        self._handlers.on_control(OptimizerStateRequest, parts.optimizer_state.enqueue)
-        self._handlers.on_control(OptimizerStateMessage, parts.optimizer_state.enqueue)
-        self._handlers.on_bulk(BulkKind.STATE, lambda _, bulk: parts.optimizer_state.enqueue(bulk))
-        self._handlers.on_bulk(BulkKind.SHARD, lambda head, bulk: self._on_shard(parts, head, bulk))
+        parts = self._parts = ServerParts(self._context, first, new_rule=self.make_rule, stats=self.stats)
         for feature in self._features:
             feature.open(parts)
         if self._coordinator is not None:
             self._coordinator.open(parts.route, min_batch_size=first.min_batch_size)
             if any(message.measures_memory for message in registered.values()):
                 self._coordinator.state.await_memory()
-
-    # --- pushes and bulk messages ------------------------------------------------------------------
-
-    def _on_frame(self, head: bytes, message: Message) -> None:
-        header = PushHeader.unpack(head[:HEADER_BYTES])
-        parts = self._parts
-        key = header.key
-        if parts is not None and parts.protocol.holds(key):
-            frame = parts.store.frame(header, head, message, shape=parts.shapes[key])
-            self._execute(parts.protocol.on_push(header, frame, now_s=self.clock()))
-        elif parts is not None and parts.migration.target(key) is not None:
-            parts.migration.forward(key, head, message)
-        else:
-            raise ProtocolError(
-                f"cannot accept a push of shard {key} from rank {header.sender}: rank {self.channel.rank} holds"
-                f" {sorted(parts.store.keys) if parts else []}; build the same model on every rank",
-                rank=self.channel.rank,
-                key=key,
-                op="push",
-            )
-
-    def _on_bulk(self, bulk: BulkMessage) -> None:
-        kind, head = unpack_head(bulk.head)
-        handler = self._handlers.bulk.get(kind)
-        if handler is None:
-            lacks = "no shard layout yet" if self._parts is None else f"no handler for {kind.name}"
-            raise version_error(
-                f"cannot accept a bulk message from rank {bulk.source}: rank {self.channel.rank} has {lacks}",
-                rank=self.channel.rank,
-                op="move",
-            )
-        handler(head, bulk)
-
-    def _on_shard(self, parts: ServerParts, head: bytes, bulk: BulkMessage) -> None:
-        began_s = self.clock()
-        moved, actions = parts.migration.receive_shard(head, bulk.body, began_s=began_s)
-        bulk.release()
-        self._execute(actions)
-        self._send_to_coordinator(moved)
-        self._meter.exclude(self.clock() - began_s)
-
-    def _migrate(self, parts: ServerParts) -> None:
-        """Send away the shards that the coordinator has reassigned, including this turn's pushes.
-
-        Runs after the coordinator's own messages, because a load report may move a shard of this very server.
-        """
-        moves = self._moves
-        self._moves = []
-        for move, began_s in moves:
-            parts.migration.send_shard(move, began_s=began_s)
-
-    def _execute(self, actions: Sequence[Action]) -> None:
-        parts = self._parts
-        assert parts is not None  # only the state machine creates actions
-        for action in actions:
-            if isinstance(action, Accumulate):
-                parts.store.accumulate(action)
-            elif isinstance(action, Close):
-                parts.store.close(action)
-            elif isinstance(action, Response):
-                parts.store.respond(action)
-            elif isinstance(action, Load):
-                parts.store.load(action)
-            else:
-                parts.store.reject(action)

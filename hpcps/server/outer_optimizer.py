@@ -15,9 +15,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 
 import numpy as np
+from msgspec.structs import replace
 
 from hpcps.comm.channel import Array, Bytes
 from hpcps.compression.dispatch import decode
@@ -38,34 +38,35 @@ _NAME = "outer_momentum"
 
 
 class OuterOptimizer:
-    """The outer optimizer of one shard."""
+    """The outer optimizer of one shard.
 
-    def __init__(self, shard: Shard, config: MergeConfig) -> None:
+    ``assigned_at`` has, by piece, the generation and the clock of its last assignment, and is updated in place.
+    It migrates; no push outlives a checkpoint.
+    """
+
+    def __init__(self, shard: Shard, config: MergeConfig, assigned_at: dict[int, tuple[int, int]]) -> None:
         self._shard = shard
         self._config = config
         self._momentum: Array | None = None
         self._ranges = [slice(piece.offset, piece.offset + piece.numel) for piece in shard.pieces]
         self._assigned: dict[int, tuple[Array, list[PushHeader]]] = {}
         """By piece: the mean of the values in the window, and their pushes. Such a window closes at once."""
-        self.assigned_at: dict[int, tuple[int, int]] = {}
-        """By piece: the generation and the clock of its last assignment. It migrates; no push outlives a checkpoint."""
+        self.assigned_at = assigned_at
         self._has_warned = False
 
-    def take_change(
-        self, header: PushHeader, payload: Bytes, marks: Sequence[int], *, newest_clock: int
-    ) -> tuple[PushHeader, Bytes, Sequence[int]]:
+    def take_change(self, header: PushHeader, payload: Bytes, *, newest_clock: int) -> tuple[PushHeader, Bytes]:
         """Keep the assigned pieces of a push for `updated`, and return the push without them and outdated ones."""
         pushed_at = (header.generation, header.clock)
         is_late = header.clock < newest_clock
         outdated = {index for index, at in self.assigned_at.items() if is_late and pushed_at <= at}
         if not (header.assigns or outdated):
-            return header, payload, marks
+            return header, payload
         if header.codec is Codec.NONE:
             change = payload.view(self._shard.dtype).copy()
         else:
             change = np.empty(self._shard.numel, self._shard.dtype)
             decode(header.codec, payload, change)
-        assigned = {index for index, mark in enumerate(marks) if mark & Mark.VALUES} - outdated
+        assigned = {index for index, mark in enumerate(header.presence) if mark & Mark.VALUES} - outdated
         for index in assigned:
             values = change[self._ranges[index]]
             mean, pushes = self._assigned.setdefault(index, (values.copy(), []))
@@ -81,10 +82,10 @@ class OuterOptimizer:
                 header.key,
                 newest_clock - header.clock,
             )
-        kept = [0 if index in outdated else mark for index, mark in enumerate(marks)]
-        return replace(header, codec=Codec.NONE), change.view(np.uint8), kept
+        kept = bytes(0 if index in outdated else mark for index, mark in enumerate(header.presence))
+        return replace(header, codec=Codec.NONE, presence=kept), change.view(np.uint8)
 
-    def updated(self, values: Array, change: Array, *, marks: Sequence[int], window: Close) -> Array:
+    def updated(self, values: Array, change: Array, marks: Sequence[int], window: Close) -> Array:
         """Return the values after a window, given its mean change and the union of its pieces' marks."""
         with np.errstate(all="ignore"):
             result: Array = change * window.step_frac

@@ -9,234 +9,238 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
-from types import MappingProxyType
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, NamedTuple
 
+import msgspec
 import numpy as np
 
-from hpcps.comm.channel import Array, Bytes, Channel, Message, RequestHandle
+from hpcps.comm.channel import Array, Bytes, Message, RequestHandle
 from hpcps.compression.accumulator import Accumulator
-from hpcps.core.config import MergeConfig
 from hpcps.core.layout import Shard
-from hpcps.core.pacing import REAL_DEVICE, Device
+from hpcps.core.pacing import REAL_DEVICE
 from hpcps.errors import version_error
-from hpcps.protocol.messages import FrameShape, Kind, PushHeader, ResponseHeader
-from hpcps.protocol.update_rule import Rule
-from hpcps.server.actions import Accumulate, Close, Load, Reject, Response
-from hpcps.server.bulk_messages import ShardArrays
-from hpcps.server.delta_responses import Body, ResponseStreams
-from hpcps.server.frames import Frame, parse_frame
-from hpcps.server.load import LoadMeter
+from hpcps.protocol.control_base import Finite, Natural
+from hpcps.protocol.messages import VALUES, Kind, Pull, PushHeader, ResponseHeader
+from hpcps.protocol.update_rule import Rule, RuleSpec
+from hpcps.server.actions import Accumulate, Action, Close, Reject, Response
+from hpcps.server.context import ServerContext
+from hpcps.server.delta_responses import ResponseStreams
 from hpcps.server.lookahead import Lookahead, has_momentum
 from hpcps.server.outer_optimizer import OuterOptimizer
 from hpcps.server.stats import ServerStats
 
-__all__ = ["ShardStore"]
+__all__ = ["HeldShard", "ReceivedPush", "ShardStore", "WindowContents"]
 
 logger = logging.getLogger(__name__)
 
 _PAGE_BYTES = 4096
 """Shard sizes differ by at most one element, so after rounding to pages any shard fits a freed buffer."""
-_VALUES = "values"
 _SUM = "sum"
-_RULE = "rule/"
-"""Array names of a migrating shard; the last is the prefix of the optimizer state."""
-
+"""The name of the open window's sum among the arrays of a migrating shard."""
 _WARN_DROPPED = (8, 64, 512, 4096)
 """Numbers of consecutive dropped pushes of a group at which to warn."""
 
 
+class ReceivedPush(NamedTuple):
+    """A validated push, which the state machine sees as an opaque token. The message's body is the payload."""
+
+    header: PushHeader
+    message: Message
+
+
+class WindowContents(msgspec.Struct, forbid_unknown_fields=True):
+    """What the pushes have left besides their sum.
+
+    Args:
+        presence: for each piece, the union of the presence bytes in the open window.
+        num_bytes: uncompressed size of its gradients.
+        options: the latest optimizer options.
+        options_clock: clock of the push that carried them, -1 for none.
+        assigned_at: see `OuterOptimizer`.
+    """
+
+    presence: bytearray
+    num_bytes: Natural = 0
+    options: tuple[Finite, ...] = ()
+    options_clock: Annotated[int, msgspec.Meta(ge=-1)] = -1
+    assigned_at: dict[Natural, tuple[int, int]] = msgspec.field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if max(self.assigned_at, default=-1) >= len(self.presence):
+            raise ValueError(f"pieces {list(self.assigned_at)} are not below {len(self.presence)}")
+
+
 @dataclass(slots=True)
-class _ShardData:
-    """The arrays of one shard and the contents of its open window."""
+class HeldShard:
+    """The arrays of one shard. The values and the states of both optimizers are valid until the next update."""
 
     shard: Shard
     rule: Rule
     total: Accumulator
     outer: OuterOptimizer
+    contents: WindowContents
     version: int = -1
-    readers: list[RequestHandle] = field(default_factory=list)
-    """Pull responses that still read the values."""
     memory: Bytes = field(default_factory=lambda: np.empty(0, np.uint8))
     """The buffer that backs the values."""
-    pending: list[Frame] = field(default_factory=list)
-    """Frames whose payloads the accumulator still refers to."""
-    presence: bytearray = field(default_factory=bytearray)
-    options: tuple[float, ...] = ()
-    options_clock: int = -1
-    window_bytes: int = 0
-    is_new: bool = False
-    """A window has closed, and its responses have not been sent yet."""
+    readers: list[RequestHandle] = field(default_factory=list)
+    """Pull responses that still read the values."""
+    pending: list[Message] = field(default_factory=list)
+    """Pushes whose payloads the accumulator still refers to."""
     lookahead: Lookahead = field(default_factory=Lookahead)
-    predicted: Array | None = None
-    """Sent in those responses instead of the values."""
+    residuals: Mapping[str, Array] = field(default_factory=dict)
+    """Those of the resumed checkpoint, until the first update. The name ``owed`` selects their sum."""
+
+    def release_pending(self) -> None:
+        """Release the pushes, once the accumulator has read them."""
+        while self.pending:
+            self.pending.pop(0).release()
 
 
-@dataclass(eq=False, repr=False)
 class ShardStore:
-    """The shards of one server.
+    """The shards of one server, whose optimizers have these ``specs``.
 
-    Args:
-        channel: the server's channel.
-        num_options: number of options per parameter group, for each optimizer.
-        stats: the server's counters.
-        meter: records arrivals and admissions.
-        device: sets the pace; its unit of work is a byte.
-        responses: compresses pull responses; None sends full values.
-        option_names: option names of each optimizer, for staleness compensation with momentum; empty disables it.
-        merge: configures the outer optimizer; None for the defaults.
+    Attributes:
+        shards: by key.
+        keys: a live view of their keys.
+        before_change: called with a shard's key before its values or optimizer state change.
     """
 
-    channel: Channel
-    _: KW_ONLY
-    num_options: Sequence[int]
-    stats: ServerStats
-    meter: LoadMeter
-    device: Device | None = None
-    responses: ResponseStreams | None = None
-    option_names: Sequence[Sequence[str]] = ()
-    merge: MergeConfig | None = None
-
-    def __post_init__(self) -> None:
-        self._merge = self.merge or MergeConfig()
-        self._states: dict[int, _ShardData] = {}
-        self._restored_residuals: dict[int, dict[str, Array]] = {}
-        self.newest = -1
-        """Highest version of any shard on this server, -1 for none."""
+    def __init__(self, context: ServerContext, specs: Sequence[RuleSpec], stats: ServerStats) -> None:
+        self._channel = channel = context.channel
+        self._config = context.config
+        self._device = context.emulated or REAL_DEVICE
+        self._specs = specs
+        self._stats = stats
+        has_links = channel.transport.link.effective_rate(channel.slowest_link_bytes_per_s) > 0
+        compresses = {"auto": has_links, "on": True, "off": False}[context.config.compression.responses]
+        self.responses = ResponseStreams(context.memory, is_on=compresses)
+        self.shards: dict[int, HeldShard] = {}
+        self.keys = self.shards.keys()
+        self.before_change: Callable[[int], None] = lambda key: None
         self._retired: list[tuple[Bytes, list[RequestHandle]]] = []
         """Retired value buffers, each with the pull responses that may still read it."""
-        self.before_change: Callable[[int], None] = lambda key: None
-        """Called with a shard's key before its values or optimizer state change."""
 
-    def add(self, shard: Shard, rule: Rule) -> None:
+    def add(self, shard: Shard, rule: Rule, contents: WindowContents | None = None) -> HeldShard:
         """Add a shard, with the rule's current values."""
-        self._insert(self._new_state(shard, rule))
+        contents = contents or WindowContents(bytearray(len(shard.pieces)))
+        outer = OuterOptimizer(shard, self._config.merge, contents.assigned_at)
+        held = self.shards[shard.key] = HeldShard(shard, rule, rule.accumulator(), outer, contents)
+        if not self._channel.shares_memory:
+            self._allocate_values(held)
+        return held
 
-    @property
-    def keys(self) -> Collection[int]:
-        """Keys of the shards on this server, unordered."""
-        return self._states.keys()
+    # --- pushes and pulls --------------------------------------------------------------------------
 
-    # --- frames ------------------------------------------------------------------------------------
-
-    def frame(self, header: PushHeader, head: bytes, message: Message, *, shape: FrameShape) -> Frame:
-        """Parse and count a frame of a shard on this server; see `parse_frame`."""
-        if self.responses is not None:
-            self.responses.note_push(header)
-        if header.kind is Kind.ASK:
-            message.release()
-            return Frame(header=header, head=head, options=(), presence=b"", message=message)
-        raw_bytes = self._states[header.key].shard.num_bytes
-        frame = parse_frame(header, head, message, shape=shape, raw_bytes=raw_bytes, rank=self.channel.rank)
-        if header.kind is Kind.GRADIENT:
-            self.stats.count_push(header, raw_bytes=raw_bytes)
-            self.meter.arrived(header.key, raw_bytes)
-        return frame
-
-    def uncount(self, frame: Frame, shard: Shard) -> None:
-        """Undo the counts of a frame that migrates with its shard; the new server counts it."""
-        self.stats.count_push(frame.header, raw_bytes=shard.num_bytes, times=-1)
-        self.meter.arrived(shard.key, shard.num_bytes, times=-1)
-
-    def load(self, action: Load) -> None:
-        """Load a shard's values from a worker's frame."""
-        self.before_change(action.key)
-        state = self._states[action.key]
-        frame = action.token
-        values = frame.payload.view(state.shard.dtype)
-        if self.channel.shares_memory:
-            state.rule.adopt(values)
-        else:
-            self._copy_on_write(state)
-            state.rule.load(values)
-        frame.message.release()
-        self._set_version(state, action.version)
+    def execute(self, actions: Iterable[Action]) -> None:
+        """Execute the state machine's actions."""
+        for action in actions:
+            if isinstance(action, Accumulate):
+                self.accumulate(action)
+            elif isinstance(action, Close):
+                self._close(action)
+            elif isinstance(action, Response):
+                self._respond(self.shards[action.key], action.to)
+            else:
+                self._reject(action)
 
     def accumulate(self, action: Accumulate) -> None:
         """Add a payload to the open window."""
-        state = self._states[action.key]
-        frame = action.token
-        header = frame.header
-        self.stats.count_applied(header, staleness=action.staleness, weight=action.weight)
-        self.meter.admitted(staleness=action.staleness, late=action.late)
-        state.lookahead.note_push(action.staleness, num_groups=header.num_groups)
-        if header.clock > state.options_clock:
-            state.options = frame.options
-            state.options_clock = header.clock
+        held = self.shards[action.key]
+        contents = held.contents
+        header, message = action.token
+        self._stats.count_applied(header, staleness=action.staleness, weight=action.weight, late=action.late)
+        held.lookahead.note_push(action.staleness, num_groups=header.num_groups)
+        if header.clock > contents.options_clock:
+            contents.options = header.options
+            contents.options_clock = header.clock
         if action.weight == 0:
-            frame.message.release()
+            message.release()
             return
-        state.window_bytes += state.shard.num_bytes
-        payload = frame.payload
-        marks: Sequence[int] = frame.presence
+        contents.num_bytes += held.shard.num_bytes
+        payload = message.body
         if header.is_change:
-            header, payload, marks = state.outer.take_change(header, payload, marks, newest_clock=state.options_clock)
-        for index, mark in enumerate(marks):
-            state.presence[index] |= mark
-        state.total.add(payload, action.weight, codec=header.codec)
-        if state.total.num_pending == 1:
-            self._free_pending(state)
-        state.pending.append(frame)
+            header, payload = held.outer.take_change(header, payload, newest_clock=contents.options_clock)
+        for index, mark in enumerate(header.presence):
+            contents.presence[index] |= mark
+        held.total.add(payload, action.weight, codec=header.codec)
+        if held.total.num_pending == 1:
+            held.release_pending()
+        held.pending.append(message)
 
-    def close(self, action: Close) -> None:
-        """Update the shard. A window without weight only advances the version."""
-        state = self._states[action.key]
+    def settle(self) -> None:
+        """Decode the pending payloads of open windows, which frees their receive buffers for the next pushes."""
+        for key, held in self.shards.items():
+            if held.pending:
+                began_s = time.monotonic()
+                held.total.flush()
+                held.release_pending()
+                self._channel.timeline.add("apply", began_s, what=f"a sum of shard {key}")
+
+    def pull(self, frame: Pull) -> None:
+        """Send full values."""
+        self.responses.reset(frame.key)
+        self._respond(self.shards[frame.key], [(frame.sender, frame.clock)], kind=Kind.ASK)
+
+    def _close(self, action: Close) -> None:
+        """Update the shard and respond. A window without weight only advances the version."""
+        held = self.shards[action.key]
+        contents = held.contents
         began_s = time.monotonic()
-        self.stats.num_windows += 1
-        self._restored_residuals.pop(action.key, None)
+        predicted = None
+        self._stats.num_windows += 1
+        self._stats.num_skipped += not action.total_weight
         if action.total_weight > 0:
-            self.before_change(action.key)
-            self._copy_on_write(state)
-            mean = state.total.mean(action.total_weight)
+            self._prepare_change(held)
+            mean = held.total.mean(action.total_weight)
             if action.is_change:
-                state.rule.load(
-                    state.outer.updated(state.rule.values, np.asarray(mean), marks=state.presence, window=action)
-                )
+                held.rule.load(held.outer.updated(held.rule.values, np.asarray(mean), contents.presence, action))
             elif action.step_frac > 0:
-                self._step(state, mean, step_frac=action.step_frac)
-        else:
-            self.stats.num_skipped += 1
-        (self.device or REAL_DEVICE).pace(action.version, state.window_bytes, began_s=began_s)
-        self._free_pending(state)
-        state.window_bytes = 0
-        state.is_new = True
-        state.presence = bytearray(len(state.shard.pieces))
-        self._set_version(state, action.version)
-        self.channel.timeline.add("apply", began_s, what=f"shard {action.key}")
+                predicted = self._step(held, mean, step_frac=action.step_frac)
+        self._device.pace(action.version, contents.num_bytes, began_s=began_s)
+        held.release_pending()
+        held.residuals = {}
+        held.version = action.version
+        contents.num_bytes = 0
+        contents.presence = bytearray(len(contents.presence))
+        self._channel.timeline.add("apply", began_s, what=f"shard {action.key}")
+        self._respond(held, action.to, predicted=predicted, is_new=True)
 
-    def respond(self, action: Response) -> None:
-        """Send the values to the workers that wait for them."""
-        state = self._states[action.key]
-        values = state.rule.values[:0] if action.kind is Kind.INIT else state.rule.values
-        predicted = state.predicted
-        state.predicted = None
-        values = values if predicted is None else predicted
-        state.readers = [handle for handle in state.readers if not handle.done]
-        for rank, clock in action.to:
-            body = Body(values)
-            if self.responses is not None and action.kind is Kind.GRADIENT:
-                body = self.responses.encode(action.key, rank, values, version=action.version, is_new=state.is_new)
-            header = ResponseHeader(
-                kind=action.kind,
-                key=action.key,
-                clock=clock,
-                version=action.version,
-                codec=body.codec,
-                base_version=body.base_version,
-                is_predicted=predicted is not None,
-            )
-            handle = self.channel.respond(rank, header.pack(), body.data)
-            if body.data is values and predicted is None:
-                state.readers.append(handle)
-        state.is_new = False
+    def _step(self, held: HeldShard, gradient: Array, *, step_frac: float) -> Array | None:
+        """Step the optimizer, and return the values to send in place of the shard's, if they are predicted."""
+        names = self._specs[held.shard.part].option_names
+        options = held.contents.options
+        rows = [options[at : at + len(names)] for at in range(0, len(options), len(names))]
+        ahead = held.lookahead.updates_ahead(step_frac) if self._config.staleness.lookahead else 0.0
+        before = held.rule.values.copy() if ahead > 0 and has_momentum(names, rows) else None
+        held.rule.step(gradient, present=list(map(bool, held.contents.presence)), hyper=rows, step_frac=step_frac)
+        return None if before is None else Lookahead.predict(before, held.rule.values, ahead)
 
-    def reject(self, action: Reject) -> None:
-        """Release a frame unused."""
-        header = action.token.header
-        if header.kind is Kind.GRADIENT:
-            self.stats.num_refused += 1
-            self.stats.refused_weight += header.weight
+    def _respond(
+        self,
+        held: HeldShard,
+        to: Iterable[tuple[int, int]],
+        *,
+        kind: Kind = Kind.GRADIENT,
+        predicted: Array | None = None,
+        is_new: bool = False,
+    ) -> None:
+        values = held.rule.values if predicted is None else predicted
+        key = held.shard.key
+        held.readers = [handle for handle in held.readers if not handle.done]
+        for rank, clock in to:
+            data, codec, base_version = self.responses.encode(key, rank, values, version=held.version, is_new=is_new)
+            header = ResponseHeader(kind, key, clock, held.version, codec, base_version, predicted is not None)
+            handle = self._channel.respond(rank, header.pack(), data)
+            if data is values and predicted is None:
+                held.readers.append(handle)
+
+    def _reject(self, action: Reject) -> None:
+        header, message = action.token
+        message.release()
+        self._stats.num_refused += 1
+        self._stats.refused_weight += header.weight
         quiet = action.dropped_in_a_row > 0 or math.isclose(header.weight, 0.0)
         level = logging.DEBUG if quiet else logging.WARNING
         logger.log(level, "rejected a push of shard %d from rank %d: %s", header.key, header.sender, action.reason)
@@ -248,180 +252,84 @@ class ShardStore:
                 action.dropped_in_a_row,
                 action.reason,
             )
-        action.token.message.release()
 
-    def settle(self) -> None:
-        """Decode the pending payloads of open windows, which frees their receive buffers for the next pushes."""
-        for state in self._states.values():
-            if state.pending:
-                began_s = time.monotonic()
-                state.total.flush()
-                self._free_pending(state)
-                self.channel.timeline.add("apply", began_s, what=f"a sum of shard {state.shard.key}")
+    # --- values and optimizer state ----------------------------------------------------------------
 
-    # --- optimizer state ---------------------------------------------------------------------------
-
-    def shard(self, key: int) -> Shard:
-        """Return the layout of a shard."""
-        return self._states[key].shard
-
-    def values(self, key: int) -> Array:
-        """Return the parameters of a shard, valid until the next update."""
-        return self._states[key].rule.values
-
-    def optimizer_state(self, key: int) -> Mapping[str, Array]:
-        """Return the optimizer state of a shard without copying it, valid until the next update."""
-        return self._states[key].rule.state()
-
-    def outer_state(self, key: int) -> Mapping[str, Array]:
-        """Like `optimizer_state`, for the outer optimizer."""
-        return self._states[key].outer.state()
+    def load(self, key: int, values: Array, *, version: int, adopts: bool = False) -> None:
+        """Replace a shard's values. If it ``adopts`` them, it steps that very array."""
+        held = self.shards[key]
+        self._prepare_change(held)
+        held.outer.before_load(held.rule.values, values)
+        (held.rule.adopt if adopts else held.rule.load)(values)
+        held.version = version
+        self.responses.reset(key)
 
     def set_optimizer_state(self, key: int, arrays: Mapping[str, Array]) -> None:
-        """Replace the optimizer state of a shard.
+        """Replace the optimizer state of a shard, and that of its outer optimizer if the arrays have any.
 
         Raises:
-            ProtocolError: an array does not match the shard; nothing was changed.
+            ProtocolError: an array does not match the shard.
         """
         self.before_change(key)
-        self._states[key].rule.restore(arrays)
+        held = self.shards[key]
+        held.rule.restore(held.outer.take_state(arrays))
 
-    def resume_from(
-        self,
-        key: int,
-        values: Array,
-        memory: Mapping[str, Array] | None,
-        *,
-        residuals: Mapping[str, Array] = MappingProxyType({}),
-        version: int,
-    ) -> None:
-        """Replace a shard's values, and its optimizer state unless that is None. ``residuals`` are a checkpoint's."""
-        self.before_change(key)
-        state = self._states[key]
-        self._copy_on_write(state)
-        state.outer.before_load(state.rule.values, values)
-        state.rule.load(values)
-        if memory is not None:
-            state.rule.restore(state.outer.take_state(memory))
-        self._reset_responses(key)
-        self._restored_residuals[key] = {name: residual for name, residual in residuals.items() if residual.any()}
-        self._set_version(state, version)
-
-    def restored_residual(self, key: int, name: str = "owed") -> dict[str, Array]:
-        """Return a residual of the resumed checkpoint, until the first update. The name ``owed`` selects their sum."""
-        return {name: self._restored_residuals[key][name]} if name in self._restored_residuals.get(key, {}) else {}
-
-    # --- migration ---------------------------------------------------------------------------------
-
-    def export_shard(self, key: int) -> ShardArrays:
-        """Remove a shard and release its frames. The returned arrays are valid until the store is used again."""
-        state = self._states.pop(key)
-        self._reset_responses(key)
-        self._retired.append((state.memory, state.readers))
-        self.newest = max((each.version for each in self._states.values()), default=-1)
-        total = state.total.take_sum()
-        self._free_pending(state)
-        arrays: dict[str, Array] = {_VALUES: state.rule.values}
-        arrays |= {_RULE + name: array for name, array in {**state.rule.state(), **state.outer.state()}.items()}
-        if total is not None:
-            arrays[_SUM] = total
-        return ShardArrays(
-            arrays=arrays,
-            presence=list(state.presence),
-            options=list(state.options),
-            options_clock=state.options_clock,
-            window_bytes=state.window_bytes,
-            assigned_at=state.outer.assigned_at,
+    def download(self, key: int, wants: str) -> dict[str, Array]:
+        """Return what a `Download` requests, without a copy."""
+        held = self.shards[key]
+        if wants == VALUES:
+            arrays = {VALUES: held.rule.values, **held.rule.state()}
+            return arrays | {name: each for name, each in held.residuals.items() if name == "owed"}
+        return (
+            {name: each for name, each in held.residuals.items() if name == wants} if wants else {**held.rule.state()}
         )
 
-    def import_shard(self, shard: Shard, rule: Rule, given: ShardArrays, *, version: int) -> None:
-        """Add a shard that migrated from another server.
+    def export_shard(self, key: int) -> tuple[WindowContents, dict[str, Array]]:
+        """Remove a shard and release its pushes. The returned arrays are valid until the store is used again."""
+        held = self.shards.pop(key)
+        self.responses.reset(key)
+        self._retired.append((held.memory, held.readers))
+        total = held.total.take_sum()
+        held.release_pending()
+        arrays = {VALUES: held.rule.values, **held.rule.state(), **held.outer.state()}
+        return held.contents, arrays if total is None else arrays | {_SUM: total}
 
-        Args:
-            shard: the shard's layout on this server.
-            rule: a new optimizer for it.
-            given: the result of `export_shard`; its arrays are copied.
-            version: version of the values, -1 if there are none yet.
+    def import_shard(
+        self, shard: Shard, rule: Rule, contents: WindowContents, arrays: dict[str, Array], version: int
+    ) -> None:
+        """Add a shard from the result of another server's `export_shard`, whose arrays are copied.
 
         Raises:
-            ProtocolError: an array is missing, unknown or does not match; nothing was changed.
+            ProtocolError: an array is missing, unknown or does not match.
         """
-        arrays = dict(given.arrays)
-        values = arrays.pop(_VALUES, None)
-        total = arrays.pop(_SUM, None)
-        stray = [name for name in arrays if not name.startswith(_RULE)]
-        fits = values is not None and (values.shape, values.dtype) == (rule.values.shape, rule.values.dtype)
-        if values is None or not fits or stray or len(given.presence) != len(shard.pieces):
-            raise version_error(
-                f"cannot take over shard {shard.key}: got {sorted(given.arrays)} and {len(given.presence)} presence"
-                f" flags, need values of {shard.numel} {shard.dtype} and {len(shard.pieces)} flags",
-                rank=self.channel.rank,
-                key=shard.key,
-                op="move",
-            )
-        state = self._new_state(shard, rule)
-        if total is not None:
-            state.total.put_sum(total)
-        rule.restore(state.outer.take_state({name[len(_RULE) :]: array for name, array in arrays.items()}))
+        values = arrays.pop(VALUES, np.empty(0))
+        got = values.shape, values.dtype.name, len(contents.presence)
+        need = (shard.numel,), shard.dtype, len(shard.pieces)
+        if got != need:
+            raise version_error(f"cannot take over shard {shard.key}: shape, dtype and pieces are {got}, need {need}")
+        held = self.add(shard, rule, contents)
+        if _SUM in arrays:
+            held.total.put_sum(arrays.pop(_SUM))
+        rule.restore(held.outer.take_state(arrays))
         rule.load(values)
-        state.presence = bytearray(mark & 0xFF for mark in given.presence)
-        state.options = tuple(given.options)
-        state.options_clock = given.options_clock
-        state.window_bytes = given.window_bytes
-        state.outer.assigned_at = dict(given.assigned_at)
-        self._insert(state)
-        self._set_version(state, version)
+        held.version = version
 
-    # --- internals ---------------------------------------------------------------------------------
+    def _prepare_change(self, held: HeldShard) -> None:
+        """Move the shard to another buffer if pull responses still read the current one."""
+        self.before_change(held.shard.key)
+        if not all(handle.done for handle in held.readers):
+            self._retired.append((held.memory, held.readers))
+            self._allocate_values(held)
+        held.readers = []
 
-    def _new_state(self, shard: Shard, rule: Rule) -> _ShardData:
-        outer = OuterOptimizer(shard, self._merge)
-        return _ShardData(shard, rule, rule.accumulator(), outer, presence=bytearray(len(shard.pieces)))
-
-    def _insert(self, state: _ShardData) -> None:
-        if not self.channel.shares_memory:
-            self._allocate_values(state)
-        self._states[state.shard.key] = state
-
-    def _step(self, state: _ShardData, gradient: Array, *, step_frac: float) -> None:
-        width = self.num_options[state.shard.part]
-        rows = [state.options[at : at + width] for at in range(0, len(state.options), width)]
-        present = [bool(byte) for byte in state.presence]
-        ahead = state.lookahead.updates_ahead(step_frac) if self.option_names else 0.0
-        predicts = ahead > 0 and has_momentum(self.option_names[state.shard.part], rows)
-        before = state.rule.values.copy() if predicts else None
-        state.rule.step(gradient, present=present, hyper=rows, step_frac=step_frac)
-        state.predicted = None if before is None else Lookahead.predict(before, state.rule.values, ahead)
-
-    def _reset_responses(self, key: int) -> None:
-        if self.responses is not None:
-            self.responses.reset(key)
-
-    def _allocate_values(self, state: _ShardData) -> None:
+    def _allocate_values(self, held: HeldShard) -> None:
         """Move the values to a buffer that other ranks can read: a retired one without readers, or a new one."""
-        num_bytes = state.shard.num_bytes
+        num_bytes = held.shard.num_bytes
         size = -(-num_bytes // _PAGE_BYTES) * _PAGE_BYTES
         for at, (memory, readers) in enumerate(self._retired):
             if memory.size == size and all(handle.done for handle in readers):
-                state.memory = self._retired.pop(at)[0]
+                held.memory = self._retired.pop(at)[0]
                 break
         else:
-            state.memory = self.channel.allocate(size)
-        state.rule.move_to(state.memory[:num_bytes].view(state.shard.dtype))
-
-    def _set_version(self, state: _ShardData, version: int) -> None:
-        state.version = version
-        self.newest = max(self.newest, version)
-
-    def _copy_on_write(self, state: _ShardData) -> None:
-        """Before an update, move the shard to another buffer if pull responses still read the current one."""
-        readers = [handle for handle in state.readers if not handle.done]
-        state.readers = []
-        if readers:
-            self._retired.append((state.memory, readers))
-            self._allocate_values(state)
-
-    def _free_pending(self, state: _ShardData) -> None:
-        for frame in state.pending:
-            frame.message.release()
-        state.pending.clear()
+            held.memory = self._channel.allocate(size)
+        held.rule.move_to(held.memory[:num_bytes].view(held.shard.dtype))

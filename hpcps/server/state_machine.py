@@ -9,21 +9,22 @@ its duplicate detection and its pending responses.
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
+
+import msgspec
 
 from hpcps.core.layout import Shard
-from hpcps.errors import version_error
 from hpcps.policy.staleness import StalenessPolicy, usual_staleness
 from hpcps.policy.window import WindowFacts, WindowPolicy
-from hpcps.protocol.messages import CURRENT, Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response, Token
+from hpcps.protocol.messages import CURRENT, PushHeader
+from hpcps.server.actions import Accumulate, Action, Close, Reject, Response, Token
 from hpcps.server.arrivals import GroupCounts, StepTimes
-from hpcps.server.key_state import KeyState
-from hpcps.server.shard_state import ShardState, Window, restore_shard_state
+from hpcps.server.shard_state import KeyState, ShardState, Window
 
 __all__ = ["ServerProtocol"]
 
+_HISTORY = 64
+"""Recent pushes that define the usual staleness, and the arrival offsets that set the window deadline."""
 _ASSIGN_WAIT_S = 30.0
 _ASSIGN_WAIT_PERIODS = 16
 """An assignment waits for the other groups this long, and so many periods in addition."""
@@ -54,28 +55,22 @@ class ServerProtocol:
         num_workers: int,
         adaptive: Container[int],
     ) -> None:
-        self._keys = {shard.key: ShardState(shard) for shard in shards}
+        self._keys = {shard.key: ShardState(shard.key, shard.part) for shard in shards}
         self._window_policy = window
         self._staleness_policy = staleness
         self._num_workers = num_workers
         self._adaptive = adaptive
-        self.generation = 0
-        self._since_clock = 1
-        self._num_groups = 0
-        self._ended: dict[tuple[int, int], int] = {}
-        """Last clock before the end of data, by optimizer index and group; ``~key`` stands for a single shard."""
-        self._ended_ahead: dict[tuple[int, int, int], int] = {}
-        """The same for future generations, by generation, optimizer index and group."""
+        self._ends: dict[tuple[int, int, int], int] = {}
+        """Last clock before the end of data, by generation, group and optimizer index; ``~key`` stands for one shard.
+
+        Every server is told of every end, so these do not migrate.
+        """
         self.num_queued = 0
         self.counts: dict[tuple[int, int], GroupCounts] = {}
 
     def version(self, key: int) -> int:
         """Return the version of a shard, -1 before its initial values."""
         return self._keys[key].version
-
-    def holds(self, key: int) -> bool:
-        """Return whether the shard is on this server."""
-        return key in self._keys
 
     @property
     def next_deadline_s(self) -> float | None:
@@ -85,41 +80,29 @@ class ServerProtocol:
         return min(deadlines, default=None)
 
     def on_push(self, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
-        """Handle a received frame."""
+        """Handle a received push of a shard that is here."""
         key = header.key
-        state = self._keys.get(key)
-        if state is None:
-            return [Reject(key, token, f"wrong route: shard {key} is not here")]
-        if header.route_epoch > state.shard.epoch or header.numel != state.shard.numel:
-            got = f"{header.route_epoch}, {header.numel}"
-            have = f"{state.shard.epoch} and {state.shard.numel}"
-            return [Reject(key, token, f"wrong route: epoch {got} elements, have epoch {have} elements")]
-        if header.kind is Kind.INIT:
-            return self._load(state, header, token)
+        state = self._keys[key]
         if state.version < 0:
             return [Reject(key, token, "no initial values yet")]
-        if header.kind is Kind.ASK:
-            return [Response(key, state.version, ((header.sender, header.clock),), Kind.ASK)]
-        if not 0 < header.num_groups <= self._num_workers:
+        if header.num_groups > self._num_workers:
             return [Reject(key, token, f"{header.num_groups} groups of {self._num_workers} workers")]
-        actions: list[Action] = []
-        if header.generation > self.generation:
-            # This push may have overtaken the generation's first push.
-            actions += self._begin(header.generation, header.num_groups, since_clock=header.since_clock, now_s=now_s)
-        self._num_groups = self._num_groups or header.num_groups
-        if header.generation < self.generation or header.num_groups != self._num_groups:
+        actions = self._begin(header, now_s=now_s) if header.generation > state.generation else []
+        if header.generation < state.generation or header.num_groups != state.num_groups:
             return [*actions, Reject(key, token, f"old grouping: generation {header.generation}")]
-        if header.clock <= state.received.get(header.group, 0) + (header.group in state.assignments):
+        received = state.received[header.group]
+        if (
+            header.clock <= received + (header.group in state.assignments)
+            or (header.group, header.clock) in state.early
+        ):
             return [*actions, Reject(key, token, f"duplicate: clock {header.clock}")]
-        if header.clock > state.received.get(header.group, 0) + 1:
-            if (header.group, header.clock) in state.early:
-                return [*actions, Reject(key, token, f"duplicate: clock {header.clock}")]
+        if header.clock > received + 1:
             state.early[header.group, header.clock] = (header, token)
             return actions
         following: tuple[PushHeader, Token] | None = (header, token)
         while following is not None:
             actions += self._take(state, *following, now_s=now_s)
-            following = state.early.pop((header.group, state.received.get(header.group, 0) + 1), None)
+            following = state.early.pop((header.group, state.received[header.group] + 1), None)
         return actions
 
     def _take(self, state: ShardState, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
@@ -127,27 +110,25 @@ class ServerProtocol:
         if header.is_change and not header.share_frac and not header.weight and state.is_behind(header):
             state.received[header.group] = header.clock  # it passes a turn that it has missed
             self._update_finished(state, [header.group])
-            response = Response(header.key, state.version, ((header.sender, header.clock),))
+            response = Response(header.key, ((header.sender, header.clock),))
             return [Reject(header.key, token, "an empty change"), response, *self._close_due(state, now_s=now_s)]
         if not header.assigns:
             return self._receive(state, header, token, now_s=now_s) + self._close_due(state, now_s=now_s)
         state.assignments[header.group] = header, token
-        _, slowest_s = state.paces.recent(range(self._num_groups))
+        _, slowest_s = state.paces.recent(range(state.num_groups))
         state.assign_by_s = now_s + _ASSIGN_WAIT_S + _ASSIGN_WAIT_PERIODS * slowest_s
         return self._close_due(state, now_s=now_s)
 
     def _assign_due(self, state: ShardState, *, now_s: float) -> list[Action]:
         """Apply the waiting assignments in one window, once every group has come as far or has stalled."""
-        if state.assign_by_s is None or (state.lagging(self._num_groups) and now_s < state.assign_by_s):
+        if state.assign_by_s is None or (state.lagging() and now_s < state.assign_by_s):
             return []
-        state.finished.update(state.lagging(self._num_groups))  # until they push again
+        state.finished.update(state.lagging())  # until they push again
         state.assign_by_s = None
         actions: list[Action] = []
         for group in sorted(state.assignments):
             actions += self._receive(state, *state.assignments.pop(group), now_s=now_s)
-        while state.window.groups:
-            actions += self._close(state, now_s=now_s)
-        return actions
+        return actions + self._close_all(state, now_s=now_s)
 
     def _receive(self, state: ShardState, header: PushHeader, token: Token, *, now_s: float) -> list[Action]:
         state.received[header.group] = header.clock
@@ -162,140 +143,76 @@ class ServerProtocol:
         """Close the windows that are due."""
         return [action for state in self._keys.values() for action in self._close_due(state, now_s=now_s)]
 
-    def on_end_of_data(self, group: int, clock: int, *, generation: int, now_s: float, part: int = 0) -> list[Action]:
-        """Stop waiting for a group's pushes of optimizer ``part`` after ``clock``, until it pushes again."""
-        self._note_end(generation, part, group, clock)
-        return self.on_timer(now_s=now_s) if generation == self.generation else []
+    def on_end(self, group: int, clocks: Mapping[int, int], *, generation: int, now_s: float) -> list[Action]:
+        """Stop waiting for a group's pushes after some clocks, until it pushes again.
 
-    def on_end_of_changes(self, group: int, clocks: Sequence[int], *, generation: int, now_s: float) -> list[Action]:
-        """Like `on_end_of_data`, with a clock for each shard."""
-        for key, clock in enumerate(clocks):
-            self._note_end(generation, ~key, group, clock)
-        return self.on_timer(now_s=now_s) if generation == self.generation else []
+        ``clocks`` is by optimizer index, or by ``~key`` for single shards. Of two reports the higher clock wins,
+        regardless of their order of arrival.
+        """
+        for part, clock in clocks.items():
+            self._ends[generation, group, part] = max(self._ends.get((generation, group, part), 0), clock)
+        for state in self._keys.values():
+            if state.generation == generation and (state.part in clocks or ~state.key in clocks):
+                self._update_finished(state, [group])
+        return self.on_timer(now_s=now_s)
 
-    def renew(self, key: int) -> int:
-        """Return a new version, above the initial one, for values that were replaced while no worker pushes."""
-        self._keys[key].version = max(self._keys[key].version, 0) + 1
-        return self._keys[key].version
+    def renew(self, key: int, *, is_held: bool = False) -> int:
+        """Return the version for values that were replaced while no worker pushes; see `Upload` for ``is_held``."""
+        state = self._keys[key]
+        state.version = 0 if is_held and state.version <= 0 else max(state.version, 0) + 1
+        return state.version
 
     def hand_over(self, key: int, *, now_s: float) -> tuple[KeyState, list[Token]]:
         """Remove a shard for migration.
 
         Returns:
-            The state for the new server, and the shard's waiting frames, which must be forwarded to it.
+            The state for the new server, with times relative to now, because the servers' clocks differ. And the
+            shard's waiting pushes, which must be forwarded to it and do not count as received.
         """
         state = self._keys.pop(key)
-        window = state.window
-        num_held = Counter(header.group for header, _ in state.held)
-        missed_since_s, missed = state.missed
-        ends = {(self.generation, *name): clock for name, clock in self._ended.items()} | self._ended_ahead
-        own = state.shard.part, ~key
-        ended = [(number, group, clock) for (number, part, group), clock in ends.items() if part in own]
-        given = KeyState(
-            version=state.version,
-            generation=self.generation,
-            num_groups=self._num_groups,
-            since_clock=self._since_clock,
-            received=[(group, clock - num_held[group]) for group, clock in sorted(state.received.items())],
-            window=[(group, *push) for group, push in sorted(window.groups.items())],
-            weight=window.weight,
-            decayed=window.decayed,
-            share_frac=window.share_frac,
-            idle_frac=window.idle_frac,
-            window_age_s=max(0.0, now_s - window.opened_s) if window.groups else 0.0,
-            missed=sorted(missed),
-            missed_age_s=max(0.0, now_s - missed_since_s) if missed else 0.0,
-            offsets_s=list(state.offsets_s),
-            staleness=list(state.staleness),
-            deficit_frac=state.deficit_frac,
-            ended=sorted(ended),
-            is_change=state.is_change,
-        )
-        waiting = [*state.held, *state.assignments.values()]
-        return given, [token for _, token in waiting] + [state.early[name][1] for name in sorted(state.early)]
+        state.shift(-now_s)
+        for header, _ in state.held:
+            state.received[header.group] -= 1
+        waiting = [*state.held, *state.assignments.values(), *(state.early[name] for name in sorted(state.early))]
+        return KeyState(*(getattr(state, name) for name in KeyState.__struct_fields__)), [token for _, token in waiting]
 
-    def take_over(self, shard: Shard, given: KeyState, *, now_s: float) -> list[Action]:
-        """Add a shard that migrated from another server.
+    def take_over(self, given: KeyState, *, now_s: float) -> list[Action]:
+        """Add a shard that migrated from another server."""
+        state = self._keys[given.key] = ShardState(*msgspec.structs.astuple(given))
+        state.shift(now_s)
+        self._update_finished(state, state.received)
+        return self._close_due(state, now_s=now_s)
 
-        The two servers may be in different generations. Workers flush before they regroup, so if this server is ahead,
-        all pushes of the old grouping are settled, and the new groups start at their generation's first clock.
-
-        Raises:
-            ProtocolError: the shard is already here, or the servers disagree on the number of groups in a generation.
-        """
-        ahead = given.generation > self.generation
-        same = given.generation == self.generation and 0 not in (given.num_groups, self._num_groups)
-        if shard.key in self._keys or (same and given.num_groups != self._num_groups):
-            raise version_error(
-                f"cannot take over shard {shard.key}: {given.num_groups} groups of generation {given.generation}, have"
-                f" {sorted(self._keys)} and {self._num_groups} groups of generation {self.generation}",
-                key=shard.key,
-                op="move",
-            )
-        actions: list[Action] = []
-        if ahead:
-            actions += self._begin(given.generation, given.num_groups, since_clock=given.since_clock, now_s=now_s)
-        elif given.generation == self.generation:
-            self._num_groups = self._num_groups or given.num_groups
-        state = self._keys[shard.key] = restore_shard_state(shard, given, now_s=now_s)
-        for generation, group, clock in given.ended:
-            self._note_end(generation, ~shard.key if given.is_change else shard.part, group, clock)
-        if given.generation < self.generation:
-            actions += self._restart(state, now_s=now_s)
-        self._update_finished(state, [group for _, group in self._ended])
-        return [*actions, *self.on_timer(now_s=now_s)]
-
-    def _load(self, state: ShardState, header: PushHeader, token: Token) -> list[Action]:
-        """Load a worker's values: the initial ones, or weights that the script modified between two steps."""
-        if header.clock < max(state.received.values(), default=0) or state.window.groups:
-            return [Reject(header.key, token, f"values of clock {header.clock} are older than the last push")]
-        is_initial = not header.clock and state.version <= 0  # before the first push, unless the job has resumed
-        state.version = 0 if is_initial else state.version + 1
-        return [
-            Load(header.key, token, state.version),
-            Response(header.key, state.version, ((header.sender, header.clock),), Kind.INIT),
-        ]
-
-    def _begin(self, generation: int, num_groups: int, *, since_clock: int, now_s: float) -> list[Action]:
-        """Start a new generation, and close the windows that the old one left open.
+    def _begin(self, header: PushHeader, *, now_s: float) -> list[Action]:
+        """Start the generation of a push, and close the windows that the old one left open.
 
         Workers regroup together between two steps, so the first push of every group in a generation has the same clock.
+        This push may have overtaken that one.
         """
-        self.generation = generation
-        self._num_groups = num_groups
-        self._since_clock = since_clock
-        known = self._ended_ahead
-        self._ended = {}
-        self._ended_ahead = {}
-        for name, clock in known.items():
-            self._note_end(*name, clock)
-        return [action for state in self._keys.values() for action in self._restart(state, now_s=now_s)]
+        actions: list[Action] = []
+        for state in self._keys.values():
+            if state.generation < header.generation:
+                actions += self._close_all(state, now_s=now_s)
+                state.generation = header.generation
+                state.num_groups = header.num_groups
+                state.received = dict.fromkeys(range(header.num_groups), header.since_clock - 1)
+                state.finished = set()
+                state.missed = frozenset()
+                state.paces = StepTimes()
+                self._update_finished(state, state.received)
+        self._ends = {name: clock for name, clock in self._ends.items() if name[0] >= header.generation}
+        return actions
 
-    def _restart(self, state: ShardState, *, now_s: float) -> list[Action]:
-        """Close a shard's windows from an older generation, and reset it to the current groups."""
+    def _close_all(self, state: ShardState, *, now_s: float) -> list[Action]:
         actions: list[Action] = []
         while state.window.groups:
             actions += self._close(state, now_s=now_s)
-        state.received = dict.fromkeys(range(self._num_groups), self._since_clock - 1)
-        self._update_finished(state, [*state.finished, *range(self._num_groups)])
-        state.missed = (0.0, frozenset())
-        state.paces = StepTimes()
         return actions
-
-    def _note_end(self, generation: int, part: int, group: int, clock: int) -> None:
-        """Record a group's end of data. Of two reports the higher clock wins, regardless of arrival order."""
-        if generation > self.generation:
-            known = self._ended_ahead.get((generation, part, group), 0)
-            self._ended_ahead[generation, part, group] = max(known, clock)
-        elif generation == self.generation:
-            self._ended[part, group] = max(self._ended.get((part, group), 0), clock)
-            for key in self._keys if part >= 0 else self._keys.keys() & {~part}:
-                self._update_finished(self._keys[key], [group])
 
     def _update_finished(self, state: ShardState, groups: Iterable[int]) -> None:
         for group in groups:
-            last = max(self._ended.get((part, group), -1) for part in (state.shard.part, ~state.shard.key))
-            if last == state.received.get(group, 0):
+            last = max(self._ends.get((state.generation, group, part), -1) for part in (state.part, ~state.key))
+            if last == state.received.get(group):
                 state.finished.add(group)
             else:
                 state.finished.discard(group)
@@ -307,25 +224,25 @@ class ServerProtocol:
         counts = self.counts.setdefault((header.generation, header.group), GroupCounts())
         is_current = header.assigns or (header.is_change and header.base_version == CURRENT)
         staleness = 0 if is_current else state.version - header.base_version
-        alone = self._num_groups == 1  # no other group to compare with
-        usual = staleness if alone else usual_staleness(state.staleness, self._num_groups)
+        alone = state.num_groups == 1  # no other group to compare with
+        usual = staleness if alone else usual_staleness(state.staleness, state.num_groups)
         # A change that only misses its round's window is too rare to be usual, and too large to lose.
         if header.is_change:
-            usual = max(usual, self._num_groups - 1)
+            usual = max(usual, state.num_groups - 1)
         decision = self._staleness_policy.decide(staleness, usual=usual)
         if not decision.accept:
             refusal = Reject(header.key, token, decision.reason, counts.drop())
-            return [refusal, Response(header.key, state.version, ((header.sender, header.clock),))]
+            return [refusal, Response(header.key, ((header.sender, header.clock),))]
         window = state.window
-        late_since_s, had = state.missed
         if not window.groups:
             window.opened_s = now_s
             state.is_change = header.is_change
-        late = bool(had) and header.group not in had
+        late = bool(state.missed) and header.group not in state.missed
         if (late or window.groups) and not waited:
-            state.offsets_s.append(now_s - (late_since_s if late else window.opened_s))
+            state.offsets_s.append(max(0.0, now_s - (state.missed_s if late else window.opened_s)))
         counts.admit(decision.factor, late=late)
         state.staleness.append(staleness)
+        del state.staleness[:-_HISTORY], state.offsets_s[:-_HISTORY]
         factor = decision.factor + state.credit(header.share_frac, lost_frac=1.0 - decision.factor)
         window.groups[header.group] = (header.sender, header.clock)
         window.clocks.add(header.clock)
@@ -345,26 +262,9 @@ class ServerProtocol:
             if not decision.close:
                 break
             actions += self._close(state, now_s=now_s)
-        if state.is_change and not state.window.groups and len(state.finished) == self._num_groups:
-            self._expect_all(state)
-        return actions
-
-    def _expect_all(self, state: ShardState) -> None:
-        """Wait for every group again: all have flushed their changes, and continue together."""
-        for group in state.finished:
-            self._ended.pop((~state.shard.key, group), None)
-        state.finished.clear()
-
-    def _drain(self, state: ShardState, *, now_s: float) -> list[Action]:
-        """Admit held pushes to the new window in arrival order, one per group."""
-        actions: list[Action] = []
-        waiting = state.held
-        state.held = deque()
-        for header, token in waiting:
-            if header.group in state.window.groups:
-                state.held.append((header, token))
-            else:
-                actions += self._admit(state, header, token, now_s=now_s, waited=True)
+        if state.is_change and not state.window.groups and len(state.finished) == state.num_groups:
+            while state.finished:  # all have flushed their changes and continue together, so wait for all again
+                self._ends.pop((state.generation, state.finished.pop(), ~state.key), None)
         return actions
 
     def _close(self, state: ShardState, *, now_s: float) -> list[Action]:
@@ -373,25 +273,33 @@ class ServerProtocol:
         fraction = window.step_frac
         total = window.weight
         scale = fraction
-        if state.shard.part in self._adaptive and window.weight > 0 and not state.is_change:
+        if state.part in self._adaptive and window.weight > 0 and not state.is_change:
             total = window.decayed
             scale = fraction * window.decayed / window.weight
         state.version += 1
-        state.missed = (window.opened_s, frozenset(window.groups))
+        state.missed = frozenset(window.groups)
+        state.missed_s = window.opened_s
         state.window = Window()
-        key = state.shard.key
-        closed = Close(key, state.version, total, scale, len(window.groups), state.is_change)
-        return [closed, Response(key, state.version, tuple(window.groups.values())), *self._drain(state, now_s=now_s)]
+        to = tuple(window.groups.values())
+        actions: list[Action] = [Close(state.key, state.version, total, scale, to, state.is_change)]
+        waiting = state.held
+        state.held = []
+        for header, token in waiting:  # in arrival order, one per group
+            if header.group in state.window.groups:
+                state.held.append((header, token))
+            else:
+                actions += self._admit(state, header, token, now_s=now_s, waited=True)
+        return actions
 
     def _facts(self, state: ShardState, *, now_s: float) -> WindowFacts:
         """The live groups are those that are in the window or still expected to push."""
         gone = state.finished.union(state.assignments).difference(state.window.groups)
-        step_s, slowest_s = state.paces.recent(group for group in range(self._num_groups) if group not in gone)
+        step_s, slowest_s = state.paces.recent(group for group in range(state.num_groups) if group not in gone)
         newest = max((clock for _, clock in state.window.groups.values()), default=0)
         absent = state.received.keys() - state.window.groups.keys() - gone if state.is_change else ()
         return WindowFacts(
             num_arrived=len(state.window.groups),
-            num_live=self._num_groups - sum(group < self._num_groups for group in gone),
+            num_live=state.num_groups - len(gone),
             opened_s=state.window.opened_s,
             now_s=now_s,
             offsets_s=tuple(state.offsets_s),

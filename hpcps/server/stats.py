@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from hpcps.core.events import ServerEvent
 from hpcps.core.units import format_bytes
@@ -49,10 +50,20 @@ class ServerStats:
     moved_bytes: int = 0
     num_relayed: int = 0
     """Frames forwarded to their shard's new server."""
+    num_admitted: int = 0
+    num_missed: int = 0
+    """Admitted pushes that missed the window of their own step."""
+    pushes: Counter[int] = field(default_factory=Counter)
+    """By shard."""
+    working_s: float = 0.0
+    """Wall time of the turns that had work. It includes waits for a CPU, because they slow the shards down too."""
+    moving_s: float = 0.0
+    """Time spent on migrations."""
 
     def count_push(self, header: PushHeader, *, raw_bytes: int, times: int = 1) -> None:
         """Count a received gradient; ``times=-1`` undoes that for one that is forwarded."""
         self.num_pushes += times
+        self.pushes[header.key] += times
         self.pushed_weight += times * header.weight
         self.pushed_cost += times * header.weight * header.sample_cost
         self.payload_bytes += times * header.payload_bytes
@@ -68,8 +79,10 @@ class ServerStats:
             return 0.0
         return self.counted_cost / self.counted_weight * self.pushed_weight / self.pushed_cost - 1.0
 
-    def count_applied(self, header: PushHeader, *, staleness: int, weight: float) -> None:
+    def count_applied(self, header: PushHeader, *, staleness: int, weight: float, late: bool = False) -> None:
         """Count an admitted gradient; ``weight`` is its weight after staleness decay."""
+        self.num_admitted += 1
+        self.num_missed += late
         self.counted_weight += weight
         self.counted_cost += weight * header.sample_cost
         self.staleness_sum += staleness
@@ -101,7 +114,7 @@ class ServerStats:
         events.write(
             ServerEvent(
                 **{name: getattr(self, name) for name in ServerEvent.__struct_fields__ if hasattr(self, name)},
-                staleness_mean=self.staleness_sum / max(1, self.num_pushes - self.num_refused),
+                staleness_mean=self.staleness_sum / max(1, self.num_admitted),
                 groups=tuple(groups),
                 num_used=tuple(counts[group].used for group in groups),
                 num_decayed=tuple(counts[group].decayed for group in groups),

@@ -142,23 +142,23 @@ class LoopbackTransport(Transport):
         end = self.fabric.ends[rank]
         route = rank, tag
         is_limited = tag in self.max_inflight
-        by_reference = self.is_single_process and tag is not Tag.BULK
+        by_reference = self.is_single_process
         message = end.kinds.get(tag, Message)(self.rank, head, body if by_reference else body.copy())
         sent = partial(done or (lambda _: None), time.monotonic())
-        is_lent = by_reference and is_limited
+        is_lent = by_reference and tag in (Tag.PUSH, Tag.BULK)
 
         def transmit() -> None:
             self._num_held[route] += is_limited
             self.fabric.carry(self.rank, rank, tag, lambda: end.handlers[tag](message))
 
         def on_released() -> None:
-            self._num_held[route] -= 1
+            self._num_held[route] -= is_limited
             if is_lent:
                 sent()
             if self._queued[route]:
                 self._queued[route].popleft()()
 
-        if is_limited:
+        if is_limited or is_lent:
             message.on_release = partial(self.fabric.carry, rank, self.rank, Tag.RELEASE, on_released)
         if is_limited and self._num_held[route] >= self.max_inflight[tag]:
             self._queued[route].append(transmit)

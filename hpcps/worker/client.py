@@ -5,6 +5,8 @@ It connects the worker's state machine to the channel. Only the script's thread 
 
 from __future__ import annotations
 
+import dataclasses
+import hashlib
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
@@ -15,24 +17,24 @@ import numpy as np
 
 from hpcps.comm.channel import Array, Bytes, Channel, PullResponse, RequestHandle
 from hpcps.comm.tracing import WorkerTraces
-from hpcps.compression.encoder import Encoded, plain
+from hpcps.compression.encoder import Encoded
 from hpcps.compression.rules import codec_of_rows
 from hpcps.core.codecs import Codec
 from hpcps.core.config import RunConfig
-from hpcps.core.layout import Grouping, Roles, Route, Shard, TensorSpec
+from hpcps.core.layout import Grouping, Roles, Route, Shard, TensorSpec, digest
 from hpcps.errors import PlanMismatchError, ProtocolError
+from hpcps.kernels import checksum
 from hpcps.policy.pull_wait import PullWait
 from hpcps.protocol.batch_messages import BarrierEnter, BatchAssignment, StepDropped
 from hpcps.protocol.control import Done, DrainTo, EndOfData, Register, RouteChange
-from hpcps.protocol.layout_wire import frame_shape
-from hpcps.protocol.messages import Kind
+from hpcps.protocol.layout_wire import to_json
+from hpcps.protocol.messages import Frame, Kind, Pull
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.protocol.update_rule import RuleSpec
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.collectives import WorkerCollectives
 from hpcps.worker.control_client import ControlClient
 from hpcps.worker.encoders import Compression
-from hpcps.worker.frames import FrameSender, describe_layout
 from hpcps.worker.interfaces import Contribution
 from hpcps.worker.link_survey import LinkSurvey
 from hpcps.worker.placement import check_memory, check_servers, place_shards, rerouted, with_rules
@@ -41,6 +43,8 @@ from hpcps.worker.state_machine import WorkerProtocol, owner_of
 from hpcps.worker.step_agreement import StepAgreement
 
 __all__ = ["Array", "Bytes", "RequestHandle", "WorkerClient"]
+
+_NO_BODY = np.empty(0, np.uint8)
 
 
 class WorkerClient(WorkerCollectives):
@@ -142,12 +146,20 @@ class WorkerClient(WorkerCollectives):
             PlanMismatchError: another worker has a different shard layout.
         """
         self.min_batch_size = max(self.min_batch_size, min_batch_size)
+        rule_texts = [rule.to_json() for rule in rules]
+        unseeded = [dataclasses.replace(table, seed=0) for table in tables]  # the first worker's seed is used
+        text = f"{to_json(tensors)}{rule_texts}{unseeded}"
+        is_first = self.rank == self.roles.workers[0]
         message = Register(
             rank=self.rank,
+            digest=f"{digest(route)}-{hashlib.sha256(text.encode()).hexdigest()[:16]}",
+            route=to_json(route) if is_first else "",
+            tensors=to_json(tensors) if is_first else "",
+            rules=rule_texts if is_first else [],
+            tables=list(tables) if is_first else [],
             min_batch_size=min_batch_size,
             on_workers=on_workers,
             measures_memory=self.measures_memory,
-            **describe_layout(route, tensors, rules=rules, tables=tables, in_full=self.rank == self.roles.workers[0]),
         )
         # Another worker may finish registering first and forward pull responses before this one is done.
         parts = [shard.part for shard in route.shards]
@@ -159,32 +171,8 @@ class WorkerClient(WorkerCollectives):
                 raise PlanMismatchError(refusal, rank=self.rank)
         self._route = route
         self._sent_end = {}
-        self.frames = FrameSender(self, self.protocol, [frame_shape(each, rules[each.part]) for each in route.shards])
         if self.grouping.generation > 0:
             self.channel.regroup([list(group.workers) for group in self.grouping.groups])
-
-    def overwrite(self, values: Mapping[int, Array], options: Sequence[tuple[float, ...]]) -> list[RequestHandle]:
-        """Overwrite some shards on the servers, ahead of later pushes. All earlier pushes must have their responses.
-
-        Args:
-            values: their new values, by key.
-            options: the numeric options of each optimizer.
-        """
-        handles = []
-        for key in values:
-            shard = self.route.shards[key]
-            meta = self.frames.shapes[key].pack_meta(options[shard.part], bytes(len(shard.pieces)))
-            handles.append(self.frames.send(shard, Kind.INIT, encoded=plain(values[key]), meta=meta))
-        return handles
-
-    def overwrite_and_wait(self, values: Mapping[int, Array], options: Sequence[tuple[float, ...]]) -> None:
-        """Like ``overwrite``, but wait until the servers have the values."""
-        handles = self.overwrite(values, options)
-        self.control.wait(
-            "the servers to receive this worker's values",
-            until=lambda: self.protocol.has_responses(values, Kind.INIT),
-            handles=handles,
-        )
 
     @property
     def route(self) -> Route:
@@ -236,12 +224,11 @@ class WorkerClient(WorkerCollectives):
             payload = encoded.get(shard.key) or self.compression.encode(
                 shard, gradients[shard.key], counts=contribution.weight > 0
             )
-            presence = bytes(bool(contribution.present[piece.tensor]) for piece in shard.pieces)
-            handle = self.frames.send(
+            handle = self.push_shard(
                 shard,
-                Kind.GRADIENT,
-                encoded=payload,
-                meta=self.frames.shapes[shard.key].pack_meta(contribution.options, presence),
+                payload,
+                options=contribution.options,
+                presence=bytes(bool(contribution.present[piece.tensor]) for piece in shard.pieces),
                 weight=contribution.weight,
                 share_frac=contribution.share_frac,
                 sample_cost=contribution.sample_cost,
@@ -250,6 +237,25 @@ class WorkerClient(WorkerCollectives):
             if payload.codec is not Codec.NONE:
                 self.encoded_pushes.append(handle)
         return handles
+
+    def push_shard(self, shard: Shard, encoded: Encoded, **fields: Any) -> RequestHandle:
+        """Push one payload for the group. ``fields`` are those of `PushHeader` that only the caller knows."""
+        is_checked = self.config.comm.checksum and not self.channel.shares_memory
+        header = self.protocol.header(
+            shard,
+            group=self.group,
+            generation=self.grouping.generation,
+            num_groups=len(self.grouping.groups),
+            codec=encoded.codec,
+            payload_bytes=encoded.payload.size,
+            checksum=checksum(encoded.payload) if is_checked else 0,
+            **fields,
+        )
+        return self.channel.push(shard.server, header.pack(), encoded.payload)
+
+    def send_frame(self, frame: Frame, body: Array = _NO_BODY, then: Callable[[], None] | None = None) -> None:
+        """Send any other frame to its shard's server. The body must not change until ``then`` is called."""
+        self.channel.bulk(self.roles.servers[self.route.shards[frame.key].server], frame.pack(), body, then=then)
 
     def take(self, out: Sequence[Destination], *, slack: int, part: int = 0) -> None:
         """Copy the pull responses to the group's pushes into the model as they arrive.
@@ -285,7 +291,7 @@ class WorkerClient(WorkerCollectives):
         """Pull the newest values. All pushes must have their responses. Collective over the workers."""
         self.protocol.num_refreshes += 1
         for shard in self.own_shards():
-            self.frames.send(shard, Kind.ASK, encoded=plain(np.empty(0, shard.dtype)), meta=b"")
+            self.send_frame(Pull(key=shard.key, sender=self.rank, clock=self.protocol.num_refreshes))
         take = partial(self.responses.take_newest, kind=Kind.ASK, clock=self.protocol.num_refreshes)
         self._take(range(len(out)), out, "the newest values", take)
 

@@ -20,11 +20,11 @@ from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import BarrierLeave, BatchAssignment, StepDropped
 from hpcps.protocol.control import (
     ClockSync,
-    OptimizerStateMessage,
     RegisterResponse,
     RouteChange,
     ServerFacts,
     StartTrace,
+    StateResponse,
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
@@ -76,7 +76,7 @@ class ControlClient:
         self.register(BatchAssignment, self._on_assignment)
         self.register(BarrierLeave, self._on_barrier)
         self.register(RegisterResponse, lambda response: self._refusals.append(response.refusal))
-        self.register(OptimizerStateMessage, lambda state: self._states.update({state.key: state.body}))
+        self.register(StateResponse, lambda state: self._states.update({state.key: state.body}))
         self.register(ServerFacts, lambda facts: self.facts.update({facts.server: facts}))
         self.register(StartTrace, lambda request: traces.request(request.trace))
 
@@ -182,9 +182,9 @@ class ControlClient:
         """Return an assignment if it has arrived, without taking it."""
         return self._assignments.get((loader, epoch, index))
 
-    def wait_optimizer_state(self, keys: Collection[int]) -> dict[int, bytes]:
-        """Wait until the servers have sent, or acknowledged, the optimizer state of some shards."""
-        self.wait("the servers' optimizer state", until=lambda: self._states.keys() >= set(keys))
+    def wait_states(self, keys: Collection[int]) -> dict[int, bytes]:
+        """Wait until the servers have responded to the downloads or uploads of some shards."""
+        self.wait("the servers to send or take the state of shards", until=lambda: self._states.keys() >= set(keys))
         states = self._states
         self._states = {}
         return states

@@ -35,11 +35,10 @@ from hpcps.core.layout import Shard
 from hpcps.kernels import checksum
 from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
 from hpcps.protocol.control import EndOfData
-from hpcps.protocol.messages import CURRENT, Kind, Mark
-from hpcps.protocol.shard_upload import VALUES
+from hpcps.protocol.messages import CURRENT, Mark
 from hpcps.worker.assignments import Assignments
 from hpcps.worker.client import Array, WorkerClient
-from hpcps.worker.server_state import upload_shards
+from hpcps.worker.server_state import upload_values
 
 __all__ = ["Merger", "Parameters"]
 
@@ -357,9 +356,8 @@ class Merger:
         self._merge_responses(schedule, pushed_by=schedule.num_steps)
         client.protocol.advance(key)
         if client.owns(key):
-            client.frames.send(
-                shard, Kind.GRADIENT, encoded=client.compression.encode(shard, self._bases[key], counts=False)
-            )
+            nothing = client.compression.encode(shard, self._bases[key], counts=False)
+            client.push_shard(shard, nothing, presence=bytes(len(shard.pieces)))
         schedule.pending.append((key, schedule.num_steps))
         self._merge_responses(schedule, pushed_by=schedule.num_steps)
 
@@ -367,7 +365,7 @@ class Merger:
         """Give the servers the first worker's bases. Collective over the workers."""
         client = self._client
         if client.rank == client.roles.workers[0]:
-            upload_shards(client, ((shard, {VALUES: self._bases[shard.key]}) for shard in client.route.shards))
+            upload_values(client, enumerate(self._bases))
         client.wait_for_workers("the servers to take the parameters")
         for key in self._keys:
             client.protocol.on_taken(key, version=CURRENT)
@@ -393,7 +391,7 @@ class Merger:
             if marks[index] is Mark.TRAINED and (part[:1].any() or part.any()):  # the first mostly saves the pass
                 marks[index] |= Mark.MOVED
         weight = work.weight
-        if any(Mark.VALUES in mark for mark in marks):
+        if assigns := any(Mark.VALUES in mark for mark in marks):
             encoded = self._with_values(shard, change, marks)
             weight = weight or _IDLE_WEIGHT
         elif is_exact:
@@ -401,7 +399,7 @@ class Merger:
         else:
             encoded = client.compression.encode(shard, change, counts=work.weight > 0)
         batch_frac = min(1.0, work.batch_frac)
-        client.frames.send(shard, Kind.GRADIENT, encoded=encoded, weight=weight, share_frac=batch_frac, marks=marks)
+        client.push_shard(shard, encoded, weight=weight, share_frac=batch_frac, presence=bytes(marks), assigns=assigns)
 
     def _with_values(self, shard: Shard, change: Array, marks: Sequence[Mark]) -> Encoded:
         """The assigned pieces lose their residuals."""

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from hpcps.comm.channel import Array, PullResponse
 from hpcps.compression import dispatch
 from hpcps.core.codecs import Codec
-from hpcps.protocol.messages import FULL, Kind, ResponseHeader
+from hpcps.protocol.messages import FULL, Kind, ResponseHeader, read_head
 from hpcps.worker.state_machine import WorkerProtocol
 
 __all__ = ["Destination", "PullResponses"]
@@ -45,13 +45,10 @@ class PullResponses:
         """Shards whose values in the model come from deltas or from a prediction."""
 
     def add(self, response: PullResponse) -> None:
-        """Queue a response. A response to INIT is only an acknowledgement and has no values."""
-        header = ResponseHeader.unpack(response.head)
+        """Queue a response."""
+        header = read_head(response.head, ResponseHeader)
         self._protocol.on_response(header)
-        if header.kind is Kind.INIT:
-            response.release()
-        else:
-            self._queued[header.key].append((header, response))
+        self._queued[header.key].append((header, response))
 
     def take(self, key: int, out: Destination, *, clock: int) -> bool:
         """Take the response to exactly one step. Returns False if it has not arrived.

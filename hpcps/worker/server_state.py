@@ -1,76 +1,47 @@
-"""A worker reads and writes what servers hold per shard: parameter values, optimizer state and residuals."""
+"""A worker reads and replaces what servers hold per shard: parameter values, optimizer state and residuals.
+
+Each function returns once the servers have responded. None of the group's pushes may be outstanding.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 
-from hpcps.core.layout import Shard
 from hpcps.core.units import MiB
-from hpcps.protocol.arrays import pack_arrays, packed_bytes, read_arrays, write_arrays
-from hpcps.protocol.control import OptimizerStateMessage, OptimizerStateRequest
-from hpcps.protocol.shard_upload import upload_head
+from hpcps.protocol.arrays import describe_arrays, pack_arrays, read_arrays
+from hpcps.protocol.messages import VALUES, Download, Upload
 from hpcps.worker.client import Array, WorkerClient
 
-__all__ = ["download_shard", "init_servers", "request_optimizer_state", "send_optimizer_state", "upload_shards"]
+__all__ = ["download_shards", "upload_states", "upload_values"]
 
 _MAX_INFLIGHT_BYTES = 32 * MiB
-"""Shard state that a worker uploads before it waits for the servers."""
+"""Values that a worker uploads before it waits for the servers."""
 
 
-def init_servers(
-    client: WorkerClient,
-    values: Sequence[Array],
-    options: Sequence[tuple[float, ...]],
-    states: Mapping[int, Mapping[str, Array]],
-) -> None:
-    """Send the first worker's initial values and optimizer state, by shard key. Collective over the workers."""
-    if client.rank == client.roles.workers[0]:
-        client.overwrite_and_wait(dict(enumerate(values)), options)
-        send_optimizer_state(client, states)
-    client.wait_for_workers("the servers to take the first values")
+def download_shards(client: WorkerClient, keys: Collection[int], wants: str = "") -> dict[int, dict[str, Array]]:
+    """Return the arrays that the servers hold for some shards; `Download` describes ``wants``."""
+    for key in keys:
+        client.send_frame(Download(key=key, sender=client.rank, wants=wants))
+    return {key: read_arrays(body) for key, body in client.control.wait_states(keys).items()}
 
 
-def request_optimizer_state(client: WorkerClient, optimizer_index: int) -> dict[int, dict[str, Array]]:
-    """Return an optimizer's state by shard key; it includes all steps of this worker. Not collective."""
-    client.wait_responses()
-    shards = [shard for shard in client.route.shards if shard.part == optimizer_index]
-    for shard in shards:
-        client.control.send_to_server(shard.server, OptimizerStateRequest(rank=client.rank, key=shard.key))
-    bodies = client.control.wait_optimizer_state([shard.key for shard in shards])
-    states = {key: read_arrays(body) for key, body in bodies.items()}
-    for arrays in states.values():
-        arrays.pop("owed", None)
-    return states
-
-
-def send_optimizer_state(client: WorkerClient, states: Mapping[int, Mapping[str, Array]]) -> None:
-    """Replace the optimizer state of some shards and wait for the servers. No push may be outstanding."""
+def upload_states(client: WorkerClient, states: Mapping[int, Mapping[str, Array]]) -> None:
+    """Replace the optimizer state of some shards, by key."""
     for key, arrays in states.items():
-        message = OptimizerStateMessage(rank=client.rank, key=key, body=write_arrays(arrays))
-        client.control.send_to_server(client.route.shards[key].server, message)
-    client.control.wait_optimizer_state(states.keys())
+        described, body = pack_arrays(arrays)
+        client.send_frame(Upload(key=key, sender=client.rank, described=described), body)
+    client.control.wait_states(states)
 
 
-def download_shard(client: WorkerClient, shard: Shard, wants: str) -> dict[str, Array]:
-    """Return the arrays that a server holds for a shard; `OptimizerStateRequest` describes ``wants``."""
-    client.control.send_to_server(shard.server, OptimizerStateRequest(rank=client.rank, key=shard.key, wants=wants))
-    return read_arrays(client.control.wait_optimizer_state([shard.key])[shard.key])
-
-
-def upload_shards(client: WorkerClient, states: Iterable[tuple[Shard, Mapping[str, Array]]]) -> None:
-    """Send the arrays of some shards to their servers, a few at a time, and wait until all have arrived."""
-    channel = client.channel
-    keys = []
-    num_bytes = 0
-    for shard, arrays in states:
-        rank = client.roles.servers[shard.server]
-        body, then = channel.borrow(rank, packed_bytes(arrays))
-        pack_arrays(arrays, body)
-        channel.bulk(rank, upload_head(client.rank, shard.key, arrays), body, then=then)
-        keys.append(shard.key)
-        num_bytes += body.size
-        if num_bytes >= _MAX_INFLIGHT_BYTES:
-            client.control.wait_optimizer_state(keys)
-            keys = []
-            num_bytes = 0
-    client.control.wait_optimizer_state(keys)
+def upload_values(client: WorkerClient, values: Iterable[tuple[int, Array]], *, is_held: bool = False) -> None:
+    """Replace the values of some shards, a few at a time. `Upload` describes ``is_held``."""
+    sizes: dict[int, int] = {}
+    for key, each in values:
+        described = describe_arrays({VALUES: each})
+        client.send_frame(Upload(key=key, sender=client.rank, described=described, is_held=is_held), each)
+        sizes[key] = each.nbytes
+        if sum(sizes.values()) >= _MAX_INFLIGHT_BYTES:
+            client.control.wait_states(sizes)
+            sizes = {}
+    if sizes:
+        client.control.wait_states(sizes)

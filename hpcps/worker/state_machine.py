@@ -43,12 +43,12 @@ class WorkerProtocol:
         """Steps begun, by optimizer index; while the group pushes changes, the pushes of each shard."""
         self.pushes_changes = False
         self.num_refreshes = 0
-        """How often the workers have pulled the newest values without a push (ASK frames)."""
+        """How often the workers have pulled the newest values without a push."""
         self._bases: dict[tuple[int, int], int] = {}
         """The version that each outstanding push's gradient was computed on, by shard and clock."""
         self._staleness = 0
         self._used = [0] * num_keys
-        self._response_clocks = {kind: [-1 if kind is Kind.INIT else 0] * num_keys for kind in Kind}
+        self._response_clocks = {kind: [0] * num_keys for kind in Kind}
         """The newest clock with a response, by frame kind and shard."""
         self.since_clock = 1
         """The group's first step in this generation."""
@@ -85,9 +85,9 @@ class WorkerProtocol:
         """Steps begun, maximized over the optimizers."""
         return max(self.clocks)
 
-    def has_responses(self, keys: Iterable[int], kind: Kind = Kind.GRADIENT) -> bool:
-        """Whether these shards have responses to their newest frames of this kind."""
-        return all(self._response_clocks[kind][key] >= self.clocks[self._parts[key]] for key in keys)
+    def has_responses(self, keys: Iterable[int]) -> bool:
+        """Whether these shards have responses to their newest pushes."""
+        return all(self._response_clocks[Kind.GRADIENT][key] >= self.clocks[self._parts[key]] for key in keys)
 
     def take_staleness(self) -> int:
         """Return the largest staleness among the responses since the last call.
@@ -117,18 +117,15 @@ class WorkerProtocol:
         self.clocks[part] += 1
         return self.clocks[part]
 
-    def header(self, shard: Shard, kind: Kind, *, group: Group, **fields: Any) -> PushHeader:
+    def header(self, shard: Shard, *, group: Group, **fields: Any) -> PushHeader:
         """Build the header of this step's push of a shard. ``fields`` are those that the protocol does not track."""
         clock = self.clocks[self._parts[shard.key]]
-        if kind is Kind.GRADIENT:
-            self._bases[shard.key, clock] = self._used[shard.key]
+        self._bases[shard.key, clock] = self._used[shard.key]
         return PushHeader(
-            kind=kind,
             key=shard.key,
-            route_epoch=shard.epoch,
             group=group.index,
             sender=self.rank,
-            clock=self.num_refreshes if kind is Kind.ASK else clock,
+            clock=clock,
             since_clock=self.since_clock,
             base_version=self._used[shard.key],
             numel=shard.numel,

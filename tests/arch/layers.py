@@ -116,7 +116,7 @@ GATED = """
     coordinator.assignments coordinator.pauses coordinator.merge_waits
     coordinator.backlog coordinator.balancing coordinator.leases
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.state_machine
-    worker.epoch worker.state_machine server.actions server.arrivals server.key_state server.shard_state
+    worker.epoch worker.state_machine server.actions server.arrivals server.shard_state
     server.state_machine checkpoint.messages
     protocol.table_spec embedding.partition embedding.protocol
 """.split()  # noqa: SIM905

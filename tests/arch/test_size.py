@@ -30,7 +30,7 @@ BUDGETS = {
     "policy": 2120,
     "protocol": 820,
     "runtime": 2050,
-    "server": 1950,
+    "server": 1470,
     "telemetry": 2090,
     "torch": 12190,
     "transport": 2440,

@@ -16,7 +16,6 @@ from mpi_ranks import Ranks
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.protocol.messages import Kind, PushHeader
 from hpcps.telemetry.reader import read_run
 from hpcps.transport.messages import Messenger
 from hpcps.transport.tags import Tag
@@ -81,7 +80,7 @@ def test_nothing_is_lost_and_the_reported_volume_is_correct(
     send = Messenger.send
 
     def counting(self: Messenger, rank: int, tag: Tag, head: bytes, *more: Any, **options: Any) -> None:
-        if tag is Tag.PUSH and PushHeader.unpack(head).kind is not Kind.ASK:
+        if tag is Tag.PUSH:
             sent.append(len(head) + more[0].size)
         send(self, rank, tag, head, *more, **options)
 

@@ -110,7 +110,7 @@ def test_groups_reduce_on_their_sub_communicator_and_push_by_put(
     servers, everyone = range(ranks.size - 3), ranks.gather((error, calls))
     workers = [each for error, each in everyone if error is not None]
     assert all(np.abs(error).max() < 1e-5 for error, _ in everyone if error is not None)
-    assert sum(each["Rput"] for each in workers) == (1 + num_groups * NUM_STEPS) * 4 * NUMEL, "first values, gradients"
+    assert sum(each["Rput"] for each in workers) == num_groups * NUM_STEPS * 4 * NUMEL
     for each in workers:
         reduced = {name: each[name] for name in ("Iallreduce", "Ireduce") if each[name]}
         assert reduced == ({collective: NUM_STEPS * 4 * NUMEL} if collective else {})

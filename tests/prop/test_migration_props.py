@@ -17,16 +17,14 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pushes import push_header, server_protocol
 from window_weights import total_weight
 
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.layout import Shard
-from hpcps.policy.staleness import StalenessPolicy
-from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response
-from hpcps.server.key_state import KeyState
-from hpcps.server.state_machine import ServerProtocol
+from hpcps.protocol.messages import PushHeader
+from hpcps.server.actions import Accumulate, Action, Close, Reject, Response
+from hpcps.server.shard_state import KeyState
 
 Name = tuple[int, int, int, int]
 """Generation, key, group and clock of a push."""
@@ -45,10 +43,7 @@ class Account:
 
     def take(self, actions: list[Action]) -> None:
         for action in actions:
-            if isinstance(action, Load):
-                assert self.version[action.key] == -1
-                self.version[action.key] = 0
-            elif isinstance(action, Accumulate):
+            if isinstance(action, Accumulate):
                 name = name_of(action.token)
                 assert name not in self.added, "a push was added twice"
                 self.added[name] = action.token.weight
@@ -57,16 +52,13 @@ class Account:
                 assert action.version == self.version[action.key] + 1, "a version was left out or given twice"
                 self.version[action.key] += 1
                 headers = self.open.pop(action.key)
-                assert (action.num_pushes, action.total_weight) == (len(headers), total_weight(headers))
-            elif isinstance(action, Response):
-                assert action.version == self.version[action.key]
-                if action.kind is Kind.GRADIENT:
-                    names = {(action.key, rank - 1, clock) for rank, clock in action.to}
-                    assert len(names) == len(action.to) and not names & self.answered, "a push was answered twice"
-                    self.answered |= names
-            else:
-                assert isinstance(action, Reject)
+                assert (len(action.to), action.total_weight) == (len(headers), total_weight(headers))
+            elif isinstance(action, Reject):
                 self.refused.append((action.token, action.reason))
+            if isinstance(action, Close | Response):
+                names = {(action.key, rank - 1, clock) for rank, clock in action.to}
+                assert len(names) == len(action.to) and not names & self.answered, "a push was answered twice"
+                self.answered |= names
 
 
 def name_of(header: PushHeader) -> Name:
@@ -96,21 +88,15 @@ class World:
         self.now_s = 0.0
         self.queue: list[tuple[float, int, Callable[[], None]]] = []
         self.numbers = itertools.count()
-        self.account = Account(version=[-1] * traffic.num_keys)
+        self.account = Account(version=[0] * traffic.num_keys)
         self.shards = [
             Shard(key=key, server=key % traffic.num_servers, dtype="float32", begin=4 * key, numel=4, pieces=())
             for key in range(traffic.num_keys)
         ]
-        self.servers = [
-            ServerProtocol(
-                [shard for shard in self.shards if shard.server == server],
-                window=WindowPolicy(traffic.window),
-                staleness=StalenessPolicy(traffic.staleness),
-                num_workers=8,
-                adaptive=(),
-            )
-            for server in range(traffic.num_servers)
+        self.held = [
+            {shard.key for shard in self.shards if shard.server == each} for each in range(traffic.num_servers)
         ]
+        self.servers = [server_protocol(traffic.window, traffic.staleness, keys) for keys in self.held]
         self.ahead_s = [self.rng.choice([0.0, 1000.0, -3.5]) for _ in self.servers]
         self.targets: list[dict[int, int]] = [{} for _ in self.servers]
         self.last_bulk_s: dict[tuple[int, int], float] = {}
@@ -157,7 +143,7 @@ class World:
     def arrive(self, index: int, header: PushHeader) -> None:
         """A frame at a server: accepted, or forwarded."""
         server = self.servers[index]
-        if server.holds(header.key):
+        if header.key in self.held[index]:
             self.do(index, server.on_push(header, header, now_s=self.clock(index)))
         else:
             self.bulk(index, self.targets[index][header.key], lambda target: self.arrive(target, header))
@@ -171,23 +157,9 @@ class World:
         """A group's workers push all shards to where they think they are."""
         weight = float(self.rng.randint(0, 4))
         for key in range(self.traffic.num_keys):
-            server, epoch = self.routes[group][key]
-            header = PushHeader(
-                kind=Kind.GRADIENT,
-                key=key,
-                route_epoch=epoch,
-                generation=generation,
-                group=group,
-                num_groups=num_groups,
-                sender=group + 1,
-                clock=clock,
-                since_clock=since,
-                base_version=0,
-                weight=weight,
-                share_frac=1.0 / num_groups,
-                numel=4,
-                meta_bytes=0,
-                payload_bytes=16,
+            server, _ = self.routes[group][key]
+            header = push_header(
+                group, clock, key=key, generation=generation, num_groups=num_groups, since_clock=since, weight=weight
             )
             self.sent[name_of(header)] = weight
             self.at(self.now_s + 3 * self.rng.random(), lambda s=server, h=header: self.arrive(s, h))  # type: ignore[misc]
@@ -215,7 +187,7 @@ class World:
 
     def end(self, index: int, group: int, clock: int, *, generation: int) -> None:
         server = self.servers[index]
-        self.do(index, server.on_end_of_data(group, clock, generation=generation, now_s=self.clock(index)))
+        self.do(index, server.on_end(group, {0: clock}, generation=generation, now_s=self.clock(index)))
 
     def wait_responses(self, generation: int, next_clock: int) -> None:
         """Workers regroup when all that they sent is answered; late copies may still be under way."""
@@ -235,7 +207,7 @@ class World:
         if not ready:
             return
         key = self.rng.choice(ready)
-        source = next(index for index, server in enumerate(self.servers) if server.holds(key))
+        source = next(index for index, keys in enumerate(self.held) if key in keys)
         target = self.rng.choice([index for index in range(len(self.servers)) if index != source])
         self.epoch += 1
         self.moving.add(key)
@@ -244,7 +216,7 @@ class World:
     def give(self, key: int, source: int, target: int, epoch: int) -> None:
         source_server = self.servers[source]
         state, waiting = source_server.hand_over(key, now_s=self.clock(source))
-        assert not source_server.holds(key)
+        self.held[source].remove(key)
         text = msgspec.msgpack.encode(state)
         self.targets[source][key] = target
         self.bulk(source, target, lambda index: self.take(key, index, epoch, text))
@@ -254,9 +226,9 @@ class World:
     def take(self, key: int, index: int, epoch: int, text: bytes) -> None:
         state = msgspec.msgpack.decode(text, type=KeyState)
         target_server = self.servers[index]
-        self.num_late_generation += state.generation != target_server.generation
-        shard = dataclasses.replace(self.shards[key], server=index, epoch=epoch)
-        self.do(index, target_server.take_over(shard, state, now_s=self.clock(index)))
+        self.num_late_generation += any(state.generation != each.generation for each in target_server._keys.values())
+        self.held[index].add(key)
+        self.do(index, target_server.take_over(state, now_s=self.clock(index)))
         self.targets[index].pop(key, None)
         self.moving.discard(key)
         for route in self.routes:
@@ -270,24 +242,6 @@ class World:
 
 def play(traffic: Traffic) -> World:
     world = World(traffic)
-    for shard in world.shards:
-        header = PushHeader(
-            kind=Kind.INIT,
-            key=shard.key,
-            route_epoch=0,
-            generation=0,
-            group=0,
-            num_groups=1,
-            sender=1,
-            clock=0,
-            base_version=0,
-            weight=0.0,
-            share_frac=0.0,
-            numel=4,
-            meta_bytes=0,
-            payload_bytes=16,
-        )
-        world.at(world.rng.random(), lambda s=shard, h=header: world.arrive(s.server, h))  # type: ignore[misc]
     world.at(1.0, lambda: world.phase(0, 1))
     length_s = sum(steps for _, steps in traffic.phases) + 4.0
     for _ in range(traffic.num_moves):
@@ -307,7 +261,7 @@ def check(world: World) -> None:
     assert not world.moving
     assert all(server.next_deadline_s is None for server in world.servers)
     for key in range(world.traffic.num_keys):
-        [holder] = [server for server in world.servers if server.holds(key)]
+        [holder] = [server for server, keys in zip(world.servers, world.held, strict=True) if key in keys]
         assert holder.version(key) == account.version[key]
     pushed = {(key, group, clock) for _, key, group, clock in world.sent}
     assert account.answered == pushed, "a worker would wait forever"

@@ -9,14 +9,12 @@ import statistics
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pushes import push_header, server_protocol
 
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.decay import DECAY_RULES
-from hpcps.core.layout import Shard
 from hpcps.policy.staleness import StalenessPolicy
 from hpcps.policy.window import WindowFacts, WindowPolicy
-from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.state_machine import ServerProtocol
 
 window_configs = st.builds(
     lambda quorum, deadline, fixed, k, history: WindowConfig(
@@ -146,20 +144,13 @@ def test_the_deadline_follows_the_arrivals_within_64_windows(
 ) -> None:
     """Group 1 comes so long after group 0; from some window on, another time. Steps take 10 s."""
     rng = random.Random(seed)
-    shard = Shard(key=0, server=0, dtype="float32", begin=0, numel=4, pieces=())
-    protocol = ServerProtocol(
-        [shard],
-        window=WindowPolicy(WindowConfig(quorum_frac=0.5, deadline="mad", mad_k=3.0)),
-        staleness=StalenessPolicy(StalenessConfig()),
-        num_workers=2,
-        adaptive=(),
-    )
+    protocol = server_protocol(WindowConfig(quorum_frac=0.5, deadline="mad", mad_k=3.0), StalenessConfig())
     clock = 0
 
     def push(group: int, at_s: float) -> None:
         while protocol.next_deadline_s is not None and protocol.next_deadline_s <= at_s:
             protocol.on_timer(now_s=protocol.next_deadline_s)
-        protocol.on_push(_push(group, clock, version=max(0, protocol.version(0))), None, now_s=at_s)
+        protocol.on_push(push_header(group, clock, base_version=protocol.version(0)), None, now_s=at_s)
 
     def window(offset_s: float) -> float:
         """One step of both groups; the time that the window would have waited."""
@@ -171,33 +162,12 @@ def test_the_deadline_follows_the_arrivals_within_64_windows(
         push(1, 10.0 * clock + offset_s * (1 + jitter * rng.random()))
         return deadline_s - 10.0 * clock
 
-    push(0, 0.0)
     for offset_s in (before_s, after_s):
         for _ in range(64):
             window(offset_s)
         wait = window(offset_s)
         most_s = offset_s * (1 + jitter) + 3 * max(0.05 * 1.2 * offset_s, jitter * offset_s, 0.001)
         assert offset_s <= wait <= most_s + 1e-9
-
-
-def _push(group: int, clock: int, *, version: int) -> PushHeader:
-    return PushHeader(
-        kind=Kind.GRADIENT if clock else Kind.INIT,
-        key=0,
-        route_epoch=0,
-        generation=0,
-        group=group,
-        num_groups=2,
-        sender=group + 1,
-        clock=clock,
-        since_clock=1,
-        base_version=version,
-        weight=float(clock > 0),
-        share_frac=0.5,
-        numel=4,
-        meta_bytes=0,
-        payload_bytes=16,
-    )
 
 
 @settings(deadline=None, max_examples=300, derandomize=True)

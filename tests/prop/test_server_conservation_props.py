@@ -11,15 +11,12 @@ from dataclasses import dataclass
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pushes import push_header, server_protocol
 from window_weights import total_weight
 
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.layout import Shard
-from hpcps.policy.staleness import StalenessPolicy
-from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.messages import Kind, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Load, Reject, Response
-from hpcps.server.state_machine import ServerProtocol
+from hpcps.protocol.messages import PushHeader
+from hpcps.server.actions import Accumulate, Action, Close, Reject, Response
 
 
 @dataclass(frozen=True)
@@ -39,26 +36,6 @@ class End:
     generation: int
 
 
-def header(key: int, group: int, clock: int, *, since: int, generation: int, groups: int, weight: float) -> PushHeader:
-    return PushHeader(
-        kind=Kind.INIT if clock == 0 else Kind.GRADIENT,
-        key=key,
-        route_epoch=0,
-        generation=generation,
-        group=group,
-        num_groups=groups,
-        sender=group + 1,
-        clock=clock,
-        since_clock=since,
-        base_version=0,
-        weight=weight,
-        share_frac=1.0 / groups,
-        numel=4,
-        meta_bytes=0,
-        payload_bytes=16,
-    )
-
-
 def traffic(seed: int, *, clocks_of: list[int], since: int, generation: int, keys: int) -> list[Push | End]:
     """All that the groups of one generation send, in order of arrival: late, twice, out of order."""
     rng = random.Random(seed)
@@ -69,8 +46,14 @@ def traffic(seed: int, *, clocks_of: list[int], since: int, generation: int, key
             sent += rng.random()
             weight = float(rng.randint(0, 4))
             for key in range(keys):
-                made = header(
-                    key, group, clock, since=since, generation=generation, groups=len(clocks_of), weight=weight
+                made = push_header(
+                    group,
+                    clock,
+                    key=key,
+                    since_clock=since,
+                    generation=generation,
+                    num_groups=len(clocks_of),
+                    weight=weight,
                 )
                 events.append(Push(sent + 3 * rng.random(), made))
                 if rng.random() < 0.2:
@@ -85,16 +68,14 @@ class Account:
     def __init__(self, keys: int) -> None:
         self.added: dict[tuple[int, int, int, int], float] = {}
         self.refused: list[tuple[PushHeader, str]] = []
-        self.version = [-1] * keys
+        self.version = [0] * keys
         self.open = [[] for _ in range(keys)]
         self.answered: list[tuple[int, int, int]] = []
         """Shard, group and clock of each gradient that was answered."""
 
     def take(self, actions: list[Action]) -> None:
         for action in actions:
-            if isinstance(action, Load):
-                self.version[action.key] = 0
-            elif isinstance(action, Accumulate):
+            if isinstance(action, Accumulate):
                 frame = action.token
                 name = (frame.generation, frame.key, frame.group, frame.clock)
                 assert name not in self.added, "a push was added twice"
@@ -103,16 +84,14 @@ class Account:
             elif isinstance(action, Close):
                 assert action.version == self.version[action.key] + 1
                 self.version[action.key] += 1
-                assert action.num_pushes == len(self.open[action.key]) >= 1
+                assert len(action.to) == len(self.open[action.key]) >= 1
                 assert action.total_weight == total_weight(self.open[action.key])
                 assert action.step_frac > 0
                 self.open[action.key].clear()
-            elif isinstance(action, Response):
-                assert action.version == self.version[action.key]
-                if action.kind is Kind.GRADIENT:
-                    self.answered += [(action.key, rank - 1, clock) for rank, clock in action.to]
             elif isinstance(action, Reject):
                 self.refused.append((action.token, action.reason))
+            if isinstance(action, Close | Response):
+                self.answered += [(action.key, rank - 1, clock) for rank, clock in action.to]
 
 
 @pytest.mark.slow
@@ -137,18 +116,9 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
     decay: str,
     cap: int,
 ) -> None:
-    shards = [Shard(key=key, server=0, dtype="float32", begin=4 * key, numel=4, pieces=()) for key in range(keys)]
-    protocol = ServerProtocol(
-        shards,
-        window=WindowPolicy(WindowConfig(quorum_frac=quorum, deadline=deadline, fixed_s=0.7, min_history=3)),
-        staleness=StalenessPolicy(StalenessConfig(decay=decay, cap=cap)),
-        num_workers=64,
-        adaptive=(),
-    )
+    window = WindowConfig(quorum_frac=quorum, deadline=deadline, fixed_s=0.7, min_history=3)
+    protocol = server_protocol(window, StalenessConfig(decay=decay, cap=cap), range(keys))
     account = Account(keys)
-    for key in range(keys):
-        first = header(key, 0, 0, since=1, generation=0, groups=1, weight=0.0)
-        account.take(protocol.on_push(first, first, now_s=0.0))
     phases = [(clocks_of, 1, 0)]
     if second and len(set(clocks_of)) == 1 and any(second):
         phases.append((second, clocks_of[0] + 1, 1))
@@ -163,7 +133,7 @@ def test_every_push_is_added_once_or_refused_with_a_reason(
                 account.take(protocol.on_timer(now_s=protocol.next_deadline_s))
             protocol.num_queued = rng.choice([0, 0, 2])
             if isinstance(event, End):
-                actions = protocol.on_end_of_data(event.group, event.clock, generation=event.generation, now_s=now_s)
+                actions = protocol.on_end(event.group, {0: event.clock}, generation=event.generation, now_s=now_s)
             else:
                 frame = event.header
                 sent[frame.generation, frame.key, frame.group, frame.clock] = frame.weight

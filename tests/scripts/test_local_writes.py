@@ -20,7 +20,7 @@ import hpcps.torch as ht
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.policy import window
 from hpcps.server import state_machine
-from hpcps.server.migration import Migration
+from hpcps.server.parts import ServerParts
 from hpcps.torch.model.write_watch import WriteWatch
 
 pytestmark = pytest.mark.slow
@@ -65,13 +65,13 @@ def test_a_stalled_groups_late_rollback_keeps_the_other_groups_newer_steps(monke
     monkeypatch.setattr(window, "_stuck_s", lambda _: 0.01)
     is_ahead = threading.Event()
     has_moved = threading.Event()
-    receive_shard = Migration.receive_shard
+    receive_shard = ServerParts._receive_shard
 
     def receive_and_tell(*args, **kwargs):
         has_moved.set()
         return receive_shard(*args, **kwargs)
 
-    monkeypatch.setattr(Migration, "receive_shard", receive_and_tell)
+    monkeypatch.setattr(ServerParts, "_receive_shard", receive_and_tell)
 
     def after_step(script, number):
         stalls = script.index >= 2

@@ -6,10 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import pytest
 from sweep import HABITS, MODES, as_vector, check, check_equal, check_loss, covering, make_model
 
-from hpcps.protocol.messages import Kind, PushHeader
+from hpcps.protocol.messages import PushHeader
 from hpcps.server.actions import Accumulate
 from hpcps.server.shard_store import ShardStore
 from hpcps.worker.state_machine import WorkerProtocol
@@ -45,7 +46,7 @@ def test_dropped_pushes_fail(mode: str, lost: str, monkeypatch: pytest.MonkeyPat
 
     def weightless(*arguments: Any, **options: Any) -> PushHeader:
         header = make(*arguments, **options)
-        return replace(header, weight=0.0) if header.kind is Kind.GRADIENT and LOSSES[lost](header) else header
+        return msgspec.structs.replace(header, weight=0.0) if LOSSES[lost](header) else header
 
     monkeypatch.setattr(WorkerProtocol, "header", weightless)
     with pytest.raises(AssertionError, match=WRONG if mode == "local" else "the updates hold .* of 192 samples"):

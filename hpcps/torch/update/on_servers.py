@@ -34,7 +34,7 @@ from hpcps.worker.client import Array
 from hpcps.worker.columns import Fields
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.interfaces import Contribution
-from hpcps.worker.server_state import init_servers, request_optimizer_state, send_optimizer_state
+from hpcps.worker.server_state import download_shards, upload_states, upload_values
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["ServerUpdate"]
@@ -90,9 +90,11 @@ class ServerUpdate:
         for model in self._models:
             state = model.own_state()
             states |= self._split(model, state) if state else {}
-        buffers = self.reducer.shards if self._worker.worker_index == 0 else ()  # servers read these in place
-        first = [self._values.read(key, out) for key, out in enumerate(buffers)]
-        init_servers(self._client, first, self._options(), states)
+        if self._worker.worker_index == 0:  # servers of this host read the shards' buffers in place
+            values = ((key, self._values.read(key, out)) for key, out in enumerate(self.reducer.shards))
+            upload_values(self._client, values, is_held=True)
+            upload_states(self._client, states)
+        self._client.wait_for_workers("the servers to take the first values")
         self._note_values()
         for model, remote in zip(self._models, self.states, strict=True):
             model.optimizer.state.clear()
@@ -112,7 +114,7 @@ class ServerUpdate:
         summed = self._last = gradients.state.last
         if self._has_replicas:
             self._replicas.before_step(summed.facts["checksum"], may_differ=bool(summed.facts["was_edited"].any()))
-        edits = self._client.overwrite(self._take_edits(), self._options())
+        self._upload_edits()
         self._has_pushed = True
         present = self._gather(summed.present, optimizer_index)
         self._client.control.wait("the last payloads to leave", handles=self._client.encoded_pushes)
@@ -127,7 +129,7 @@ class ServerUpdate:
         pushes = self._client.push(reducer.shards, contribution, part=optimizer_index, encoded=encoded)
         encoded_handles = set(self._client.encoded_pushes)
         plain = [each for each in pushes if each not in encoded_handles]
-        reducer.pushes = [each for each in reducer.pushes if not each.done] + edits + plain
+        reducer.pushes = [each for each in reducer.pushes if not each.done] + plain
         for hook in self._hooks:
             hook.push(optimizer_index, share_frac=contribution.share_frac, num_steps=num_steps)
         self._take_responses(optimizer_index)
@@ -136,11 +138,10 @@ class ServerUpdate:
     def state_of(self, model: TrainedModel) -> State:
         first = self._first_tensor(model)
         numbers = model.numbers
-        found = join_optimizer_state(
-            request_optimizer_state(self._client, self._models.index(model)),
-            self._client.route.shards,
-            dict(enumerate(model.params, first)),
-        )
+        self._client.wait_responses()
+        shards = self._client.route.shards
+        states = download_shards(self._client, [each.key for each in shards if self._models[each.part] is model])
+        found = join_optimizer_state(states, shards, dict(enumerate(model.params, first)))
         if found:
             self._downloaded.add(model)
         restore_numbers_(found.values(), model.rule.numbers)
@@ -158,7 +159,7 @@ class ServerUpdate:
         self._client.wait_responses()
         self._client.wait_for_workers("the other workers to load the state of an optimizer")
         if self._worker.worker_index == 0:
-            send_optimizer_state(self._client, states)
+            upload_states(self._client, states)
         self._client.wait_for_workers("the servers to take the state of an optimizer")
 
     def has_edits(self) -> bool:
@@ -166,7 +167,7 @@ class ServerUpdate:
         return bool(self._values.find_edits())
 
     def settle(self) -> None:
-        self._client.overwrite_and_wait(self._take_edits(), self._options())
+        self._upload_edits()
         self._note_values()
 
     def leave_group(self) -> None:
@@ -243,8 +244,8 @@ class ServerUpdate:
         self._values.note(shard.key for shard in shards)
         self._replicas.note_step()
 
-    def _take_edits(self) -> dict[int, Array]:
-        """Return the values of the own shards that the script has changed since the last pull responses."""
+    def _upload_edits(self) -> None:
+        """Give the servers the own shards that the script has changed since the last pull responses."""
         addresses = [param.data_ptr() for param in self._params]
         if addresses != self._addresses:
             check_not_shared(self._models, "train the model on servers")
@@ -260,7 +261,7 @@ class ServerUpdate:
                 " or after job.epochs"
             )
         self._has_found_edits |= bool(changed) and self._has_pushed
-        return {key: self._values.read(key) for key in changed}
+        upload_values(self._client, ((key, self._values.read(key)) for key in changed), is_held=True)
 
     # --- optimizer -------------------------------------------------------------------------------------
 
@@ -294,7 +295,3 @@ class ServerUpdate:
             return own
         rows = self._client.gather(own, "the other members' hyperparameters", everyone=False)
         return tuple(rows[summed.lead].tolist())
-
-    def _options(self) -> list[tuple[float, ...]]:
-        """Return the hyperparameters of each optimizer."""
-        return [model.options for model in self._models]

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from hpcps.core.layout import Shard
-from hpcps.protocol.shard_upload import VALUES
+from hpcps.protocol.messages import VALUES
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
@@ -21,7 +21,7 @@ from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.state.optimizer_state import join_optimizer_state, split_optimizer_state
 from hpcps.worker.client import Array
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.server_state import download_shard
+from hpcps.worker.server_state import download_shards
 
 __all__ = ["StateTransfer", "shard_range"]
 
@@ -78,7 +78,7 @@ class StateTransfer:
         states = {}
         residuals = {}
         for shard in shards:
-            states[shard.key] = arrays = download_shard(self._client, shard, VALUES)
+            states[shard.key] = arrays = download_shards(self._client, [shard.key], VALUES)[shard.key]
             residuals[shard.key] = arrays.pop("owed", None)
             if VALUES in arrays:
                 self.values.write(shard, arrays.pop(VALUES))

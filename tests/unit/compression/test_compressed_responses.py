@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,8 @@ import numpy as np
 import pytest
 import torch
 from faults import Faults
+from msgspec.structs import replace
+from pushes import push_header
 from random_rebalance import WHERE, RandomRebalance
 from ranks import run_ranks
 from scripted_groups import cycle, follow
@@ -19,24 +20,21 @@ import hpcps.torch as ht
 from hpcps.comm.channel import PullResponse
 from hpcps.core.codecs import Codec
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RoutingConfig, RunConfig, StalenessConfig
-from hpcps.protocol.messages import FULL, Kind, PushHeader, ResponseHeader
+from hpcps.protocol.messages import FULL, Kind, ResponseHeader, read_head
 from hpcps.runtime.job import Job
 from hpcps.server.delta_responses import ResponseStreams
 from hpcps.worker.pull_responses import PullResponses
 from hpcps.worker.state_machine import WorkerProtocol
 
 NUMEL, BATCH, NUM_STEPS, RATE = 1024, 8, 60, 0.7
-PUSH = PushHeader(
-    kind=Kind.GRADIENT, codec=Codec.INT8, key=0, route_epoch=0, generation=0, group=0, num_groups=1, sender=1, clock=1,
-    base_version=0, weight=1.0, share_frac=1.0, numel=NUMEL, meta_bytes=0, payload_bytes=0,
-)  # fmt: skip
+PUSH = push_header(codec=Codec.INT8, num_groups=1)
 MASTERS = np.random.default_rng(0).standard_normal((200, NUMEL), np.float32).cumsum(0, np.float32)
 """By version."""
 
 
 def server_of(codec: Codec = Codec.INT8, memory: int = 0) -> ResponseStreams:
     streams = ResponseStreams(lambda: memory)
-    streams.note_push(dataclasses.replace(PUSH, codec=codec))
+    streams.note_push(replace(PUSH, codec=codec))
     return streams
 
 
@@ -60,7 +58,9 @@ def held_after(sent: Any, *, takes_each: bool = True) -> np.ndarray:
         responses.add(PullResponse(0, head, body, lambda: released.append(1)))
         if takes_each:
             responses.take_newest(0, out, kind=Kind.GRADIENT, clock=0)
-    assert responses.take_newest(0, out, kind=Kind.GRADIENT, clock=max(ResponseHeader.unpack(h).clock for h, _ in sent))
+    assert responses.take_newest(
+        0, out, kind=Kind.GRADIENT, clock=max(read_head(h, ResponseHeader).clock for h, _ in sent)
+    )
     assert len(released) == len(sent)
     return out
 
@@ -106,11 +106,14 @@ def test_a_delta_that_overtook_its_base_is_not_delivered_yet() -> None:
     assert not out.any()
 
 
-@pytest.mark.parametrize("change", [{"kind": Kind.ASK}, {"kind": Kind.INIT}, {"generation": 1}, {"codec": Codec.NONE}])
+@pytest.mark.parametrize("change", [{}, {"generation": 1}, {"codec": Codec.NONE}])
 def test_full_values_follow_any_break_in_a_stream(change: dict[str, Any]) -> None:
     streams = server_of()
     sent = [respond(streams, 1), respond(streams, 2)]
-    streams.note_push(dataclasses.replace(PUSH, **change))
+    if change:
+        streams.note_push(replace(PUSH, **change))
+    else:  # a pull or an upload
+        streams.reset(0)
     assert np.array_equal(held_after([*sent, respond(streams, 3)]), MASTERS[3])
 
 

@@ -15,9 +15,9 @@ from hpcps.comm.channel import Channel, Message
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.core.config import CommConfig, CompressionConfig, EmulateConfig, RunConfig, StalenessConfig, WindowConfig
 from hpcps.errors import ConfigError
-from hpcps.protocol.messages import HEADER_BYTES, Kind, PushHeader
+from hpcps.protocol.messages import PushHeader
 from hpcps.runtime.job import Job
-from hpcps.server.loop import ServerLoop
+from hpcps.server.parts import ServerParts
 from hpcps.transport.link import LinkUse
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.encoders import Compression
@@ -191,17 +191,15 @@ def train_mixed(job: Job) -> None:
 
 @pytest.fixture
 def arrivals(monkeypatch: pytest.MonkeyPatch) -> list[tuple[PushHeader, int]]:
-    """Header and bytes of every frame with values that servers take; pulls at the end belong to no step."""
+    """Header and bytes of every push that servers take."""
     found: list[tuple[PushHeader, int]] = []
-    take = ServerLoop._on_frame
+    take = ServerParts._on_push
 
-    def note(self: ServerLoop, head: bytes, message: Message) -> None:
-        header = PushHeader.unpack(head[:HEADER_BYTES])
-        if header.kind is not Kind.ASK:
-            found.append((header, len(head) + message.body.size))
-        take(self, head, message)
+    def note(self: ServerParts, header: PushHeader, message: Message) -> None:
+        found.append((header, len(message.head) + message.body.size))
+        take(self, header, message)
 
-    monkeypatch.setattr(ServerLoop, "_on_frame", note)
+    monkeypatch.setattr(ServerParts, "_on_push", note)
     return found
 
 

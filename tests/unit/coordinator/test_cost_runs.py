@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 from collections.abc import Callable
 from typing import Any
@@ -11,11 +10,12 @@ import numpy as np
 import pytest
 import torch
 from faults import Faults
+from msgspec.structs import replace
+from pushes import push_header, server_protocol
 from ranks import run_ranks
 from torch import nn
 
 import hpcps.torch as ht
-from hpcps.core.codecs import Codec
 from hpcps.core.config import (
     CapacityConfig,
     CommConfig,
@@ -25,15 +25,11 @@ from hpcps.core.config import (
     StalenessConfig,
     WindowConfig,
 )
-from hpcps.core.layout import Piece, Shard
 from hpcps.errors import DataError
-from hpcps.policy.staleness import StalenessPolicy
-from hpcps.policy.window import WindowPolicy
 from hpcps.protocol.batch_messages import AssignmentRequest
-from hpcps.protocol.messages import Kind, PushHeader
+from hpcps.protocol.messages import PushHeader
 from hpcps.runtime.job import Job
 from hpcps.server.actions import Accumulate
-from hpcps.server.state_machine import ServerProtocol
 from hpcps.server.stats import ServerStats
 from hpcps.telemetry.event_log import EventLog
 
@@ -319,24 +315,7 @@ def test_no_decay_falls_on_costly_samples_in_a_balanced_hybrid_job() -> None:
 
 
 def push(weight: float, cost: float) -> PushHeader:
-    return PushHeader(
-        kind=Kind.GRADIENT,
-        codec=Codec.NONE,
-        key=0,
-        route_epoch=0,
-        generation=0,
-        group=0,
-        num_groups=1,
-        sender=1,
-        clock=1,
-        base_version=0,
-        weight=weight,
-        share_frac=1.0,
-        sample_cost=cost,
-        numel=4,
-        meta_bytes=0,
-        payload_bytes=16,
-    )
+    return push_header(num_groups=1, weight=weight, sample_cost=cost)
 
 
 # pushes as (weight, cost of a sample, what staleness leaves of it; None: refused); bias
@@ -379,22 +358,14 @@ def test_a_decay_that_falls_on_costly_samples_is_detected(
     decay: str, bias: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Two groups; batches of cost 3 always arrive a version late: they lose half, and gain as others do."""
-    shard = Shard(
-        key=0, server=0, dtype="float32", begin=0, numel=4, pieces=(Piece(tensor=0, start=0, stop=4, offset=0),)
+    protocol = server_protocol(
+        WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=0.1), StalenessConfig(decay=decay)
     )
-    protocol = ServerProtocol(
-        [shard],
-        window=WindowPolicy(WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=0.1)),
-        staleness=StalenessPolicy(StalenessConfig(decay=decay)),
-        num_workers=2,
-        adaptive=(),
-    )
-    protocol.on_push(dataclasses.replace(push(0, 1), kind=Kind.INIT, clock=0, numel=4), None, now_s=0.0)
     stats = ServerStats()
     for clock in range(1, 21):
         base = protocol.version(0)
         for group, cost, now_s in ((0, 1.0, clock), (1, 3.0, clock + 0.5)):
-            header = dataclasses.replace(push(8, cost), group=group, num_groups=2, clock=clock, base_version=base)
+            header = replace(push(8, cost), group=group, num_groups=2, clock=clock, base_version=base)
             stats.count_push(header, raw_bytes=16)
             actions = [*protocol.on_push(header, header, now_s=now_s), *protocol.on_timer(now_s=now_s + 0.2)]
             for action in actions:

@@ -85,7 +85,7 @@ def test_messages_round_trip(
     assert unpack_rows(pack_rows(header)) == header
 
 
-@pytest.mark.parametrize("head", [b"", b"\xff", bytes([BulkKind.SHARD]), bytes([BulkKind.ROWS]) + b"\xc1"])
+@pytest.mark.parametrize("head", [b"", b"\xff", bytes([BulkKind.FRAME]), bytes([BulkKind.ROWS]) + b"\xc1"])
 def test_malformed_messages_are_refused(head: bytes) -> None:
     with pytest.raises(ProtocolError, match="^cannot decode an embedding message: "):
         unpack_rows(head)

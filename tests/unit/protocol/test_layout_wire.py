@@ -1,4 +1,4 @@
-"""The shard layout's JSON form round-trips and rejects other text; frame sizes follow from the layout."""
+"""The shard layout's JSON form round-trips and rejects other text."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ import pytest
 
 from hpcps.core.layout import Piece, Route, Shard, TensorSpec
 from hpcps.errors import ProtocolError
-from hpcps.protocol.layout_wire import frame_shape, route_from_json, tensors_from_json, to_json
-from hpcps.protocol.messages import FrameShape
-from hpcps.protocol.update_rule import RuleSpec
+from hpcps.protocol.layout_wire import route_from_json, tensors_from_json, to_json
 
 TENSORS = (
     TensorSpec(name="a", numel=5, dtype="float32", param_group=0, codec="fp16"),
@@ -55,8 +53,3 @@ def test_a_field_that_this_version_does_not_know_is_refused() -> None:
     fields["shards"][0]["room"] = 0
     with pytest.raises(ProtocolError, match="cannot read a route: .*room"):
         route_from_json(json.dumps(fields))
-
-
-def test_a_frame_has_options_of_every_group_and_a_mark_of_every_piece() -> None:
-    rule = RuleSpec(kind="sgd", option_names=("lr", "momentum"), options=((0.1, 0.9),) * 3, flags=({},) * 3)
-    assert frame_shape(ROUTE.shards[1], rule) == FrameShape(num_options=6, num_pieces=2)

@@ -26,11 +26,10 @@ from hpcps.core.config import (
     StalenessConfig,
     WindowConfig,
 )
-from hpcps.core.layout import Shard
 from hpcps.errors import ConfigError
 from hpcps.runtime.job import Job
 from hpcps.server.actions import Action
-from hpcps.server.key_state import KeyState
+from hpcps.server.shard_state import KeyState
 from hpcps.server.state_machine import ServerProtocol
 
 pytestmark = pytest.mark.usefixtures("on_servers")
@@ -174,9 +173,9 @@ def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytes
     generations: list[int] = []
     take_over = ServerProtocol.take_over
 
-    def note(self: ServerProtocol, shard: Shard, given: KeyState, *, now_s: float) -> list[Action]:
-        generations.append(given.generation - self.generation)
-        return take_over(self, shard, given, now_s=now_s)
+    def note(self: ServerProtocol, given: KeyState, *, now_s: float) -> list[Action]:
+        generations.extend(given.generation - state.generation for state in self._keys.values())
+        return take_over(self, given, now_s=now_s)
 
     monkeypatch.setattr(ServerProtocol, "take_over", note)
     batch, epochs, rate = 8, 3, 0.5

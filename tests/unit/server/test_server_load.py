@@ -5,11 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import pytest
+from pushes import push_header
 
 from hpcps import kernels
 from hpcps.protocol.control import ServerLoad
 from hpcps.protocol.control_wire import decode_control, encode_control
 from hpcps.server.load import LoadMeter, measure_throughput
+from hpcps.server.stats import ServerStats
 
 
 @dataclass
@@ -23,17 +25,25 @@ class Clock:
 def make_meter(clock: Clock, *, interval_steps: int = 10, memory: int = 0) -> LoadMeter:
     cpu = Clock(0.0)
     meter = LoadMeter(
-        3, interval_steps=interval_steps, memory=lambda: memory, clock=clock, cpu_clock=lambda: clock() / 4 + cpu()
+        3,
+        ServerStats(),
+        interval_steps=interval_steps,
+        memory=lambda: memory,
+        clock=clock,
+        cpu_clock=lambda: clock() / 4 + cpu(),
     )
     assert meter.report(0, (1, 2)) is None
     return meter
 
 
 def turn(meter: LoadMeter, clock: Clock, seconds: float, *, worked: bool = True, left_out_s: float = 0.0) -> None:
-    meter.iteration_began()
     clock.now_s += seconds
-    meter.exclude(left_out_s)
-    meter.iteration_ended(worked=worked)
+    meter.stats.working_s += seconds * worked
+    meter.stats.moving_s += left_out_s
+
+
+def arrive(meter: LoadMeter, key: int, raw_bytes: int, *, times: int = 1) -> None:
+    meter.stats.count_push(push_header(key=key), raw_bytes=raw_bytes, times=times)
 
 
 def test_a_report_holds_what_was_counted() -> None:
@@ -42,13 +52,12 @@ def test_a_report_holds_what_was_counted() -> None:
     turn(meter, clock, 2.0)
     turn(meter, clock, 5.0, worked=False)  # woke up for nothing
     turn(meter, clock, 3.0, left_out_s=1.0)
-    for frames in (4, 9, 2):
-        meter.queued(frames)
+    meter.queue = 9
     for key in (2, 1, 2, 5):  # shard 5 has left since
-        meter.arrived(key, 1000)
-    meter.admitted(staleness=0, late=False)
-    meter.admitted(staleness=3, late=True)
-    meter.admitted(staleness=0, late=False)
+        arrive(meter, key, 1000)
+    meter.stats.count_applied(push_header(), weight=1.0, staleness=0, late=False)
+    meter.stats.count_applied(push_header(), weight=1.0, staleness=3, late=True)
+    meter.stats.count_applied(push_header(), weight=1.0, staleness=0, late=False)
     load = meter.report(10, {2: "b", 1: "a"})
     assert load == ServerLoad(
         server=3,
@@ -72,7 +81,7 @@ def test_a_report_is_due_once_per_interval_and_resets() -> None:
     clock = Clock()
     meter = make_meter(clock, interval_steps=10)
     turn(meter, clock, 2.0)
-    meter.arrived(1, 8)
+    arrive(meter, 1, 8)
     assert meter.report(9, (1,)) is None
     assert meter.report(13, (1,)) is not None
     assert meter.report(22, (1,)) is None
@@ -85,7 +94,7 @@ def test_a_report_is_due_once_per_interval_and_resets() -> None:
 
 def test_an_interval_begins_with_the_first_shard() -> None:
     clock = Clock()
-    meter = LoadMeter(0, interval_steps=10, memory=lambda: 0, clock=clock, cpu_clock=clock)
+    meter = LoadMeter(0, ServerStats(), interval_steps=10, memory=lambda: 0, clock=clock, cpu_clock=clock)
     turn(meter, clock, 5.0)
     assert meter.report(-1, ()) is None
     assert meter.report(507, (4,)) is None  # it arrived at this version
@@ -112,12 +121,12 @@ def test_if_the_newest_shard_has_left_an_interval_begins_with_the_remaining_ones
 def test_a_forwarded_push_counts_at_its_new_server() -> None:
     clock = Clock()
     meter = make_meter(clock, interval_steps=1)
-    meter.arrived(0, 100)
-    meter.arrived(1, 100)
-    meter.arrived(1, 100, times=-1)
+    arrive(meter, 0, 100)
+    arrive(meter, 1, 100)
+    arrive(meter, 1, 100, times=-1)
     load = meter.report(1, (0, 1))
     assert load is not None and (load.raw_bytes, load.pushes) == (100, [1, 0])
-    meter.arrived(0, 100, times=-1)  # it arrived in the interval before
+    arrive(meter, 0, 100, times=-1)  # it arrived in the interval before
     load = meter.report(2, (0, 1))
     assert load is not None and (load.raw_bytes, load.pushes) == (0, [0, 0])
 

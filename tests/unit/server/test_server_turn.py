@@ -13,7 +13,7 @@ from hpcps.core.layout import Roles
 from hpcps.errors import ProtocolError
 from hpcps.protocol.control import EndOfData
 from hpcps.protocol.control_wire import encode_control
-from hpcps.server.bulk_messages import pack_frame
+from hpcps.protocol.messages import BulkKind
 from hpcps.server.loop import ServerLoop
 from hpcps.telemetry.event_log import EventLog
 from hpcps.transport.timeline import Timeline
@@ -21,8 +21,8 @@ from hpcps.transport.timeline import Timeline
 ROLES = Roles(servers=(0, 1), workers=(2, 3))
 END = Control(2, encode_control(EndOfData(generation=0, group=0, clock=1)))
 NOTHING = np.zeros(0, np.uint8)
-PUSH = Push(2, b"", NOTHING)
-BULK = BulkMessage(0, pack_frame(b""), NOTHING)
+PUSH = Push(2, bytes([BulkKind.FRAME]), NOTHING)
+BULK = BulkMessage(0, bytes([BulkKind.FRAME]), NOTHING)
 
 
 def loop_of(events: list[Event]) -> ServerLoop:
@@ -42,19 +42,16 @@ def loop_of(events: list[Event]) -> ServerLoop:
 )
 def test_frames_of_the_same_turn_are_queued_from_its_start(events: list[Event], queued: list[int]) -> None:
     loop = loop_of(events)
-    protocol = SimpleNamespace(num_queued=0, next_deadline_s=None, version=lambda key: 0)
-    store = SimpleNamespace(settle=lambda: None, totals=lambda codec: [], newest=-1, keys=())
-    idle = SimpleNamespace(serve=lambda: None)
-    loop._parts = SimpleNamespace(protocol=protocol, store=store, optimizer_state=idle)  # type: ignore[assignment]
+    protocol = SimpleNamespace(num_queued=0)
+    loop._parts = SimpleNamespace(protocol=protocol, store=SimpleNamespace(shards={}), poll=lambda: False)  # type: ignore[assignment]
     seen: list[int] = []
-    protocol.on_end_of_data = lambda *_, **__: seen.append(protocol.num_queued) or []
-    loop._on_frame = lambda *_: seen.append(protocol.num_queued)  # type: ignore[method-assign]
+    loop._handlers |= dict.fromkeys((EndOfData, BulkKind.FRAME), lambda *_: seen.append(protocol.num_queued))
     loop.turn()
     assert seen == queued
 
 
 def test_a_shard_before_the_shard_layout_is_refused() -> None:
-    loop = loop_of([BulkMessage(0, b"\x01{}", NOTHING)])
+    loop = loop_of([BULK])
     with pytest.raises(
         ProtocolError, match="cannot accept a bulk message from rank 0: rank 1 has no shard layout yet; run the same"
     ):

@@ -3,52 +3,25 @@
 from __future__ import annotations
 
 import pytest
+from pushes import push_header, server_protocol
 
 from hpcps.core.config import StalenessConfig, WindowConfig
-from hpcps.core.layout import Shard
-from hpcps.policy.staleness import StalenessPolicy
-from hpcps.policy.window import WindowPolicy
-from hpcps.protocol.messages import Kind, PushHeader
+from hpcps.protocol.messages import PushHeader
 from hpcps.server.actions import Accumulate, Action, Close, Reject
 from hpcps.server.arrivals import GroupCounts, StepTimes
-from hpcps.server.state_machine import ServerProtocol
 
 FIXED = WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=1.0)
 
 
 def push(group: int, clock: int, *, base: int = 0, groups: int = 4, generation: int = 0, since: int = 1) -> PushHeader:
-    return PushHeader(
-        kind=Kind.GRADIENT if clock else Kind.INIT,
-        key=0,
-        route_epoch=0,
-        generation=generation,
-        group=group,
-        num_groups=groups,
-        sender=group + 1,
-        clock=clock,
-        since_clock=since,
-        base_version=base,
-        weight=1.0 if clock else 0.0,
-        share_frac=1.0 / groups,
-        numel=4,
-        meta_bytes=0,
-        payload_bytes=16,
-    )
+    return push_header(group, clock, base_version=base, num_groups=groups, generation=generation, since_clock=since)
 
 
 class Server:
     """A state machine with one shard; a script tells it of pushes by group and clock."""
 
     def __init__(self, window: WindowConfig = FIXED, staleness: StalenessConfig | None = None) -> None:
-        shard = Shard(key=0, server=0, dtype="float32", begin=0, numel=4, pieces=())
-        self.protocol = ServerProtocol(
-            [shard],
-            window=WindowPolicy(window),
-            staleness=StalenessPolicy(staleness or StalenessConfig()),
-            num_workers=8,
-            adaptive=(),
-        )
-        self.protocol.on_push(push(0, 0), "first", now_s=0.0)
+        self.protocol = server_protocol(window, staleness or StalenessConfig())
 
     def push(self, group: int, clock: int, at_s: float, *, base: int | None = None, queued: int = 0) -> list[Action]:
         """A push that was computed on the newest version, unless told otherwise."""
@@ -59,7 +32,7 @@ class Server:
 
 def closed(actions: list[Action]) -> list[int]:
     """Pushes in each window that was closed."""
-    return [action.num_pushes for action in actions if isinstance(action, Close)]
+    return [len(action.to) for action in actions if isinstance(action, Close)]
 
 
 def let_in(actions: list[Action]) -> list[str]:
@@ -75,7 +48,7 @@ def test_queued_frames_are_processed_before_the_deadline_applies() -> None:
     server.push(0, 1, 5.0)
     assert closed(server.push(1, 1, 9.0, queued=2)) == [], "two of four are a quorum, but there are more"
     assert server.protocol.next_deadline_s == 9.0
-    assert closed(server.protocol.on_end_of_data(3, 0, generation=0, now_s=9.0)) == [], "some are still queued"
+    assert closed(server.protocol.on_end(3, {0: 0}, generation=0, now_s=9.0)) == [], "some are still queued"
     assert closed(server.push(2, 1, 9.0, queued=1)) == [3], "all live groups are in"
 
 
@@ -126,7 +99,7 @@ def test_a_group_that_has_ended_is_not_waited_for() -> None:
     server = Server(FIXED.replace(quorum_frac=1.0))
     for group in range(3):
         server.push(group, 1, 5.0)
-    assert closed(server.protocol.on_end_of_data(3, 0, generation=0, now_s=6.0)) == [3]
+    assert closed(server.protocol.on_end(3, {0: 0}, generation=0, now_s=6.0)) == [3]
 
 
 def test_groups_that_wait_for_each_other_continue_after_a_timeout() -> None:

@@ -27,7 +27,7 @@ class Bench:
     def arrive(self, clock: int, version: int, *, key: int = 0, kind: Kind = Kind.GRADIENT) -> None:
         name = f"{kind.name} {key} {clock} {version}"
         head = ResponseHeader(kind=kind, key=key, clock=clock, version=version).pack()
-        values = np.full(0 if kind is Kind.INIT else 2, float(version)).view(np.uint8)
+        values = np.full(2, float(version)).view(np.uint8)
         self.sent.append(name)
         self.responses.add(PullResponse(0, head, values, lambda: self.released.update([name])))
 
@@ -95,16 +95,6 @@ def test_a_pull_gets_a_response_of_its_own_kind() -> None:
     bench.arrive(1, 7, kind=Kind.ASK)
     assert bench.take_newest(1, Kind.ASK) == 7.0
     assert bench.all_released_once
-
-
-def test_initial_values_are_only_recorded() -> None:
-    bench = Bench()
-    for key in (0, 1):
-        assert not bench.protocol.has_responses((0, 1), Kind.INIT)
-        bench.arrive(0, 0, key=key, kind=Kind.INIT)
-    assert bench.protocol.has_responses((0, 1), Kind.INIT)
-    assert bench.all_released_once
-    assert bench.out.tolist() == [-1.0, -1.0]
 
 
 def test_unused_responses_are_released() -> None:

@@ -24,10 +24,6 @@ def response(key: int, clock: int, version: int, kind: Kind = Kind.GRADIENT) -> 
 
 def test_responses_may_arrive_late_and_out_of_order() -> None:
     worker = WorkerProtocol(3, num_keys=2)
-    for key in (0, 1):
-        assert not worker.has_responses((0, 1), Kind.INIT)
-        worker.on_response(response(key, 0, 0, Kind.INIT))
-    assert worker.has_responses((0, 1), Kind.INIT)
     worker.advance()
     worker.advance()
     worker.on_response(response(0, clock=2, version=2))
@@ -65,7 +61,7 @@ def test_staleness_counts_the_updates_of_others_between_pull_and_push() -> None:
     worker.on_taken(0, version=4)
     for clock, version, staleness in ((1, 5, 0), (2, 9, 4)):
         worker.advance()
-        push_header(worker, SHARDS[0], Kind.GRADIENT, generation=0)
+        push_header(worker, SHARDS[0], generation=0)
         worker.on_response(response(0, clock, version))
         assert worker.take_staleness() == staleness
         assert worker.take_staleness() == 0, "told once"
@@ -73,45 +69,28 @@ def test_staleness_counts_the_updates_of_others_between_pull_and_push() -> None:
     assert worker.take_staleness() == 0, "another member's push, whose parameters are not known here"
 
 
-def push_header(worker: WorkerProtocol, shard: Shard, kind: Kind, *, generation: int) -> PushHeader:
-    return worker.header(
-        shard,
-        kind,
-        group=GROUP,
-        generation=generation,
-        num_groups=2,
-        weight=3.0,
-        share_frac=0.5,
-        meta_bytes=5,
-        payload_bytes=16,
-    )
+def push_header(worker: WorkerProtocol, shard: Shard, *, generation: int) -> PushHeader:
+    fields = {"num_groups": 2, "weight": 3.0, "share_frac": 0.5, "payload_bytes": 16}
+    return worker.header(shard, group=GROUP, generation=generation, **fields)
 
 
-# kind, generation of the push, clock at which it begins if it is the first; expected clock, since_clock, base_version
-HEADERS = [
-    (Kind.INIT, 0, None, 0, 1, 0),
-    (Kind.GRADIENT, 0, None, 1, 1, 0),
-    (Kind.GRADIENT, 0, None, 2, 1, 2),
-    (Kind.GRADIENT, 1, 2, 3, 3, 3),
-    (Kind.GRADIENT, 1, None, 4, 3, 4),
-    (Kind.GRADIENT, 3, 9, 10, 10, 5),
-]
+# generation of the push, clock at which it begins if it is the first; expected clock, since_clock, base_version
+HEADERS = [(0, None, 1, 1, 0), (0, None, 2, 1, 2), (1, 2, 3, 3, 3), (1, None, 4, 3, 4), (3, 9, 10, 10, 5)]
 
 
 def test_headers_carry_clock_version_and_where_the_generation_began() -> None:
     worker = WorkerProtocol(3, num_keys=3)
-    for kind, generation, largest_clock, clock, since_clock, base_version in HEADERS:
+    for generation, largest_clock, clock, since_clock, base_version in HEADERS:
         if largest_clock is not None:
             worker.on_regroup(largest_clock)
             assert worker.has_responses(range(3)), "all workers have flushed"
-        if kind is not Kind.INIT:
-            assert worker.advance() == clock
+        assert worker.advance() == clock
         if base_version:
             worker.on_taken(1, version=base_version)
-        header = push_header(worker, SHARDS[1], kind, generation=generation)
-        assert (header.kind, header.generation) == (kind, generation)
+        header = push_header(worker, SHARDS[1], generation=generation)
+        assert header.generation == generation
         assert (header.clock, header.since_clock, header.base_version) == (clock, since_clock, base_version)
         assert (header.key, header.group, header.num_groups, header.sender) == (1, 1, 2, 3)
-        assert (header.route_epoch, header.numel, header.weight, header.share_frac) == (7, 4, 3.0, 0.5)
+        assert (header.numel, header.weight, header.share_frac) == (4, 3.0, 0.5)
     assert worker.used(1) == 5
     assert worker.used(0) == 0
