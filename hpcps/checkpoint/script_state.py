@@ -44,7 +44,6 @@ from hpcps.torch.state.stateful import (
 )
 from hpcps.torch.state.undo import Undo, assign_
 from hpcps.torch.step.steps import Steps
-from hpcps.worker.path_trials import restore_reductions
 
 __all__ = ["RngState", "ScriptState", "SnapshotHooks"]
 
@@ -216,7 +215,7 @@ class ScriptState(StepHooks):
         client = self._worker.client
         self._check(saved)
         if saved.get("num_workers") == self._worker.num_workers:
-            restore_reductions(client, saved.get("reductions", {}))
+            client.reductions |= saved.get("reductions", {})
             client.links.restore(saved.get("racks", {}))
         self._restore_late_params(saved)
         steps.find_parameters()

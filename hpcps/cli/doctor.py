@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 from hpcps.cli.help import TieredParser
 from hpcps.cli.options import add_flags, read_request
 from hpcps.core.paths import user_path
-from hpcps.core.units import GiB
 from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
 
 if TYPE_CHECKING:
@@ -37,7 +36,7 @@ _TIMEOUT_S = 120.0
 """Timeout for all ranks to start and measure, which normally takes seconds."""
 _GRACE_S = 5.0
 """The other ranks time out this much later, so that the message of rank 0 gets out."""
-_PATH_FIELDS = ("what", "optimizer_on", "chosen", "bytes_per_s", "reason")
+_PATH_FIELDS = ("what", "optimizer_on", "chosen", "reason")
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -251,7 +250,7 @@ def _try_paths(world: World, config: RunConfig, ranks: list[RankHealth]) -> tupl
 
 
 def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
-    """Return, on rank 0, the transport and reduction chosen for a large model. Collective; it closes the world.
+    """Return, on rank 0, the transport and reduction that a job on CPUs would choose. Collective; it closes the world.
 
     Raises:
         HpcpsError: these settings cannot start a job on these ranks; raised on all ranks.
@@ -264,22 +263,20 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     from hpcps.runtime.bootstrap import place_roles
     from hpcps.telemetry.event_log import EventLog
     from hpcps.worker.client import WorkerClient
-    from hpcps.worker.path_trials import choose_exchange, choose_push_transport, choose_shard_sums
+    from hpcps.worker.paths import ExchangeUse, choose_push_path, choose_reduction
 
     roles = place_roles(world, config).roles
     events = []
     channel = open_channel(world, roles.workers, config.comm)
     if world.rank in roles.workers:
         client = WorkerClient(channel, config, roles=roles, events=EventLog(None, rank=world.rank))
-        if len(roles.workers) > 1:
-            events += choose_exchange(client, GiB)
-        events.append(choose_push_transport(client))
-        if len(roles.workers) > 1:
-            events.append(choose_shard_sums(client, GiB, all_members=True))
+        for place in ("workers", "servers") if len(roles.workers) > 1 else ():
+            choose_reduction(client, ExchangeUse(optimizer_on=place), is_lossy=config.compression.may_be_lossy())
+        choose_push_path(client)
         client.leave()
     num_working = len(roles.workers) if world.rank in roles.servers else 0
     while num_working:  # as in a job, the workers report each choice to the first server
-        channel.wait(lambda: channel.num_events > 0, "the workers to measure the transports")
+        channel.wait(lambda: channel.num_events > 0, "the workers to choose their paths")
         messages = [decode_control(each.data) for each in channel.take() if isinstance(each, Control)]
         events += [
             each.event for each in messages if isinstance(each, DecisionReport) and isinstance(each.event, PathEvent)

@@ -1,4 +1,4 @@
-"""Maps parameters to codecs according to ``compression.rules``. Pure: names and dtypes in, codec names out.
+"""Maps parameters to codecs according to ``compression.rules``. Pure: names, dtypes and rates in, codecs out.
 
 In the two-hop exchange, codecs that are unsafe for the training script are replaced.
 The exchange encodes a gradient before the script has unscaled it and before the script has decided whether to step.
@@ -11,24 +11,35 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from fnmatch import fnmatchcase
 
-from hpcps.core.codecs import CODECS, Codec, CodecSpec
+import numpy as np
+
+from hpcps.compression import dispatch
+from hpcps.core.codecs import CODECS, NONE, Codec, CodecSpec
 from hpcps.core.config import CompressionConfig
-from hpcps.core.layout import TensorSpec
+from hpcps.core.layout import WIRE_DTYPES, TensorSpec
 from hpcps.core.units import counted
 from hpcps.errors import ConfigError
 
 __all__ = [
     "AUTO",
+    "BREAK_EVEN_BYTES_PER_S",
     "CodecLimits",
     "CodecRules",
     "LARGE_GRADIENT",
-    "auto_candidates",
+    "choose_codec",
     "codec_of_responses",
     "codec_of_rows",
 ]
 
 AUTO = "auto"
-"""The rule for parameters whose codec is chosen at run time."""
+"""The rule for parameters whose codec follows the link; see `choose_codec`."""
+
+BREAK_EVEN_BYTES_PER_S = 10e9 / 8
+"""The link rate above which int8 takes more CPU time than it saves on the link; from ``make bench ONLY=cpu``."""
+_CPU_S_PER_BYTE = 0.75 / BREAK_EVEN_BYTES_PER_S
+"""Encoding and decoding, per uncompressed byte. Memory bandwidth limits the dense codecs, so all take about as long."""
+_MIN_GAIN_S = 0.001
+"""A smaller gain per gradient does not justify a lossier codec."""
 
 _FLOAT64_CODECS = (Codec.NONE, Codec.FP32)
 """The codecs that accept float64; all others need float32."""
@@ -82,12 +93,40 @@ class CodecRules:
         return "none"
 
 
-def auto_candidates(config: CompressionConfig, dtype: str) -> tuple[CodecSpec, ...]:
-    """Return the codecs that ``auto`` may choose for a tensor of this wire dtype, in order of preference."""
-    specs = [CodecSpec.parse(text) for text in config.auto_codecs]
-    if dtype == "float64":
-        return tuple(spec for spec in specs if spec.codec in _FLOAT64_CODECS)
-    return tuple(spec for spec in specs if spec.codec is not Codec.FP32)  # for float32, fp32 duplicates none
+def choose_codec(config: CompressionConfig, numel: int, dtype: str, link_bytes_per_s: float) -> CodecSpec:
+    """Return the codec of ``auto`` for one link: the one with the least link time plus CPU time, if its gain is clear.
+
+    A transfer counts in full even where backward could hide it, because its bytes take CPU time from backward. No step
+    time enters, so the choice holds from the first step and is the same in every run.
+
+    Args:
+        config: the candidates in order of preference, and the gains that they need.
+        numel: the elements of a gradient that have the rule ``auto``.
+        dtype: their wire dtype.
+        link_bytes_per_s: the link's bandwidth; 0 if there is none.
+    """
+    if not link_bytes_per_s:
+        return NONE
+    raw_bytes = numel * WIRE_DTYPES[dtype]
+    best, best_s = NONE, raw_bytes / link_bytes_per_s
+    for spec in map(CodecSpec.parse, config.auto_codecs):
+        if dtype == "float64" and spec.codec not in _FLOAT64_CODECS:
+            continue
+        seconds = spec.wire_bytes(numel, WIRE_DTYPES[dtype]) / link_bytes_per_s + raw_bytes * _CPU_S_PER_BYTE
+        gain_frac = config.min_gain_frac if best == NONE else config.switch_gain_frac
+        is_faster = best_s - seconds > max(gain_frac * best_s, _MIN_GAIN_S)
+        if is_faster and (config.error_feedback or _error_of(spec, dtype) <= config.max_error):
+            best, best_s = spec, seconds
+    return best
+
+
+def _error_of(spec: CodecSpec, dtype: str) -> float:
+    """Return a codec's relative L2 error on normally distributed values."""
+    values = np.random.default_rng(0).standard_normal(1 << 14).astype(dtype)
+    residual = np.zeros_like(values)
+    out = np.empty(spec.wire_bytes(values.size, values.itemsize), np.uint8)
+    dispatch.encode(spec.codec, values, out, residual=residual, keep=spec.keep(values.size))
+    return float(np.linalg.norm(residual) / np.linalg.norm(values))
 
 
 def codec_of_responses(push: Codec) -> Codec:
@@ -99,7 +138,7 @@ def codec_of_rows(rule: str, config: CompressionConfig, *, link_bytes_per_s: flo
     """Return the codec for the rows of an embedding table, given the rule of its weight.
 
     Rows have no error feedback, because the residual would be as large as the table. Codecs that are lossier than int8
-    are therefore replaced by int8, and ``auto`` chooses fp16 at most.
+    are therefore replaced by int8, and ``auto`` chooses fp16 at most, and only if the user has asked for it.
 
     Args:
         rule: a codec or ``auto``.
@@ -108,7 +147,7 @@ def codec_of_rows(rule: str, config: CompressionConfig, *, link_bytes_per_s: flo
     """
     if rule == AUTO:
         is_faster = 0 < link_bytes_per_s < _FP16_ROWS_BYTES_PER_S and "fp16" in config.auto_codecs
-        return Codec.FP16 if is_faster else Codec.NONE
+        return Codec.FP16 if is_faster and config.rules else Codec.NONE
     return CODECS[CodecSpec.parse(rule).codec].row_codec
 
 

@@ -15,16 +15,12 @@ from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.core.config import RunConfig
 from hpcps.core.events import LinksEvent
-from hpcps.errors import version_error
 from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.partition import smallest_cap
 from hpcps.protocol.batch_messages import AssignmentRequest
 
 __all__ = ["Balancing", "Links"]
 
-
-FIELDS = ("push_latency_s", "push_bytes_per_s", "pull_latency_s", "pull_bytes_per_s")
-"""The values that a worker reports per server, in this order; 0: unknown."""
 
 CHANGE_RATIO = 1.5
 """A bandwidth that differs from the last reported one by this factor, in either direction, triggers an event."""
@@ -121,38 +117,12 @@ class Links:
         self._reported: dict[int, Sequence[float]] = {}
         """By world rank: the bandwidths in the last event."""
 
-    def record(self, rank: int, numbers: Sequence[float]) -> None:
-        """Record a worker's measurements.
-
-        Args:
-            rank: world rank of the worker.
-            numbers: the four ``FIELDS`` for each server; empty: nothing new.
-
-        Raises:
-            ProtocolError: their count is not a multiple of four.
-        """
-        if not numbers:
-            return
-        if len(numbers) % len(FIELDS):
-            raise version_error(
-                f"cannot read the link measurements of rank {rank}: got {len(numbers)} values, need {len(FIELDS)} per"
-                " server",
-                rank=rank,
-            )
-        rates = numbers[1::2]
+    def record(self, rank: int, rates: Sequence[float]) -> None:
+        """Record the bandwidth at which a worker has received from each server; 0: unknown, empty: nothing new."""
         reported = self._reported.get(rank, [0.0] * len(rates))
-        if any(_has_changed(before, now) for before, now in zip(reported, rates, strict=True)):
+        if any(_has_changed(before, now) for before, now in zip(reported, rates, strict=False)):
             self._reported[rank] = rates
-            push_s, push_rates, pull_s, pull_rates = (tuple(numbers[at :: len(FIELDS)]) for at in range(len(FIELDS)))
-            self._report(
-                LinksEvent(
-                    worker=rank,
-                    push_latency_s=push_s,
-                    push_bytes_per_s=push_rates,
-                    pull_latency_s=pull_s,
-                    pull_bytes_per_s=pull_rates,
-                )
-            )
+            self._report(LinksEvent(worker=rank, pull_bytes_per_s=tuple(rates)))
 
 
 def _has_changed(before: float, now: float) -> bool:

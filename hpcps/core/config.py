@@ -223,7 +223,7 @@ class CompressionConfig(Section, frozen=True, kw_only=True):
     rules: Annotated[
         tuple[str, ...],
         "a CODEC for all parameters, or PATTERN=CODEC rules on their names; the first match wins and unmatched"
-        " parameters are not compressed."
+        " parameters are not compressed; empty: auto in hybrid and async mode, else none."
         f" CODEC is auto or one of {', '.join(codec_names())}; topk:0.01 sends the largest 1 %",
         Example("*=fp16"),
     ] = ()
@@ -240,19 +240,16 @@ class CompressionConfig(Section, frozen=True, kw_only=True):
     ] = "auto"
     auto_codecs: Annotated[
         tuple[str, ...], "candidates of the auto codec, in order of preference; must include none"
-    ] = ("none", "fp16", "int8", "topk:0.01")
+    ] = ("none", "fp16", "int8")
     max_error: Annotated[
         NonNegative, "maximum relative L2 error of a codec that auto may choose without error feedback; 0: no limit"
     ] = 0.0
     min_gain_frac: Annotated[
-        Fraction, "fraction of the exchange time that a codec must save before auto starts to compress"
+        Fraction, "fraction of a transfer's time that a codec must save before auto starts to compress"
     ] = 0.1
     switch_gain_frac: Annotated[
-        Fraction, "fraction of the exchange time that a codec must save before auto switches codecs"
+        Fraction, "fraction of a transfer's time that a later candidate of auto must save over an earlier one"
     ] = 0.05
-    hold_steps: Annotated[
-        Count, "minimum steps before auto switches codecs again; it can stop compressing at any time"
-    ] = 20
 
     def _check(self) -> None:
         self.parsed_rules()
@@ -404,12 +401,12 @@ class CommConfig(Section, frozen=True, kw_only=True):
     mode: Annotated[
         Literal["auto", "rma", "p2p", "messages"],
         "how pushes reach the servers; rma: MPI_Put into server windows; p2p: messages between hosts, shared memory"
-        " within a host; messages: messages everywhere; auto: rma between hosts unless p2p measures over 5 % faster",
+        " within a host; messages: messages everywhere; auto: between hosts rma, but p2p for gradients over TCP",
     ] = "auto"
     reduce: Annotated[
         Literal["auto", "mpi", "servers", "torch"],
         "how a group reduces gradients; mpi: MPI collectives; servers: hpcps's own two-hop exchange; torch: NCCL on"
-        " GPUs and gloo on CPUs, or a DDP script's own process group; auto: the one that measures fastest",
+        " GPUs and else MPI, or a DDP script's own process group; auto: servers within a host or for a predicted gain",
     ] = "auto"
     intra_node_reduce: Annotated[
         Literal["auto", "host"],

@@ -306,7 +306,7 @@ class StepEvent(Event, frozen=True, kw_only=True):
 
 
 class CodecEvent(Event, frozen=True, kw_only=True):
-    """A worker switched the codec of a shard.
+    """A worker switched the codec of a shard. Only stored runs have it.
 
     Args:
         step: the worker's own step number.
@@ -351,7 +351,7 @@ class PathEvent(Event, frozen=True, kw_only=True):
     Args:
         what: ``transport`` of pushes, or ``reduction`` within a group.
         chosen: a value of ``comm.mode`` or ``comm.reduce``, or ``shared memory``.
-        bytes_per_s: measured rate of each candidate; empty: none was timed.
+        bytes_per_s: in stored runs, the measured rate of each candidate.
         reason: why the path was chosen.
         optimizer_on: where the optimizer runs while this path is in use; with local steps, the outer one.
     """
@@ -437,7 +437,7 @@ class ExchangeEvent(Event, frozen=True, kw_only=True):
         reason: why this plan was chosen.
         is_collective: a collective reduces the chunks, and no host is an aggregator.
         num_racks: number of racks that reduce internally first; 0: none do.
-        library: ``mpi``, ``gloo`` or ``nccl`` if it sums over the whole group.
+        library: ``mpi`` or ``nccl``, in stored runs also ``gloo``, if it sums over the whole group.
     """
 
     hosts: tuple[tuple[int, ...], ...]
@@ -617,13 +617,13 @@ class ChangeEvent(Event, frozen=True, kw_only=True):
 
 
 class LinksEvent(Event, frozen=True, kw_only=True):
-    """Latency and bandwidth of one worker's pushes to and pulls from each server; 0: unknown."""
+    """The bandwidth of the responses from each server to one worker; 0: unknown. Only stored runs have the rest."""
 
     worker: int
-    push_latency_s: tuple[float, ...]
-    push_bytes_per_s: tuple[float, ...]
-    pull_latency_s: tuple[float, ...]
     pull_bytes_per_s: tuple[float, ...]
+    pull_latency_s: tuple[float, ...] = ()
+    push_bytes_per_s: tuple[float, ...] = ()
+    push_latency_s: tuple[float, ...] = ()
 
 
 class CostsEvent(Event, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ from hpcps.transport.probe import Bandwidth, LinkProbe, flood
 from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.timeline import Timeline
 
-__all__ = ["Endpoint", "GetResiduals", "GetValue", "Install", "Measure", "Request", "SetResiduals", "SetValue"]
+__all__ = ["Endpoint", "GetResiduals", "Install", "Measure", "Request", "SetResiduals"]
 
 
 class Install(msgspec.Struct, frozen=True, tag=True):
@@ -44,7 +44,6 @@ class Measure(msgspec.Struct, frozen=True, tag=True):
     senders: tuple[int, ...]
     piece_bytes: int
     seconds: float
-    one_sided: bool = False
 
 
 class GetResiduals(msgspec.Struct, frozen=True, tag=True):
@@ -61,29 +60,16 @@ class SetResiduals(msgspec.Struct, frozen=True, tag=True):
     of_relay: bool = False
 
 
-class SetValue(msgspec.Struct, frozen=True, tag=True):
-    """Store the message body, through which the members of a gloo group find each other."""
-
-    key: str
-
-
-class GetValue(msgspec.Struct, frozen=True, tag=True):
-    """Request what `SetValue` has stored; the body is empty if there is nothing yet."""
-
-    key: str
-
-
 class _Flood(msgspec.Struct, frozen=True, tag=True):
     piece_bytes: int
     seconds: float
-    stream: Stream
 
 
 class _Response(msgspec.Struct, frozen=True, tag=True):
     """The response to a request; the message body is the result."""
 
 
-Request: TypeAlias = Install | Measure | GetResiduals | SetResiduals | SetValue | GetValue
+Request: TypeAlias = Install | Measure | GetResiduals | SetResiduals
 _Respond: TypeAlias = Callable[[Bytes], None]
 _DECODER = msgspec.msgpack.Decoder(tuple[int, Request | _Flood | _Response])
 
@@ -101,7 +87,6 @@ class Endpoint:
         self._has_racks = False
         self._numbers = itertools.count()
         self._waiting: dict[int, _Respond] = {}
-        self._values: dict[str, Bytes] = {}
         self._summed = 0, 0.0
         """The summing counters at the last measurement."""
         transport.handlers[Tag.REQUEST] = self._on_incoming
@@ -150,7 +135,7 @@ class Endpoint:
             flood(
                 self._transport,
                 incoming.source,
-                message.stream,
+                Stream.PROBE,
                 piece_bytes=message.piece_bytes,
                 seconds=message.seconds,
             )
@@ -172,11 +157,6 @@ class Endpoint:
             case SetResiduals(segment, of_relay):
                 (self._relay if of_relay else self._sums).set_residuals(segment, body)
                 respond(NO_BYTES)
-            case SetValue(key):
-                self._values[key] = body
-                respond(NO_BYTES)
-            case GetValue(key):
-                respond(self._values.get(key, NO_BYTES))
             case Measure():
                 self._measure(request, respond)
 
@@ -187,11 +167,10 @@ class Endpoint:
         if stated := self._transport.declared_bytes_per_s(request.senders):
             respond(np.array([stated, np.inf], np.float64).view(np.uint8))
             return
-        stream = Stream.PROBE_PUT if request.one_sided else Stream.PROBE
         size = request.piece_bytes
-        LinkProbe(self._transport, request.senders, stream, piece_bytes=size, seconds=request.seconds, done=done)
+        LinkProbe(self._transport, request.senders, Stream.PROBE, piece_bytes=size, seconds=request.seconds, done=done)
         for sender in request.senders:
-            self._send(sender, 0, _Flood(size, request.seconds, stream))
+            self._send(sender, 0, _Flood(size, request.seconds))
 
     def _summing_rate(self) -> float:
         """Return the throughput of real sums since the last call, which reflects CPU contention; else benchmark it."""

@@ -4,7 +4,7 @@
     delegate    sums the node's gradients in shared memory in rank order, encodes, and pushes to the aggregator
     response    the delegate decodes it and copies it into every gradient of the node, or passes it to its device
 
-With one node there is only the intra-node sum. In a collective plan MPI or gloo sums each chunk in place. Runs on the
+With one node there is only the intra-node sum. In a collective plan MPI sums each chunk in place. Runs on the
 progress thread only, except for `Member.post`.
 
 Where the progress engine carries the chunks, this module only sums the node and deals with the device. A worker that
@@ -32,12 +32,10 @@ from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream, Tag
 
-__all__ = ["AllReduce", "Batch", "Member", "NodeMemory", "Payloads", "Round", "Task"]
+__all__ = ["Batch", "Member", "NodeMemory", "Payloads", "Round", "Task"]
 
 Payloads: TypeAlias = Mapping[int, Callable[[], tuple[Bytes, int]]]
 """For each chunk encoded on a device, by number: a function that returns its payload and non-finite count."""
-AllReduce: TypeAlias = Callable[[Array, Callable[[], None]], None]
-"""Starts an in-place sum over the group, and calls back on the progress thread."""
 
 _PROGRESS = struct.Struct("<qq")
 """The sender's counts since the plan began: ready chunks, and gradients whose delegated chunks it has finished."""
@@ -137,7 +135,6 @@ class Member:
         self._is_only_node = True
         self._collective_size = 0
         """Number of workers in a collective plan, else 0."""
-        self._all_reduce: AllReduce | None = None
         self._on_device: dict[int, Array] = {}
         self._peers: dict[int, tuple[int, int]] = {}
         """The last progress report of each other worker on the node."""
@@ -148,15 +145,13 @@ class Member:
         self._payloads: dict[int, Callable[[], tuple[Bytes, int]]] = {}
         transport.handlers[Tag.PROGRESS] = self._on_progress
 
-    def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory], all_reduce: AllReduce | None = None) -> None:
+    def configure(self, plan: ExchangePlan, memory: Sequence[NodeMemory]) -> None:
         """Switch to a new plan. No worker on the node may have a gradient in flight.
 
         Args:
             plan: the plan.
             memory: the node's memory, by segment.
-            all_reduce: sums the chunks of a collective plan in place of MPI.
         """
-        self._all_reduce = all_reduce
         self._transport.wake_interval_s = plan.wake_interval_s
         rank = self._transport.rank
         node = plan.node_of(rank)
@@ -284,8 +279,6 @@ class Member:
         on_device = self._on_device.pop(task.number, None)
         if on_device is not None:
             self._transport.reduce(on_device, self._close_task)
-        elif self._all_reduce is not None:
-            self._all_reduce(task.gradients[0], partial(self._distribute, task))
         else:
             self._transport.reduce(task.gradients[0], partial(self._distribute, task), root=task.root)
         num_passes = 2 if task.root is None else 1  # the library's traffic is unknown, so count the lower bound

@@ -5,7 +5,7 @@ sends the result. The chunk's *aggregator*, a server or a delegate, adds the nod
 with the sum. The sum therefore depends neither on a chunk's placement nor on the arrival order.
 
 If nodes share an uplink, a *relay* in each rack sums the rack's parts first, and the aggregator sums those of the
-relays. In a *collective* plan every worker is a node, and MPI or gloo sums each chunk.
+relays. In a *collective* plan every worker is a node, and MPI sums each chunk.
 
 If the sum is pushed to the servers' optimizer, each chunk lies within a shard, and the member that pushes that shard is
 the chunk's *owner*. In a *sharded* plan the owner is also the aggregator, and no other member gets the sum.
@@ -72,9 +72,8 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
         checksum: payloads carry a checksum.
         racks: the nodes of each rack; empty if there are no relays.
         one_sided: workers push to servers through RMA windows.
-        is_collective: MPI or gloo sums all chunks.
+        is_collective: MPI sums all chunks.
         is_sharded: only its owner gets the sum of a chunk.
-        busy_s: the predicted busy time of the busiest link or CPU per gradient.
         wake_interval_s: see `Transport`; it applies to the workers.
     """
 
@@ -88,7 +87,6 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
     one_sided: bool = False
     is_collective: bool = False
     is_sharded: bool = False
-    busy_s: float = 0.0
     wake_interval_s: float = 0.0
 
     def is_put(self, source: int, target: int) -> bool:

@@ -33,7 +33,6 @@ from hpcps.policy.racks import MAX_FAN_IN, RackPlacement, place_in_racks
 
 __all__ = [
     "Topology",
-    "bucket_bytes_of",
     "find_topology",
     "group_topology",
     "make_collective_plan",
@@ -177,16 +176,9 @@ def make_plan(
         racks=tuple(tuple(host for host in rack if host < len(topology.nodes)) for rack in racks),
         one_sided=one_sided,
         is_sharded=is_sharded,
-        busy_s=placement.seconds,
         wake_interval_s=0.0 if is_local else wake_interval_s(max(each.link_bytes_per_s for each in rates)),
     )
     return plan, placement
-
-
-def bucket_bytes_of(model_bytes: int, most_bytes: int) -> int:
-    """Return the size of an all-reduce's buckets; ``most_bytes`` of 0 stands for the default limit."""
-    wanted = max(_MIN_BUCKET_BYTES, -(-model_bytes // _NUM_BUCKETS))
-    return min(wanted, most_bytes or _MAX_BUCKET_BYTES)
 
 
 def make_collective_plan(
@@ -197,10 +189,10 @@ def make_collective_plan(
     most_bytes: int = 0,
     shards: Sequence[Chunk] = (),
     is_sharded: bool = False,
-    busy_s: float = 0.0,
 ) -> ExchangePlan:
-    """Split uncompressed segments into ordered buckets for MPI or gloo. See `make_plan` for the arguments."""
-    size = bucket_bytes_of(int(volume_of(segments, 0).raw_bytes), most_bytes)
+    """Split uncompressed segments into ordered buckets for MPI. See `make_plan` for the arguments."""
+    wanted = max(_MIN_BUCKET_BYTES, -(-volume_of(segments, 0).raw_bytes // _NUM_BUCKETS))
+    size = min(wanted, most_bytes or _MAX_BUCKET_BYTES)
     return ExchangePlan(
         nodes=tuple((rank,) for rank in workers),
         segments=tuple(replace(each, push=("none",) * len(workers)) for each in segments),
@@ -208,7 +200,6 @@ def make_collective_plan(
         in_flight_bytes={},
         is_collective=True,
         is_sharded=is_sharded,
-        busy_s=busy_s,
     )
 
 

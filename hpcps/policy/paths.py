@@ -1,28 +1,40 @@
-"""Chooses the gradient path from rates measured at startup. MPI's native path is preferred, as vendors tune it."""
+"""Predicts what two hops gain over the all-reduce of MPI or NCCL, which vendors tune and which is therefore preferred.
+
+The prediction uses only the topology and the link rates, of which similar ones count as equal. The same job on the same
+cluster therefore takes the same path, unless its gain is as close to the margin as two measurements are to each other.
+"""
 
 from __future__ import annotations
 
-from hpcps.core.events import PATH_NAMES
+import dataclasses
+import math
+from collections.abc import Sequence
 
-__all__ = ["choose_path"]
+from hpcps.policy.chunk_placement import HostRates, Volume
+from hpcps.policy.cost_model import ring_seconds
+from hpcps.policy.racks import place_in_racks
+
+__all__ = ["MARGIN_FRAC", "two_hop_speedup"]
 
 MARGIN_FRAC = 0.05
-"""The alternative must be faster by more than this."""
-MAX_BLOCKED_FRAC = 0.25
-"""Largest fraction of a trial for which a path may block the progress thread, which has other traffic to move."""
+"""A gain is clear if it exceeds this."""
+_STAGING_S_PER_BYTE = 2 / 10e9
+"""A copy to the host and back at about 10 GB/s, as over PCIe 3. An estimate."""
 
 
-def choose_path(rates: dict[str, float], *, blocked_frac: float = 0.0) -> tuple[str, str]:
-    """Return the name of the chosen path and the reason.
+def two_hop_speedup(hosts: Sequence[HostRates], node_sizes: Sequence[int], *, widening: float = 0.0) -> float:
+    """Return the time of a lossless ring all-reduce over that of two hops.
 
     Args:
-        rates: bytes per second by name: first the preferred path, then its alternative.
-        blocked_frac: fraction of the time that the preferred path blocked the progress thread.
+        hosts: two or more worker nodes, then the server hosts that may aggregate.
+        node_sizes: the workers of each node.
+        widening: against NCCL, the bytes that two hops copy to the host per byte that NCCL sums; 0 against MPI or gloo.
     """
-    (preferred, own), (other, theirs) = rates.items()
-    if theirs > (1 + MARGIN_FRAC) * own:
-        return other, f"{theirs / own - 1:.0%} faster than {PATH_NAMES[preferred]}"
-    if blocked_frac > MAX_BLOCKED_FRAC:
-        return other, f"the progress thread blocks in {PATH_NAMES[preferred]} {min(1.0, blocked_frac):.0%} of the time"
-    how = "faster" if own >= theirs else f"at most {MARGIN_FRAC:.0%} slower"
-    return preferred, f"{how} than {PATH_NAMES[other]}"
+    num_nodes = len(node_sizes)
+    links = [dataclasses.replace(host, sum_bytes_per_s=math.inf) for host in hosts]  # that rate varies with the load
+    ring_s = ring_seconds(links[:num_nodes], 1.0)
+    hops_s = place_in_racks(links, Volume(raw_bytes=1.0, push_bytes=(1.0,) * num_nodes, response_bytes=1.0)).seconds
+    if widening:
+        return ring_s / (widening * (hops_s + _STAGING_S_PER_BYTE))
+    # Unlike NCCL, a plain ring does not sum within a node first.
+    return ring_s * (1 - 1 / sum(node_sizes)) / (1 - 1 / num_nodes) / hops_s

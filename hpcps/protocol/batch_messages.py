@@ -92,8 +92,7 @@ class AssignmentRequest(ControlMessage, frozen=True, kw_only=True):
         features: if costs are learned, the sum of each feature over the samples of each timed step, flattened.
         link_s: time for which the worker's own link was busy in each timed step; empty: unknown.
         merge_wait_s: time for which it has waited for the responses to changes from local steps.
-        links: sent occasionally, four numbers per server: latency and bytes per second of pushes, then of pulls;
-            0: unknown.
+        links: sent occasionally: by server, the bytes per second of its recent responses; 0: unknown.
         max_samples: largest local batch size that fits in the worker's memory; 0: unknown.
         awaits_memory: its memory will be measured, so its local batch must not grow until ``max_samples`` is known.
         shape_cost_s: time that it spends on compilation or autotuning for a new local batch size; 0: negligible.

@@ -204,11 +204,6 @@ class Transport(abc.ABC):
     def regroup(self, groups: Sequence[Sequence[int]], done: Callable[[], None]) -> None:
         """Make the group with this rank that of the reductions. Collective over the workers, initially one group."""
 
-    @property
-    def flush_s(self) -> float:
-        """Time for which ``MPI_Win_flush`` has blocked the progress thread so far."""
-        return 0.0
-
     def reads_devices(self, enter: Callable[[Bytes], Any]) -> bool:
         """Test whether bodies may be in the device memory that ``enter`` copies to. Main thread; may take seconds."""
         return False

@@ -188,10 +188,6 @@ class MpiTransport(Transport):
         self.collectives.join(self._comms.group, sorted(groups[color]))
         done()
 
-    @property
-    def flush_s(self) -> float:
-        return 0.0 if self.windows is None else self.windows.flush_s
-
     def reads_devices(self, enter: Callable[[Bytes], Any]) -> bool:
         return self._is_built_for_devices and reads_devices(enter)
 

@@ -46,7 +46,6 @@ class Stream(enum.IntEnum):
     PUSH = enum.auto()
     PUT = enum.auto()
     PROBE = enum.auto()
-    PROBE_PUT = enum.auto()
     BODY_PUT = enum.auto()
     """Message bodies."""
 
@@ -54,7 +53,6 @@ class Stream(enum.IntEnum):
 ONE_SIDED = {
     Stream.RACK_PUT: Stream.RACK_PUSH,
     Stream.PUT: Stream.PUSH,
-    Stream.PROBE_PUT: Stream.PROBE,
     Stream.BODY_PUT: Stream.BODY_PUT,
 }
 """Maps each stream into a server's window to the stream whose send queue it shares."""

@@ -11,7 +11,6 @@ Only workers flush, and only to servers; there are no gets. Progress thread only
 from __future__ import annotations
 
 import shutil
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
@@ -139,9 +138,6 @@ class Windows:
         requests: this rank's pending MPI requests.
         local_peers: the ranks of this host, which need an explicit wakeup.
         call: schedules a function on the progress thread.
-
-    Attributes:
-        flush_s: total time for which Flush has blocked the progress thread.
     """
 
     slots: Slots
@@ -152,7 +148,6 @@ class Windows:
     call: Callable[[Callable[[], None]], None]
 
     def __post_init__(self) -> None:
-        self.flush_s = 0.0
         self._is_closing = False
         self._out: dict[int, _Outbound] = {}
         self._in: dict[int, _Inbound] = {}
@@ -233,9 +228,7 @@ class Windows:
         piece.is_put = True
         while peer.inflight and peer.inflight[0].is_put:
             first = peer.inflight.popleft()
-            began_s = time.monotonic()
             self.slots.windows[peer.num_announced % NUM_SLOTS].Flush(server)
-            self.flush_s += time.monotonic() - began_s
             peer.num_announced += 1
             notice = self.comm.Issend([first.notice, MPI.INT64_T], server, NOTICE_TAG)
             self.requests.add(notice, partial(self._on_match, server, peer.num_announced))

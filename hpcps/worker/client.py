@@ -79,8 +79,6 @@ class WorkerClient(WorkerCollectives):
         self.min_batch_size = config.partition.min_batch_size
         """The smallest local batch size other than 0."""
         self.measures_memory = False
-        self.trial_exchanges: dict[int, Any] = {}
-        """By size, those that each new group's trial reuses, because shared memory is never freed."""
         self.encoded_pushes: list[RequestHandle] = []
         """Recent pushes that read an encoder's buffer instead of the gradient."""
         self.num_skipped_steps = 0
@@ -122,7 +120,7 @@ class WorkerClient(WorkerCollectives):
 
     def with_rules(self, tensors: tuple[TensorSpec, ...], others: Collection[str]) -> tuple[TensorSpec, ...]:
         """Assign each tensor its codec. ``others`` names further parameters that the rules may match."""
-        return with_rules(tensors, others, config=self.config, roles=self.roles)
+        return with_rules(tensors, others, config=self.config, roles=self.roles, link_bytes_per_s=self.link_bytes_per_s)
 
     def codec_of_rows(self, rule: str) -> Codec:
         """Return the codec for the rows of an embedding table with this compression rule."""
@@ -294,16 +292,6 @@ class WorkerClient(WorkerCollectives):
             self.send_frame(Pull(key=shard.key, sender=self.rank, clock=self.protocol.num_refreshes))
         take = partial(self.responses.take_newest, kind=Kind.ASK, clock=self.protocol.num_refreshes)
         self._take(range(len(out)), out, "the newest values", take)
-
-    def end_step(self, *, exchange_s: float, step_s: float) -> None:
-        """Report a step's timing to the codec selection.
-
-        Args:
-            exchange_s: the time from the push to the end of the pull.
-            step_s: the time since the end of the previous step.
-        """
-        runs_ahead = self.config.overlap > 0 or len(self.grouping.groups) > 1
-        self.compression.end_step(exchange_s=exchange_s, step_s=step_s, is_overlapped=runs_ahead)
 
     def owns(self, key: int) -> bool:
         """Whether this member pushes the shard for its group."""

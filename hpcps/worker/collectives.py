@@ -1,4 +1,4 @@
-"""Collectives among the workers, and the choice of how a group sums. This module knows nothing of shards."""
+"""Collectives among the workers. This module knows nothing of shards."""
 
 from __future__ import annotations
 
@@ -25,10 +25,9 @@ class WorkerCollectives:
     Attributes:
         group: this worker's group in ``grouping``.
         num_regroupings: how often the members of any group have changed.
-        reductions: the chosen value of ``comm.reduce``, by where the optimizer runs (``path_trials.py``).
-        restored_reductions: the keys of ``reductions`` that were restored from a checkpoint.
-        is_exchange_one_sided: whether the two-hop exchange pushes into the servers' RMA windows.
-        flush_frac: the fraction of a trial for which one-sided pushes blocked the progress thread; 1 if unknown.
+        reductions: the value of ``comm.reduce`` for a group of all workers, by where the optimizer runs. A checkpoint
+            keeps it, because the order of summation affects the rounding.
+        reported_reductions: the last reported value for this worker's group, by the same keys.
         has_racks: a survey of the links has found hosts that share an uplink.
         before_collective: if set, runs before each all-reduce, broadcast or barrier of all workers.
     """
@@ -43,9 +42,7 @@ class WorkerCollectives:
         self.grouping = Grouping(generation=0, groups=(self.group,))
         self.num_regroupings = 0
         self.reductions: dict[str, str] = {}
-        self.restored_reductions: set[str] = set()
-        self.is_exchange_one_sided = bool(channel.put_targets)
-        self.flush_frac = 1.0
+        self.reported_reductions: dict[str, str] = {}
         self.has_racks = False
         self.before_collective: Callable[[], None] | None = None
 
@@ -57,16 +54,10 @@ class WorkerCollectives:
         """Like `spans_hosts`, but by the hosts' names: ranks of one host that share no memory have no link to save."""
         return len(set(map(self.channel.transport.host_of, ranks))) > 1
 
-    def reduction(self, optimizer_on: str) -> str:
-        """Return how this group sums, as a value of ``comm.reduce``."""
-        if self.config.comm.reduce != "auto":
-            return self.config.comm.reduce
-        chosen = self.reductions.get(optimizer_on, "servers")
-        # A DDP script's own process group has all workers, so its trial says nothing about a group's.
-        is_scripts = self.config.ddp and chosen == "torch"
-        if len(self.grouping.groups) > 1 and (is_scripts or not self.spans_hosts(self.group.workers)):
-            return "servers"
-        return chosen
+    @property
+    def link_bytes_per_s(self) -> float:
+        """The bandwidth of the job's slowest link, real or emulated, the same on all workers; 0 on one host."""
+        return self.channel.transport.link.effective_rate(self.channel.slowest_link_bytes_per_s)
 
     def allreduce(self, buffer: Array, *, everyone: bool = False) -> RequestHandle:
         """Start an in-place sum: of a small buffer over the group, or of any buffer over all workers."""

@@ -1,10 +1,10 @@
-"""A worker's gradient compression: one encoder per shard that it pushes. `AutoCodecs` handles the rule ``auto``."""
+"""A worker's gradient compression: one encoder per shard that it pushes."""
 
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -18,7 +18,6 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import NotFiniteEvent
 from hpcps.core.layout import Shard
 from hpcps.telemetry.event_log import EventLog
-from hpcps.worker.auto_codecs import AutoCodecs, ShardState
 from hpcps.worker.collectives import WorkerCollectives
 
 __all__ = ["Compression"]
@@ -32,24 +31,26 @@ _DIRECT_BYTES = 32 * 1024
 """Smaller payloads are copied to the host together, because GPU-aware MPI does a handshake per message. An estimate."""
 
 
+@dataclass(slots=True)
+class _ShardState:
+    """A shard that this worker pushes."""
+
+    shard: Shard
+    encoder: ShardEncoder
+
+
 class Compression:
     """The encoders of one worker.
 
     Args:
         channel: the worker's channel, which counts the traffic.
         config: the run's settings.
-        events: records codec switches and non-finite gradients.
-        clock: monotonic seconds.
+        events: records non-finite gradients.
     """
 
-    def __init__(
-        self,
-        channel: Channel,
-        config: RunConfig,
-        *,
-        events: EventLog,
-        clock: Callable[[], float] = time.perf_counter,
-    ) -> None:
+    def __init__(self, channel: Channel, config: RunConfig, *, events: EventLog) -> None:
+        self.auto_codecs: dict[tuple[int, str], CodecSpec] = {}
+        """The codec of the rule ``auto`` by server index and dtype. A change keeps the residuals."""
         self.batch_frac = 1.0
         """The group's fraction of the global batch in the last push."""
         self.device: Device | None = None
@@ -60,8 +61,7 @@ class Compression:
         self._channel = channel
         self._config = config.compression
         self._events = events
-        self._auto = AutoCodecs(channel, self._config, events=events, clock=clock)
-        self._states: dict[int, ShardState] = {}
+        self._states: dict[int, _ShardState] = {}
         self._step = 1
         self._raw_bytes = 0
         self._reported = np.zeros((2, 3), np.int64)
@@ -89,8 +89,6 @@ class Compression:
             self._raw_bytes += shard.num_bytes
             return empty_payload(gradient)
         state = self._state_of(shard)
-        if self._auto.is_trial_due(state):
-            self._auto.run_trials(state, gradient, self.device)
         encoded = state.encoder.encode(gradient)
         self._record_encoded(state, encoded)
         return encoded
@@ -107,10 +105,7 @@ class Compression:
 
     def fits_device(self, shard: Shard) -> bool:
         """Return whether the device encodes the shard in this step, so that the host does not need its gradient."""
-        if self.device is None:
-            return False
-        state = self._state_of(shard)
-        return state.encoder.fits_device and not self._auto.is_trial_due(state)
+        return self.device is not None and self._state_of(shard).encoder.fits_device
 
     def encode_on_device(self, gradients: Mapping[int, Any]) -> dict[int, Encoded]:
         """Like `encode`, for device arrays by shard key. `fits_device` must be True for each shard."""
@@ -128,26 +123,17 @@ class Compression:
             self._record_encoded(state, encoded[key])
         return encoded
 
-    def _sends_direct(self, state: ShardState) -> bool:
+    def _sends_direct(self, state: _ShardState) -> bool:
         num_bytes = state.encoder.spec.wire_bytes(state.shard.numel)
         return state.shard.server in self._direct_servers and num_bytes >= _DIRECT_BYTES
 
-    def _record_encoded(self, state: ShardState, encoded: Encoded) -> None:
+    def _record_encoded(self, state: _ShardState, encoded: Encoded) -> None:
         self._raw_bytes += state.shard.num_bytes
-        state.step = self._step
         if encoded.num_not_finite:
             self._report_not_finite(state.shard, encoded.num_not_finite)
 
-    def end_step(self, *, exchange_s: float, step_s: float, is_overlapped: bool) -> None:
-        """Finish a step once the next parameters have arrived; ``auto`` shards may switch codecs.
-
-        Args:
-            exchange_s: time from the first push to the last pull that the worker waited for.
-            step_s: time since the end of the previous step.
-            is_overlapped: the worker computes during transfers.
-        """
-        pushed = [state for state in self._states.values() if state.step == self._step]
-        self._auto.end_step(pushed, exchange_s=exchange_s, step_s=step_s, is_overlapped=is_overlapped)
+    def end_step(self) -> None:
+        """Count a step."""
         self._step += 1
 
     def volume(self) -> dict[str, int]:
@@ -155,21 +141,14 @@ class Compression:
 
         A push counts when it is queued, and a response when it arrives, which may be during the next step.
         """
-        total = self._total_bytes()
+        counters = self._channel.counters
+        traffic = self._channel.exchange.traffic
+        with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
+        total = np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
         pushed, summed = total - self._reported
         self._reported = total
         fresh = pushed + summed if self.counts_sums else pushed
         return dict(zip(("push_bytes", "pull_bytes", "raw_bytes"), fresh.tolist(), strict=True))
-
-    def discard_sums(self) -> None:
-        """Leave the group's sums so far out of the next `volume`. Pushes and responses still count."""
-        self._reported[1] = self._total_bytes()[1]
-
-    def _total_bytes(self) -> Array:
-        counters = self._channel.counters
-        traffic = self._channel.exchange.traffic
-        with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
-        return np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
 
     def reroute(self, shard: Shard) -> None:
         """Follow a shard to another server, and keep its residual."""
@@ -226,21 +205,22 @@ class Compression:
 
     # --- internals ---------------------------------------------------------------------------------
 
-    def _state_of(self, shard: Shard) -> ShardState:
+    def _state_of(self, shard: Shard) -> _ShardState:
         """Return a shard's state, with the codec of this step."""
         state = self._states.get(shard.key) or self._open(shard)
-        if shard.codec == AUTO and (spec := self._auto.codec_of(state)) != state.encoder.spec:
+        spec = self.auto_codecs.get((shard.server, shard.dtype), NONE)
+        if shard.codec == AUTO and spec != state.encoder.spec:
             state.encoder.use(spec if fits(spec, numel=shard.numel, dtype=shard.dtype) else NONE)
         return state
 
-    def _open(self, shard: Shard) -> ShardState:
+    def _open(self, shard: Shard) -> _ShardState:
         encoder = ShardEncoder(shard.numel, shard.dtype, feedback=self._config.error_feedback)
         spec = NONE if shard.codec == AUTO else CodecSpec.parse(shard.codec)
         if fits(spec, numel=shard.numel, dtype=shard.dtype):
             encoder.use(spec)
         else:
             logger.info("shard %d is sent uncompressed: %s would be larger than %d B", shard.key, spec, shard.num_bytes)
-        state = ShardState(shard, encoder, next_trial_step=self._auto.first_trial_step(len(self._states)))
+        state = _ShardState(shard, encoder)
         self._states[shard.key] = state
         return state
 

@@ -20,20 +20,19 @@ from hpcps.compression.rules import AUTO
 from hpcps.core.codecs import CodecSpec
 from hpcps.core.events import NotFiniteEvent
 from hpcps.exchange.devices import ResponseTarget
-from hpcps.exchange.member import AllReduce, Batch, NodeMemory, Round
+from hpcps.exchange.member import Batch, NodeMemory, Round
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.planner import find_topology
 from hpcps.policy.remeasure import RoundTimes
 from hpcps.transport.base import Place
 from hpcps.worker.client import Array, RequestHandle, WorkerClient
-from hpcps.worker.exchange_control import ExchangeControl, ExchangeUse, SegmentRule
+from hpcps.worker.exchange_control import ExchangeControl, SegmentRule
+from hpcps.worker.paths import ExchangeUse, choose_reduction
 
-__all__ = ["NUM_FACTS", "Batch", "ExchangePlan", "GroupExchange"]
+__all__ = ["Batch", "ExchangePlan", "GroupExchange"]
 
 logger = logging.getLogger(__name__)
 
-NUM_FACTS = 3
-"""The number of values that each member adds to a summary."""
 _NOWHERE = Place(0, 0, 0)
 
 
@@ -61,12 +60,12 @@ class GroupExchange:
         is_separate: each member acts as a separate host although all share one, so that a lossy codec, an emulated
             link or one-sided pushes take effect.
         plan: the current plan; None before the group's first gradient.
-        all_reduce: sums the chunks of later plans if the reduction is ``torch``.
+        reduction: the group's value of ``comm.reduce``, once `choose_reduction` has run.
     """
 
     def __init__(self, client: WorkerClient, use: ExchangeUse | None = None) -> None:
         self.use = use or ExchangeUse()
-        self.all_reduce: AllReduce | None = None
+        self.reduction = "servers"
         self._client = client
         self._channel = client.channel
         self._transport = client.channel.transport
@@ -108,20 +107,15 @@ class GroupExchange:
         """Whether the groups are still those of the last `join_group`."""
         return self._num_regroupings == self._client.num_regroupings
 
-    @property
-    def reduction(self) -> str:
-        """The group's value of ``comm.reduce``. A resume may change it before the first gradient."""
-        return self.use.trial_of or self._client.reduction(self.use.optimizer_on)
-
-    @property
-    def is_collective(self) -> bool:
-        """Whether MPI or gloo sums the gradients, uncompressed."""
-        return self.reduction == "mpi" or self.all_reduce is not None
+    def choose_reduction(self, *, on_gpu: bool) -> None:
+        """Set ``reduction`` for the current segments. Collective over the group."""
+        is_lossy = any(each.rule.codec != "none" for each in self._segments)
+        self.reduction = choose_reduction(self._client, self.use, is_lossy=is_lossy, widening=float(on_gpu))
 
     @property
     def nodes(self) -> tuple[tuple[int, ...], ...]:
         """The world ranks of the members that sum in shared memory, per node."""
-        return tuple((rank,) for rank in self._members) if self.is_collective else self._nodes
+        return tuple((rank,) for rank in self._members) if self.reduction == "mpi" else self._nodes
 
     def segment(self, number: int, rule: SegmentRule) -> Array:
         """Return a segment's host gradient. The next unused number creates a segment, which the next plan covers."""
@@ -141,11 +135,7 @@ class GroupExchange:
         self._client.compression.counts_sums = not self.use.is_followed_by_pushes(self._client)
         decided = b""
         if self._control is not None:
-            library = ""
-            if as_one_node:
-                library = "nccl"
-            elif self.is_collective:
-                library = "mpi" if self.all_reduce is None else "gloo"
+            library = "nccl" if as_one_node else "mpi" if self.reduction == "mpi" else ""
             rules = [each.rule for each in self._segments]
             decided = msgspec.msgpack.encode(self._control.install(rules, ready_at, library=library))
         self.plan = msgspec.msgpack.decode(self._client.broadcast_bytes(decided, everyone=False), type=ExchangePlan)
@@ -195,7 +185,7 @@ class GroupExchange:
         wants_plan, transfers_s, waits_s = facts.T.tolist()
         if self._control is not None and before is not None and len(self._nodes) > 1:
             times = RoundTimes(transfer_s=min(transfers_s), wait_s=min(waits_s), step_s=ended.ended_s - before.ended_s)
-            self._control.note_round(times, ended.ready, now_s=time.monotonic())
+            self._control.note_round(times, now_s=time.monotonic())
         return bool(wants_plan[0])
 
     def note_scaled(self) -> None:
@@ -294,7 +284,7 @@ class GroupExchange:
         handle = RequestHandle()
 
         def configure() -> None:
-            self._member.configure(plan, memory, self.all_reduce)
+            self._member.configure(plan, memory)
             self._channel.finish(handle)
 
         self._transport.call(configure)

@@ -1,43 +1,39 @@
 """Plans a group's exchange on its first member: measures the hosts, runs the policies and installs the plan.
 
 All ranks must follow the same plan, so one worker makes it. After each round it checks whether the links need a new
-measurement, other servers are in use, or other codecs would be faster. A new plan is installed between two gradients,
-and training waits for that. Chunks may then have other aggregators, so the error-feedback residuals of the responses
-are collected from the old ones and handed to the new ones.
+measurement or other servers are in use. A new plan is installed between two gradients, and training waits for that.
+Chunks may then have other aggregators, so the error-feedback residuals of the responses are collected from the old ones
+and handed to the new ones.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
-from hpcps.compression.costs import try_codec
-from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs, fit_slowdown
-from hpcps.compression.rules import AUTO, CodecLimits, auto_candidates
-from hpcps.compression.tuner import Candidate, CodecTuner
+from hpcps.compression.rules import AUTO, CodecLimits, choose_codec
 from hpcps.core.codecs import CODECS, CodecSpec
 from hpcps.core.events import ExchangeEvent
 from hpcps.core.layout import WIRE_DTYPES, Shard
 from hpcps.exchange.endpoint import GetResiduals, Install, SetResiduals
 from hpcps.exchange.plan import Chunk, ExchangePlan, Segment
-from hpcps.exchange.planner import Topology, group_topology, make_collective_plan, make_plan, payload_bytes, volume_of
-from hpcps.policy.chunk_placement import HostRates, Placement, Volume
+from hpcps.exchange.planner import Topology, make_collective_plan, make_plan, volume_of
+from hpcps.policy.chunk_placement import HostRates, Placement
 from hpcps.policy.cost_model import ring_seconds
 from hpcps.policy.remeasure import KEPT_ROUNDS, RemeasureLinks, RoundTimes
 from hpcps.policy.routing import SIMILAR_FACTOR
 from hpcps.transport.base import NO_BYTES
 from hpcps.worker.client import Array, WorkerClient
+from hpcps.worker.paths import ExchangeUse
 
-__all__ = ["ExchangeControl", "ExchangeUse", "SegmentRule"]
+__all__ = ["ExchangeControl", "SegmentRule"]
 
 logger = logging.getLogger(__name__)
-
-_TRIAL_ELEMS = 1 << 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,25 +44,6 @@ class SegmentRule:
     dtype: str
     codec: str
     shards: Sequence[Shard] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExchangeUse:
-    """What a group's sums are for.
-
-    Args:
-        optimizer_on: ``workers`` or ``servers``.
-        is_sharded: only the member that pushes a shard needs its sum.
-        trial_of: the reduction that is being timed, as a value of ``comm.reduce``; empty in training.
-    """
-
-    optimizer_on: str = "workers"
-    is_sharded: bool = False
-    trial_of: str = ""
-
-    def is_followed_by_pushes(self, client: WorkerClient) -> bool:
-        """Whether the group also pushes gradients or changes to the servers."""
-        return self.optimizer_on == "servers" or len(client.grouping.groups) > 1
 
 
 class ExchangeControl:
@@ -87,31 +64,24 @@ class ExchangeControl:
         self._use = use
         self._is_pushed = use.is_followed_by_pushes(client)
         self._library = ""
-        """``mpi``, ``gloo`` or ``nccl`` if one of them sums the chunks."""
+        """``mpi`` or ``nccl`` if one of them sums the chunks."""
         self._config = client.config
-        self._memory_of = memory_of
+        self._find_topology = partial(use.topology, client, memory_of)
         self._remeasure = RemeasureLinks()
         self._limits = CodecLimits()
-        self._tuner = CodecTuner(client.config.compression)
         self._warned: set[str] = set()
         self._topology = Topology(nodes=(), servers=())
         self._rates: list[HostRates] = []
         self._rules: Sequence[SegmentRule] = ()
         self._plan: ExchangePlan | None = None
-        self._auto: LinkCodecs | None = None
-        self._trials: dict[str, tuple[float, float]] = {}
-        """For each codec: the time to encode and decode one element, and the relative error."""
         self._pending_residuals: dict[int, Array] = {}
         """Response residuals that no aggregator currently holds, by segment."""
         self._num_rounds = 0
-        self._slowdown = 1.0
-        self._held_until = 0
-        """The round before which the push codecs alone do not change again."""
         self._wants_rates = self.wants_plan = self._has_links = False
         self._reason = "first gradient"
 
-    def note_round(self, times: RoundTimes, ready: Sequence[tuple[float, int]], *, now_s: float) -> None:
-        """Record a finished round and the times at which its chunks were ready, and check for a better plan."""
+    def note_round(self, times: RoundTimes, *, now_s: float) -> None:
+        """Record a finished round, and check for a better plan."""
         self._num_rounds += 1
         if self.wants_plan:
             return
@@ -121,8 +91,6 @@ class ExchangeControl:
         elif self._num_rounds % KEPT_ROUNDS == 0 and self._find_topology() != self._topology:
             self.wants_plan = True
             self._reason = "other servers are in use"
-        elif self._num_rounds % KEPT_ROUNDS == 0 and (usual := self._remeasure.median_times) is not None:
-            self._choose_codecs(usual, ready)
 
     def note_scaled(self) -> None:
         """Record that gradients are multiplied by a large factor."""
@@ -142,7 +110,7 @@ class ExchangeControl:
         Args:
             rules: the gradient's segments.
             ready_at: see `make_plan`.
-            library: ``mpi``, ``gloo`` or ``nccl`` if it sums over the whole group; empty for two hops.
+            library: ``mpi`` or ``nccl`` if it sums over the whole group; empty for two hops.
         """
         for segment in range(len(self._rules)):
             if (residual := self.response_residual(segment)) is not None:
@@ -162,8 +130,7 @@ class ExchangeControl:
         self._give_response_residuals(self._plan)
         self._remeasure.note_plan()
         self._wants_rates = self.wants_plan = False
-        if not self._use.trial_of:
-            self._report(self._plan, placement)
+        self._report(self._plan, placement)
         return self._plan
 
     def _make_plan(self, ready_at: Callable[[int, int, int], int]) -> tuple[ExchangePlan, Placement]:
@@ -175,7 +142,7 @@ class ExchangeControl:
             for number, rule in enumerate(self._rules)
             for shard in rule.shards
         ]
-        if self._library in ("mpi", "gloo"):
+        if self._library == "mpi":
             ring_s = ring_seconds(self._rates[:num_nodes], volume_of(segments, 0).raw_bytes)
             plan = make_collective_plan(
                 self._client.group.workers,
@@ -184,7 +151,6 @@ class ExchangeControl:
                 most_bytes=comm.shard_bytes,
                 shards=shards,
                 is_sharded=self._use.is_sharded,
-                busy_s=ring_s,
             )
             return plan, Placement(fractions=(0.0,) * len(self._topology.hosts), seconds=ring_s)
         return make_plan(
@@ -195,7 +161,7 @@ class ExchangeControl:
             most_bytes=comm.shard_bytes,
             error_feedback=self._config.compression.error_feedback,
             checksum=comm.checksum,
-            one_sided=self._client.is_exchange_one_sided,
+            one_sided=comm.mode == "rma",
             shards=shards,
             is_sharded=self._use.is_sharded,
         )
@@ -253,24 +219,6 @@ class ExchangeControl:
 
     # --- topology --------------------------------------------------------------------------------------
 
-    def _find_topology(self) -> Topology:
-        """Only servers that hold shards aggregate, so that ``job.use_servers`` frees the others."""
-        client = self._client
-        roles = client.roles
-        groups = client.grouping.ranks
-        servers = set(roles.servers)
-        if client.registered:
-            servers = {roles.servers[shard.server] for shard in client.route.shards}
-        # Pushes of gradients that overlap with the next sum need the servers' links for themselves.
-        are_busy = self._use.optimizer_on == "servers" and (len(groups) > 1 or self._config.overlap > 0)
-        may_be_far = len(groups) > 1 and client.has_racks
-        if are_busy or may_be_far or self._use.is_sharded:
-            servers = set()
-        # Groups see a new route at different times, so their servers are assigned without regard to it.
-        found = group_topology(groups, client.group.index, roles.servers, self._memory_of)
-        hosts = (tuple(rank for rank in host if rank in servers) for host in found.servers)
-        return replace(found, servers=tuple(filter(None, hosts)))
-
     def _measure(self, *, is_new: bool) -> None:
         links = self._client.links
         known = [] if is_new else [each.link_bytes_per_s for each in self._rates]
@@ -287,18 +235,18 @@ class ExchangeControl:
         num_nodes = len(self._topology.nodes)
         segments = []
         for rule in self._rules:
-            codec = "none" if rule.codec == AUTO or num_nodes == 1 else rule.codec
-            fixed = LinkCodecs(push=(codec,) * num_nodes, response=codec)
-            codecs = self._auto if self._auto is not None and _is_auto(rule) else fixed
-            segments.append(
-                Segment(
-                    numel=rule.numel,
-                    dtype=rule.dtype,
-                    push=tuple(map(self._usable, codecs.push)),
-                    response=self._usable(codecs.response),
-                )
-            )
+            push = [self._usable("none" if rule.codec == AUTO or num_nodes == 1 else rule.codec)] * num_nodes
+            response = push[0]
+            if rule.codec == AUTO and num_nodes > 1 and self._has_links:
+                # All members must apply the same sum, so responses have the codec of the slowest link.
+                rates = [min(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in self._rates[:num_nodes]]
+                codecs = {rate: self._auto_codec(rule, rate) for rate in set(rates)}
+                push, response = [codecs[rate] for rate in rates], codecs[min(rates)]
+            segments.append(Segment(numel=rule.numel, dtype=rule.dtype, push=tuple(push), response=response))
         return segments
+
+    def _auto_codec(self, rule: SegmentRule, link_bytes_per_s: float) -> str:
+        return self._limited(str(choose_codec(self._config.compression, rule.numel, rule.dtype, link_bytes_per_s)))[0]
 
     def _usable(self, codec: str) -> str:
         usable, why = self._limited(codec)
@@ -316,54 +264,6 @@ class ExchangeControl:
         if self._plan is not None and self._segments() != list(self._plan.segments):
             self.wants_plan = True
             self._reason = "a codec does not suit the script"
-
-    def _choose_codecs(self, usual: RoundTimes, ready: Sequence[tuple[float, int]]) -> None:
-        plan = self._plan
-        numel = sum(rule.numel for rule in self._rules if _is_auto(rule))
-        if plan is None or not numel:
-            return
-        num_nodes = len(plan.nodes)
-        fixed = volume_of(
-            [each for each, rule in zip(plan.segments, self._rules, strict=True) if not _is_auto(rule)], num_nodes
-        )
-        left = [*itertools.accumulate(chunk.end - chunk.begin for chunk in reversed(plan.chunks))][::-1]
-        begins = [0, *(stop for _, stop in ready[:-1])]
-        current = self._auto or LinkCodecs(push=("none",) * num_nodes, response="none")
-        backlog = [(ready[-1][0] - at_s, left[begin] / left[0]) for (at_s, _), begin in zip(ready, begins, strict=True)]
-        if current.response == "none" and self._has_links:
-            self._slowdown = fit_slowdown(backlog, busy_s=plan.busy_s, wait_s=usual.wait_s)
-        facts = ExchangeFacts(
-            hosts=self._rates,
-            others=Volume(
-                raw_bytes=fixed.raw_bytes + 4 * numel, push_bytes=fixed.push_bytes, response_bytes=fixed.response_bytes
-            ),
-            candidates=self._candidates(numel),
-            backlog=backlog,
-            slowdown=self._slowdown,
-            compute_s=max(0.0, usual.step_s - usual.wait_s),
-        )
-        self._tuner.current, _ = self._limits.decide(self._tuner.current)  # a replacement inherits the hold
-        chosen, reason = choose_link_codecs(self._tuner, facts, step=self._num_rounds)
-        is_held = chosen.response == current.response and self._num_rounds < self._held_until
-        if chosen != current and not is_held:
-            self._auto = chosen
-            self._held_until = self._num_rounds + self._config.compression.hold_steps
-            self._reason = reason
-            self.wants_plan = True
-
-    def _candidates(self, numel: int) -> list[Candidate]:
-        """Return the codecs that ``auto`` may choose, with their cost on this host."""
-        config = self._config.compression
-        found = []
-        for name in dict.fromkeys(self._limited(str(each))[0] for each in auto_candidates(config, "float32")):
-            spec = CodecSpec.parse(name)
-            if name not in self._trials:
-                trial = try_codec(spec, np.random.default_rng(0).standard_normal(_TRIAL_ELEMS, np.float32))
-                self._trials[name] = (trial.encode_s + trial.decode_s) / _TRIAL_ELEMS * (not spec.lossless), trial.error
-            elem_s, error = self._trials[name]
-            num_bytes = payload_bytes(name, numel, "float32")
-            found.append(Candidate(name=name, num_bytes=num_bytes, seconds=elem_s * numel, error=error))
-        return found
 
     def _report(self, plan: ExchangePlan, placement: Placement) -> None:
         sizes = [(chunk.end - chunk.begin) * WIRE_DTYPES[plan.segments[chunk.segment].dtype] for chunk in plan.chunks]
@@ -390,11 +290,6 @@ class ExchangeControl:
             )
         )
         self._reason = "the trained parameters have changed"
-
-
-def _is_auto(rule: SegmentRule) -> bool:
-    """Whether a segment's codec is chosen automatically; float64 is sent uncompressed."""
-    return rule.codec == AUTO and rule.dtype == "float32"
 
 
 def _ranges_by_holder(plan: ExchangePlan, segment: int) -> dict[tuple[int, bool], list[slice]]:

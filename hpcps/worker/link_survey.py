@@ -29,7 +29,7 @@ from hpcps.transport.probe import PROBE_S
 from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.control_client import ControlClient
 
-__all__ = ["PROBE_SENDERS", "LinkSurvey"]
+__all__ = ["LinkSurvey"]
 
 PROBE_SENDERS = 4
 _MIN_PIECE_BYTES = 8 * KiB
@@ -112,9 +112,9 @@ class LinkSurvey:
             )
         return self._known[topology]
 
-    def receive_rate(self, rank: int, senders: Sequence[int], piece_bytes: int, *, one_sided: bool = False) -> float:
+    def receive_rate(self, rank: int, senders: Sequence[int], piece_bytes: int) -> float:
         """Measure the bytes per second that a rank receives from several concurrent senders."""
-        (body,) = self.ask([(rank, Measure(tuple(senders), piece_bytes, PROBE_S, one_sided), NO_BYTES)])
+        (body,) = self.ask([(rank, Measure(tuple(senders), piece_bytes, PROBE_S), NO_BYTES)])
         return float(body.view(np.float64)[0])
 
     def ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:

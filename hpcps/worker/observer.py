@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import NamedTuple
 
 from hpcps.comm.channel import Channel
-from hpcps.policy.link_estimate import LinkEstimate
 from hpcps.policy.memory import FitMemory, FitPaddedMemory, MemoryCap, PaddedPeak
-from hpcps.transport.link import NO_USE, LinkUse
+from hpcps.transport.link import NO_USE
 from hpcps.worker.padding import Widths
 
-__all__ = ["LinkMonitor", "MemoryMeter", "Observation", "Observer"]
+__all__ = ["MemoryMeter", "Observation", "Observer"]
 
 logger = logging.getLogger(__name__)
 
@@ -61,8 +60,7 @@ class Observer:
 
     def __init__(self, channel: Channel, *, num_servers: int) -> None:
         self._channel = channel
-        self._pushes = [LinkMonitor() for _ in range(num_servers)]
-        self._pulls = [LinkMonitor() for _ in range(num_servers)]
+        self._pulled = [NO_USE] * num_servers
         self._busy_s = 0.0
         self._num_steps = 0
         self._links: list[float] = []
@@ -153,15 +151,19 @@ class Observer:
 
     def end_step(self, num_batches: int) -> None:
         """End a step, and split its link time evenly over its batches."""
-        if not self._pushes:
+        if not self._pulled:
             return
         self._num_steps += 1
-        uses = [self._channel.link_use(server) for server in range(len(self._pushes))]
-        busy_s = sum(use.busy_s for use in uses)
+        servers = range(len(self._pulled))
+        busy_s = sum(self._channel.link_use(server).busy_s for server in servers)
         self._link_s.append((busy_s - self._busy_s) / max(1, num_batches))
         self._busy_s = busy_s
         if self._num_steps % LINK_STEPS == 0:
-            self._poll_links(uses)
+            before, self._pulled = self._pulled, [self._channel.response_use(server) for server in servers]
+            self._links = [
+                (now.num_bytes - old.num_bytes) / (now.busy_s - old.busy_s) if now.busy_s > old.busy_s else 0.0
+                for old, now in zip(before, self._pulled, strict=True)
+            ]
 
     def take(self, *, has_stepped: bool = True) -> Observation:
         """Return the measurements since the last call. Peaks before the first step lack the optimizer state."""
@@ -218,38 +220,3 @@ class Observer:
             return True
         is_new = num_samples not in self._peaks
         return is_new and (len(self._peaks) < NUM_SIZES or num_samples > max(self._peaks))
-
-    def _poll_links(self, uses: Sequence[LinkUse]) -> None:
-        number = self._num_steps // LINK_STEPS
-        self._links = []
-        for server, (pushes, pulls) in enumerate(zip(self._pushes, self._pulls, strict=True)):
-            pushes.poll(uses[server], number=number)
-            pulls.poll(self._channel.response_use(server), number=number)
-            self._links += [*pushes.latency_and_bandwidth(), *pulls.latency_and_bandwidth()]
-
-
-class LinkMonitor:
-    """Polls a link's counters, and adds the mean frame since the last poll to ``estimate``."""
-
-    def __init__(self) -> None:
-        self.estimate = LinkEstimate()
-        self._seen = NO_USE
-
-    def poll(self, use: LinkUse, *, number: int) -> None:
-        """Update the estimate.
-
-        Args:
-            use: the link's current counters.
-            number: an increasing poll number, by which the estimate ages its samples.
-        """
-        frames = use.num_frames - self._seen.num_frames
-        busy_s = use.busy_s - self._seen.busy_s
-        if frames > 0 and busy_s > 0:
-            num_bytes = use.num_bytes - self._seen.num_bytes
-            self.estimate.add(max(1, num_bytes // frames), busy_s / frames, step=number)
-        self._seen = use
-
-    def latency_and_bandwidth(self) -> tuple[float, float]:
-        """Return the latency in seconds and the bandwidth in bytes per second; zeros if unknown."""
-        facts = self.estimate.facts(0)
-        return (facts.latency_s, facts.bytes_per_s) if facts.num_transfers else (0.0, 0.0)

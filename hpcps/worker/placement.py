@@ -8,7 +8,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
-from hpcps.compression.rules import CodecRules
+from hpcps.compression.rules import AUTO, CodecRules, choose_codec
+from hpcps.core.codecs import NONE
 from hpcps.core.config import RoutingConfig, RunConfig
 from hpcps.core.layout import WIRE_DTYPES, Roles, Route, TensorSpec
 from hpcps.core.units import format_bytes
@@ -87,12 +88,24 @@ def check_memory(tensors: Sequence[TensorSpec], *, rank: int, free_bytes: int, s
 
 
 def with_rules(
-    tensors: tuple[TensorSpec, ...], others: Collection[str], *, config: RunConfig, roles: Roles
+    tensors: tuple[TensorSpec, ...],
+    others: Collection[str],
+    *,
+    config: RunConfig,
+    roles: Roles,
+    link_bytes_per_s: float,
 ) -> tuple[TensorSpec, ...]:
-    """Assign each tensor the codec that the rules select. A single-process job has no link and compresses nothing."""
+    """Assign each tensor the codec that the rules select. A single-process job has no link and compresses nothing.
+
+    Without rules, hybrid and async mode take ``auto`` if it would compress the slowest link, whose rate is given.
+    """
     codecs = CodecRules(config.compression).decide(tensors, others)
     if roles.is_single_process:
         return tensors
+    if config.sync_mode != "sync" and not config.compression.rules:
+        numel = sum(spec.numel for spec in tensors if spec.dtype == "float32")
+        if choose_codec(config.compression, numel, "float32", link_bytes_per_s) != NONE:
+            codecs = (AUTO,) * len(tensors)
     return tuple(dataclasses.replace(spec, codec=codec) for spec, codec in zip(tensors, codecs, strict=True))
 
 

@@ -244,7 +244,6 @@ class StepMetrics:
         *,
         num_optimizers: int,
         waited_s: float,
-        exchange_s: float,
         staleness: int,
         fields: Mapping[str, float],
     ) -> None:
@@ -254,7 +253,6 @@ class StepMetrics:
             optimizer_index: the optimizer that stepped.
             num_optimizers: the number of optimizers of the job.
             waited_s: time that the worker waited for other ranks.
-            exchange_s: the part of it from the push to the end of the pull.
             staleness: versions that the model is behind.
             fields: further fields of the event, which are summed over the optimizers.
         """
@@ -281,7 +279,7 @@ class StepMetrics:
         for name, value in more.items():
             self._step[name] = self._step.get(name, 0) + value
         self._num_batches += self._step_batches
-        self._client.end_step(exchange_s=exchange_s, step_s=now_s - self._step_ended_s)
+        self._client.compression.end_step()
         self._step_ended_s = now_s
         self._waits.clear()
         self.resume()

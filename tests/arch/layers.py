@@ -109,8 +109,7 @@ GATED = """
     errors core.units core.config core.setting_values core.cluster core.layout core.codecs core.decay policy
     protocol.control protocol.control_base protocol.control_wire protocol.batch_messages protocol.messages
     protocol.order_messages
-    compression.tuner compression.rules
-    compression.link_codecs
+    compression.rules
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
     coordinator.lead_tracker coordinator.orders coordinator.position
     coordinator.assignments coordinator.pauses coordinator.merge_waits

@@ -17,9 +17,9 @@ USERS = {
     "probe": "",
     "compare_batches": "",
     # A warning names the setting that has no effect, and an emulated link delays only hpcps's own streams, so no
-    # speed test holds for it. Do not let these lists grow.
+    # prediction holds for it. Do not let these lists grow.
     "emulates": "worker/control_flow.py worker/step_metrics.py",
-    "emulated_bytes_per_s": "runtime/assembly.py transport/link.py worker/link_survey.py worker/path_trials.py",
+    "emulated_bytes_per_s": "runtime/assembly.py transport/link.py worker/link_survey.py worker/paths.py",
 }
 """The files of a job that use an attribute or import a module."""
 

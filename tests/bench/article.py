@@ -73,7 +73,7 @@ ROWS = {
         "ddp",
         "groups",
         1.4,
-        DDP_S / ideal_step_s("article", sum_models(3, 1)),
+        DDP_S / ideal_step_s("article", sum_models(3, 1) / 4),
     ),
     "auto": Row(
         "article",

@@ -53,7 +53,7 @@ def least_step_s(row: Row) -> float:
     """A group's sum can begin after the forward pass, and a merge at any time. Compression is taken to be int8."""
     course = COURSES[row.course]
     num_elems = sum(param.numel() for param in make_problem(row.task, 0).model.parameters())
-    model_mbit = num_elems * (8 if row.ours == "article-auto" else 32) / 1e6
+    model_mbit = num_elems * (8 if row.ours.startswith("article") else 32) / 1e6
     compute_s = BATCH * SAMPLE_S / sum(course.speeds)
     sum_s = 2 * (GROUP_SIZE - 1) / GROUP_SIZE * model_mbit / (LINK_FRAC * min(course.worker_mbit))
     merge_s = model_mbit / (LINK_FRAC * (course.uplink_mbit or min(course.server_mbit))) / LEAST_AUTO_PERIOD

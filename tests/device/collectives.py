@@ -1,4 +1,4 @@
-"""NCCL on the mock device: the part of `cupy.cuda.nccl` that is used, for ranks that are threads.
+"""NCCL on the mock device: the part of ``ProcessGroupNCCL`` that is used, for ranks that are threads.
 
 Each call waits on its own stream for those of the others, as late as all else there, and forever if they never arrive.
 The calls of a communicator belong together by their order alone: mismatched ones give no sum.
@@ -9,20 +9,19 @@ from __future__ import annotations
 import itertools
 import os
 import threading
+from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 from kernels import memory_at, queue
 
-NCCL_SUM, NCCL_FLOAT32, NCCL_FLOAT64 = 0, 7, 8
-available = True
-
-_KINDS = {NCCL_FLOAT32: np.float32, NCCL_FLOAT64: np.float64}
+_KINDS = {torch.float32: np.float32, torch.float64: np.float64}
 _changed = threading.Condition()
 _meetings: dict[tuple[bytes, int], dict[int, Any]] = {}
 """By name of the communicator and number of a call: what each member brings; -1 is the call that makes it."""
-_open: set[NcclCommunicator] = set()
+_open: set[ProcessGroupNCCL] = set()
 
 
 def end_processes() -> int:
@@ -36,37 +35,31 @@ def end_processes() -> int:
     return len(left)
 
 
-def get_unique_id() -> bytes:
-    return os.urandom(128)
+class ProcessGroupNCCL:
+    """As torch's, it learns the name of its communicator from the store."""
 
-
-class NcclCommunicator:
-    def __init__(self, size: int, name: bytes, index: int) -> None:
-        if not isinstance(name, bytes) or len(name) != 128:
-            raise TypeError("commId")
-        self._name, self._size, self._index = name, size, index
-        self._device = torch.accelerator.current_device_index()
+    def __init__(self, store: torch.distributed.Store, index: int, size: int, timeout: timedelta) -> None:
+        if index == 0:
+            store.set("name", os.urandom(128))
+        self._store, self._name, self._size, self._index = store, store.get("name"), size, index
         self._numbers = itertools.count()
         self._ended = False
         _open.add(self)
-        devices = self._meet(-1, self._device)
-        if len(set(devices)) < size:
+        if len(set(self._meet(-1, torch.accelerator.current_device_index()))) < size:
             self.abort()
             raise RuntimeError("NCCL_ERROR_INVALID_USAGE")
 
-    def allReduce(self, source: int, target: int, count: int, kind: int, op: int, stream: int) -> None:
-        assert (source, op) == (target, NCCL_SUM)
-        number = next(self._numbers)
+    def allreduce(self, tensors: list[torch.Tensor]) -> SimpleNamespace:
+        (tensor,) = tensors
+        number, place = next(self._numbers), (tensor.data_ptr(), tensor.numel(), _KINDS[tensor.dtype])
 
         def add() -> None:
-            own = memory_at(source, count, _KINDS[kind])
+            own = memory_at(*place)
             parts = self._meet(number, own.copy())
             is_complete = len({(part.size, part.dtype) for part in parts}) == 1 and len(parts) == self._size
             own[:] = sum(parts[1:], parts[0]) if is_complete else np.nan
 
-        place = torch.accelerator.current_stream()
-        with torch.Stream(stream_id=stream, device_index=self._device, device_type=place.device_type):
-            queue(add)
+        return SimpleNamespace(wait=lambda: queue(add))  # without a wait, the current stream does not see the sum
 
     def abort(self) -> None:
         with _changed:

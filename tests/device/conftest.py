@@ -76,7 +76,7 @@ def simulated(mock_device: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
 @pytest.fixture
 def nccl(mock_device: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """For tests of members that sum on their devices."""
-    monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", collectives)
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", collectives.ProcessGroupNCCL, raising=False)
     yield
     assert not collectives.end_processes(), "a job left NCCL communicators open"
 

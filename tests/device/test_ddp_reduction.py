@@ -1,4 +1,4 @@
-"""The exchange in place of a DDP script's all-reduce: what its trial counts, and when its NCCL sums may run."""
+"""The exchange in place of a DDP script's all-reduce: when it is chosen, and when its NCCL sums may run."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import pytest
 import torch
 from ranks import run_ranks
 
+from hpcps.comm.channel import Channel
 from hpcps.core.config import CommConfig, CompressionConfig, RunConfig
 from hpcps.ddp.gradients import reduction
-from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
-from hpcps.worker import path_trials
+from hpcps.torch.reduce.nccl import NcclGroup
 
 pytestmark = pytest.mark.usefixtures("nccl")
 
@@ -26,8 +26,8 @@ def choose(job, dtype=torch.float32):
 @pytest.mark.parametrize(("is_ddp", "overlaps"), [(True, False), (False, True)])
 def test_nccl_sums_wait_for_the_end_of_a_ddp_scripts_backward(monkeypatch, is_ddp, overlaps):
     sums = []
-    original = IntraNodeAllReduce.sum_
-    monkeypatch.setattr(IntraNodeAllReduce, "sum_", lambda self, each: (sums.append(each.device), original(self, each)))
+    original = NcclGroup.sum_
+    monkeypatch.setattr(NcclGroup, "sum_", lambda self, each: (sums.append(each.device), original(self, each)))
 
     def worker(job):
         params, chosen = choose(job)
@@ -49,29 +49,26 @@ def test_nccl_sums_wait_for_the_end_of_a_ddp_scripts_backward(monkeypatch, is_dd
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("dtype", "copy_s", "free_bytes", "keeps_torch"),
+    ("dtype", "gbit", "free_bytes", "keeps_torch"),
     [
-        (torch.float32, 0.0, 1 << 30, False),
-        (torch.float32, 1.0, 1 << 30, True),
-        (torch.bfloat16, 0.0, 1 << 30, True),
-        (torch.float32, 0.0, 1 << 16, True),
+        (torch.float32, 1, 1 << 30, False),
+        (torch.float32, 100, 1 << 30, True),
+        (torch.bfloat16, 1, 1 << 30, True),
+        (torch.float32, 1, 1 << 16, True),
+        (torch.float32, 0, 1 << 30, True),
     ],
-    ids=["faster", "copies", "widening", "memory"],
+    ids=["faster", "copies", "widening", "memory", "one host"],
 )
 def test_the_exchange_is_used_only_if_it_is_faster_with_its_copies_and_fits(
-    monkeypatch, dtype, copy_s, free_bytes, keeps_torch
+    monkeypatch, dtype, gbit, free_bytes, keeps_torch
 ):
-    measure = path_trials._time_against_torch
-
-    def with_fixed_rates(client, model_bytes, path, _, *, staging, own_rate):
-        """torch sums 1 MB/s, and the exchange 1.5 MB/s without its copies."""
-        return measure(client, model_bytes, path, lambda size: lambda: size / 1e6, staging=staging, own_rate=1.5e6)
-
-    monkeypatch.setattr(path_trials, "_time_against_torch", with_fixed_rates)
-    monkeypatch.setattr(path_trials, "_best_s", lambda _, run, **__: run() or copy_s)
+    """With three servers, two hops take three quarters of a ring's time on the links."""
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", gbit * 1e9 / 8)
+    monkeypatch.setattr("hpcps.transport.loopback._DEFAULT_BYTES_PER_S", gbit * 1e9 / 8)
     monkeypatch.setattr(reduction, "available_memory", lambda *_, **__: free_bytes)
-    outcome = run_ranks(lambda job: choose(job, dtype)[1] is None, num_workers=2, config=RunConfig(ddp=True))
-    assert outcome.results == [keeps_torch] * 2
+    config = RunConfig(ddp=True)
+    outcome = run_ranks(lambda job: choose(job, dtype)[1] is None, num_workers=3, num_servers=3, config=config)
+    assert outcome.results == [keeps_torch] * 3
 
 
 @pytest.mark.parametrize(
@@ -84,14 +81,13 @@ def test_the_exchange_is_used_only_if_it_is_faster_with_its_copies_and_fits(
     ],
     ids=["compression", "transport", "racks", "forced"],
 )
-def test_one_gpu_without_room_keeps_the_scripts_all_reduce_also_without_a_trial(
-    monkeypatch, caplog, settings, has_racks, keeps_torch
-):
+def test_one_gpu_without_room_keeps_the_scripts_all_reduce(monkeypatch, settings, has_racks, keeps_torch):
     monkeypatch.setattr(reduction, "available_memory", lambda device, *_, **__: 1 << (16 if device.index else 30))
 
     def worker(job):
         job.loop.client.has_racks = has_racks
         return choose(job)[1] is None
 
-    assert run_ranks(worker, num_workers=2, config=RunConfig(ddp=True, **settings)).results == [keeps_torch] * 2
-    assert caplog.text.count("sent uncompressed: a GPU has no room") == (keeps_torch and "compression" in settings)
+    outcome = run_ranks(worker, num_workers=2, config=RunConfig(ddp=True, **settings))
+    assert outcome.results == [keeps_torch] * 2
+    assert ("a GPU has no room" in outcome.of_event("path")[0]["reason"]) == keeps_torch

@@ -53,12 +53,10 @@ def test_shards_of_one_model_with_different_codecs() -> None:
 
 
 @pytest.mark.slow
-def test_a_codec_switch_by_auto_gives_the_same_residual(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every few steps a shard is tried on the host, which then needs the residual."""
-    monkeypatch.setattr("hpcps.worker.auto_codecs._TRIAL_STEPS", 2)
+def test_auto_and_a_fixed_codec_side_by_side(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("hpcps.comm.channel.Channel.slowest_link_bytes_per_s", 1e3)
     expected, got = both(config("0.*=auto", "*=topk:0.2"), CHANGES["nothing"], num_workers=1)
-    assert len(got[0]) == len(expected[0])
-    assert all(torch.isfinite(each).all() for each in got[0])
+    torch.testing.assert_close(got, expected, rtol=ROUNDING, atol=ROUNDING)
 
 
 @pytest.mark.slow

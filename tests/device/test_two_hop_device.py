@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import sys
 import threading
 from functools import partial
 from pathlib import Path
@@ -68,18 +67,17 @@ def test_each_host_sums_by_itself_first(
     if sums == "nccl":
         request.getfixturevalue(sums)
     monkeypatch.setattr(RemeasureLinks, "decide", lambda *_, **__: True)
-    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.torch.reduce.nccl._describe", on_two_hosts)
     with caplog.at_level("INFO"):
         got = run(KIND, config_of(codec), hosts=TWO_NODES)
     assert caplog.text.count("2 GPUs of this host sum gradients by NCCL") == 2 * (sums == "nccl")
     torch.testing.assert_close(got, on_host(config_of(codec), hosts=TWO_NODES), rtol=0, atol=0)
 
 
-def on_two_hosts(self: Any) -> list[float]:
+def on_two_hosts(client: Any, device: torch.device) -> list[float]:
     """Host, kind of GPU and GPU; zeros for a worker without NCCL."""
-    rank = self._client.rank
-    has_nccl = self._module is not None and sys.modules.get("cupy.cuda.nccl") is collectives
-    return [TWO_NODES[rank], 1, rank] if has_nccl else [0, 0, 0]
+    has_nccl = getattr(torch.distributed, "ProcessGroupNCCL", None) is collectives.ProcessGroupNCCL
+    return [TWO_NODES[client.rank], 1, client.rank] if has_nccl and device.type != "cpu" else [0, 0, 0]
 
 
 @pytest.mark.slow
@@ -128,7 +126,7 @@ def test_workers_sum_and_encode_their_chunks_on_their_devices() -> None:
 
 @pytest.mark.usefixtures("nccl")
 def test_a_sum_is_copied_once_per_node_and_is_bit_exact(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.IntraNodeAllReduce._describe", on_two_hosts)
+    monkeypatch.setattr("hpcps.torch.reduce.nccl._describe", on_two_hosts)
     factors = torch.tensor([-0.0, 0.0, 1e-42, -3.0]).repeat(1000)
 
     def worker(job: Any, kind: str) -> torch.Tensor:

@@ -41,7 +41,7 @@ PATHS = {
     "NCCL or the host, optimizer on the servers": ["--optimizer-on", "servers"],
     "two hops, summed by the host": ["--set", "comm.reduce=servers", "--set", "comm.intra_node_reduce=host"],
     "MPI's allreduce, GPU-aware if the library is": ["--set", "comm.reduce=mpi"],
-    "NCCL as across hosts, or gloo with one GPU": ["--set", "comm.reduce=torch"],
+    "NCCL as across hosts, or MPI with one GPU": ["--set", "comm.reduce=torch"],
     "one-sided pushes": ["--optimizer-on", "servers", "--comm-mode", "rma"],
 }
 """The flags of each job that must equal plain PyTorch. Ranks on threads, as in tests/device, have no MPI or NCCL."""

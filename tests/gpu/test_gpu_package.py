@@ -16,13 +16,10 @@ from hpcps.errors import NotBuiltError
 from hpcps.kernels.gpu import codecs, topk
 from hpcps.kernels.gpu.arrays import address_of
 from hpcps.kernels.gpu.module import BuiltModule, find_module, kernel_source, load_module
-from hpcps.kernels.gpu.nccl import Communicator, load_nccl, new_unique_id
 
 
 def test_the_package_loads_without_cupy(monkeypatch):
-    code = (
-        "import sys; sys.modules['cupy'] = None; import hpcps.kernels.gpu.codecs, hpcps.kernels.gpu.nccl; print(True)"
-    )
+    code = "import sys; sys.modules['cupy'] = None; import hpcps.kernels.gpu.codecs; print(True)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.strip() == "True"
 
@@ -31,40 +28,6 @@ def test_kernels_cannot_be_loaded_without_cupy(monkeypatch):
     monkeypatch.setitem(sys.modules, "cupy", None)
     with pytest.raises(NotBuiltError, match=r"^cannot load the CUDA kernels: .*; pip install 'hpcps\[gpu\]' with"):
         load_module()
-
-
-# --- NCCL by CuPy -----------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("module", "message"),
-    [
-        (None, r"^cannot load NCCL: .*; pip install 'hpcps\[gpu\]' with a torch"),
-        (SimpleNamespace(available=False), "^cannot load NCCL: CuPy does not find torch's; uninstall CuPy, then pip"),
-    ],
-)
-def test_nccl_that_is_missing(monkeypatch, module, message):
-    monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", module)
-    with pytest.raises(NotBuiltError, match=message):
-        load_nccl()
-
-
-@pytest.mark.parametrize("kind", [bytes, tuple], ids=["CuPy 14", "CuPy 13"])
-def test_names_of_nccl_are_bytes_or_signed_numbers(monkeypatch, kind):
-    given = bytes(range(100, 228)) if kind is bytes else tuple(each - 256 * (each > 127) for each in range(100, 228))
-    taken = []
-
-    def communicator(size, name, index):
-        if type(name) is not kind:
-            raise TypeError
-        taken.append((size, name, index))
-
-    module = SimpleNamespace(available=True, get_unique_id=lambda: given, NcclCommunicator=communicator)
-    monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", module)
-    name = new_unique_id()
-    assert name == bytes(range(100, 228))
-    Communicator(name, size=2, index=1)
-    assert taken == [(2, given, 1)]
 
 
 @pytest.mark.parametrize(

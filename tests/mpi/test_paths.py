@@ -19,6 +19,7 @@ import hpcps
 import hpcps.torch as ht
 from hpcps.comm.channel import Channel, Control, RequestHandle
 from hpcps.comm.start import open_channel
+from hpcps.core.cluster import HostLink
 from hpcps.core.config import CommConfig, RunConfig
 from hpcps.errors import ChannelError
 from hpcps.policy.chunk_placement import HostRates
@@ -30,7 +31,7 @@ from hpcps.transport.tags import Stream
 from hpcps.transport.world import open_world
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.link_survey import LinkSurvey
-from hpcps.worker.path_trials import choose_exchange, choose_push_transport, choose_shard_sums
+from hpcps.worker.paths import ExchangeUse, choose_push_path, choose_reduction
 
 NUMEL, NUM_STEPS, BATCH = 30_000, 8, 12
 
@@ -188,40 +189,37 @@ def test_a_worker_that_is_ahead_overwrites_no_slot(ranks: Ranks) -> None:
     ranks.play("rma", 1, body)
 
 
-def choose(ranks: Ranks, channel: Channel) -> list[Any]:
-    """The start-up trials, on workers."""
+def choose(ranks: Ranks, channel: Channel, *, interface: str = "", period: int = 0) -> list[Any]:
+    """The events of a worker's choices: the reduction, then the transport."""
     if ranks.rank == 0:
         return []
+    events: list[Any] = []
+    channel.links = (HostLink(host="", way="messages", interface=interface, bytes_per_s=1e9),)
     client = WorkerClient(channel, RunConfig(), roles=ranks.roles(1), events=EventLog(None, rank=ranks.rank))
-    events = [*choose_exchange(client, 1 << 20), choose_push_transport(client)]
-    return [*events, choose_shard_sums(client, 1 << 20, all_members=True)]
+    client.grouping = dataclasses.replace(client.grouping, period=period)
+    client.report = events.append
+    choose_reduction(client, ExchangeUse(), is_lossy=False)
+    choose_push_path(client)
+    return events
 
 
-@pytest.mark.slow
-@pytest.mark.mpi(min_size=3)
-def test_both_rates_are_measured_and_all_workers_choose_alike(ranks: Ranks) -> None:
-    first, *others = ranks.gather(ranks.play("auto", 1, lambda channel: choose(ranks, channel), hosts=ranks.size))[1:]
-    assert all(events == first for events in others)
-    assert [list(event.bytes_per_s) for event in first] == [["rma", "p2p"], ["mpi", "servers"]] * 2
-    for event in first:
-        (preferred, own), (_, theirs) = event.bytes_per_s.items()
-        assert min(own, theirs) > 0
-        assert (event.chosen == preferred) == (theirs <= 1.05 * own and "blocks" not in event.reason)
+@pytest.mark.mpi(min_size=4)
+@pytest.mark.parametrize(("slow_factor", "reduction"), [(1, "mpi"), (4, "servers")])
+@pytest.mark.parametrize(("interface", "period", "transport"), [("", 0, "rma"), ("eth0", 4, "rma"), ("eth0", 0, "p2p")])
+def test_all_workers_choose_the_path_that_the_links_suggest(
+    ranks: Ranks, monkeypatch: pytest.MonkeyPatch, slow_factor, reduction, interface, period, transport
+) -> None:
+    def rates(_: LinkSurvey, topology: Any, **options: Any) -> list[HostRates]:
+        """The first worker's link may be slow; the server's adds nothing."""
+        return [HostRates(link_bytes_per_s=each) for each in (1e9 / slow_factor, *[1e9] * (ranks.size - 2), 1e3)]
 
+    def body(channel: Channel) -> tuple[list[str], bool]:
+        events = choose(ranks, channel, interface=interface, period=period)
+        return [event.chosen for event in events], bool(channel.put_targets)
 
-@pytest.mark.slow
-@pytest.mark.mpi(min_size=3)
-def test_the_speed_test_discards_only_its_own_bytes(ranks: Ranks) -> None:
-    def body(channel: Channel) -> tuple[bool, dict[str, int]] | None:
-        if ranks.rank == 0:
-            return None
-        client = WorkerClient(channel, RunConfig(), roles=ranks.roles(1), events=EventLog(None, rank=ranks.rank))
-        channel.counters.pushed_bytes += 1000  # as after the upload of the initial parameters
-        choose_exchange(client, 1 << 20)
-        return channel.exchange.traffic.sent_bytes > 0, client.compression.volume()
-
+    monkeypatch.setattr(LinkSurvey, "rates", rates)
     found = ranks.gather(ranks.play("auto", 1, body, hosts=ranks.size))[1:]
-    assert found == [(True, {"push_bytes": 1000, "pull_bytes": 0, "raw_bytes": 0})] * (ranks.size - 1)
+    assert found == [([reduction, transport], transport == "rma")] * (ranks.size - 1)
 
 
 @pytest.mark.slow
@@ -232,8 +230,8 @@ def test_without_windows_auto_falls_back_and_rma_is_refused(ranks: Ranks, monkey
 
     monkeypatch.setattr(windows, "_allocate", refuse)
     events = ranks.gather(ranks.play("auto", 1, lambda channel: choose(ranks, channel), hosts=ranks.size))[1]
-    assert [event.chosen for event in events if event.what == "transport"] == ["p2p", "p2p"]
-    assert "cannot create a window" in events[0].reason
+    assert [event.chosen for event in events if event.what == "transport"] == ["p2p"]
+    assert "cannot create a window" in events[1].reason
     world = open_world(versions="test")
     with pytest.raises(ChannelError, match=r"comm.mode=rma: .*cannot create a window.*--comm-mode auto"):
         open_channel(world, ranks.roles(1).workers, CommConfig(mode="rma"))

@@ -269,6 +269,7 @@ def test_events_open_whole(release: Path) -> None:
             line["config"] = current_settings(line["config"])
             # These settings no longer exist.
             line["config"]["comm"].pop("pipeline", None)
+            line["config"]["compression"].pop("hold_steps", None)
             line["config"]["capacity"].pop("compare_even", None)
             del line["config"]["guard" if "guard" in line["config"] else "divergence"]
         assert is_within(line, read[key]), key

@@ -118,10 +118,7 @@ def made_run(
             ),
         ),
         links=tuple(
-            LinksEvent(
-                worker=rank, push_latency_s=(0.001,), push_bytes_per_s=(rate,), pull_latency_s=(0.001,),
-                pull_bytes_per_s=(rate,),
-            )
+            LinksEvent(worker=rank, pull_bytes_per_s=(rate,))
             for rank, rate in (links or {}).items()
         ),
     )  # fmt: skip

@@ -8,7 +8,6 @@ layer's waits for its parameters and for the reduction of its gradients.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -59,7 +58,6 @@ class Timing:
         self._batch_elems = 0
         self._timed_elems = 0
         self._unrounded = 0.0
-        self._computed_s = 0.0
         self._clock: DeviceClock | None = None
         self._stream: object = None
         """The one that the script trains on."""
@@ -147,7 +145,6 @@ class Timing:
     def end_compute(self) -> None:
         """Run at the end of backward, before any wait for the reduction."""
         self._metrics.end_compute()
-        self._computed_s = time.monotonic()
         if torch._C._current_graph_task_id() != -1:
             _after_queued_callbacks(self._resume)
 
@@ -159,10 +156,8 @@ class Timing:
     def end_step(self) -> StepTime:
         """Run after DDP's own end of backward. The first call is collective."""
         metrics = self._metrics
-        exchange_s = max(0.0, time.monotonic() - self._computed_s - metrics.sync_device())
-        metrics.end_step(
-            0, num_optimizers=1, waited_s=metrics.waited_s(), exchange_s=exchange_s, staleness=0, fields={}
-        )
+        metrics.sync_device()
+        metrics.end_step(0, num_optimizers=1, waited_s=metrics.waited_s(), staleness=0, fields={})
         if self._pools_width:
             self._pools_width = False
             metrics.agree_on_width(self._step_samples, self._num_elems)

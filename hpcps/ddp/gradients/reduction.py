@@ -5,27 +5,24 @@ The exchange can compress, and can sum within one sync group, which DDP's all-re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcps.core.events import PathEvent
 from hpcps.core.layout import TensorSpec
 from hpcps.errors import DataError
-from hpcps.torch.device.devices import accelerator, available_memory
-from hpcps.torch.device.stage import copy_trial
-from hpcps.torch.intercept.wait_patches import on_collectives
+from hpcps.torch.device.devices import available_memory
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.reduce.reduction import Reduction as Copies
+from hpcps.worker import paths
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.columns import Fields, RowFormat, Rows
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.path_trials import Staging, choose_exchange
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["Reduction", "choose_reduction", "describe_params", "is_scaled", "make_reduction", "needs_torch"]
@@ -62,17 +59,26 @@ def choose_reduction(
 ) -> Reduction | None:
     """Return the reduction of a model, or None if its own process group is to be used. Collective over the workers."""
     device = next(iter(params.values())).device
-
-    def torch_trial(num_bytes: int) -> Callable[[], None]:
-        return partial(_all_reduce, torch.zeros(num_bytes // 4, dtype=torch.float32, device=device), model)
-
+    specs = describe_params(client, model.module, params)
     model_bytes = sum(param.nbytes for param in params.values())
+    buffer_bytes = sum(param.numel() * max(4, param.element_size()) for param in params.values())
     on_gpu = device.type != "cpu"
-    staging = _staging(device, params.values(), model_bytes) if on_gpu else None
-    choose_exchange(client, model_bytes, on_gpu=on_gpu, torch_trial=torch_trial, staging=staging)
-    if client.reductions.get("workers") == "torch":
+    spare_bytes = available_memory(device, int, at_peak=True) if on_gpu else None
+    fits = client.gather([spare_bytes is None or spare_bytes >= _HEADROOM * buffer_bytes], "the other workers' memory")
+    if client.config.comm.reduce == "auto" and not fits.all():
+        reason = "a GPU has no room for the exchange's copy of the gradient; comm.reduce=servers tries it anyway"
+        client.report(PathEvent(what="reduction", chosen="torch", reason=reason, optimizer_on="workers"))
         return None
-    return make_reduction(client, params, describe_params(client, model.module, params))
+    paths.warn_of_fast_links(client)
+    client.reductions.clear()  # of an earlier model
+    chosen = paths.choose_reduction(
+        client,
+        paths.ExchangeUse(),
+        is_lossy=any(spec.codec != "none" for spec in specs),
+        widening=on_gpu * buffer_bytes / max(1, model_bytes),
+        has_process_group=True,
+    )
+    return None if chosen == "torch" else make_reduction(client, params, specs)
 
 
 def make_reduction(
@@ -89,22 +95,6 @@ def describe_params(
     """Describe the parameters of a module that are reduced, each with its codec."""
     specs = tuple(describe_tensor(param, name) for name, param in params.items())
     return client.with_rules(specs, [name for name, _ in module.named_parameters()])
-
-
-def _staging(device: torch.device, params: Iterable[torch.Tensor], model_bytes: int) -> Staging:
-    """Describe what the exchange does on a GPU besides its sums."""
-    buffer_bytes = sum(param.numel() * max(4, param.element_size()) for param in params)
-    spare_bytes = available_memory(device, int, at_peak=True)
-
-    fits = spare_bytes is None or spare_bytes >= _HEADROOM * buffer_bytes
-    return Staging(trial=partial(copy_trial, device), widening=buffer_bytes / max(1, model_bytes), fits=fits)
-
-
-def _all_reduce(tensor: torch.Tensor, model: DistributedDataParallel) -> None:
-    with on_collectives(None):
-        dist.all_reduce(tensor, group=model.process_group)
-    if tensor.device.type != "cpu":
-        accelerator(tensor.device).synchronize()
 
 
 class Reduction:

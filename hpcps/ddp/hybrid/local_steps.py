@@ -32,7 +32,7 @@ from hpcps.torch.model.flat import describe_shared_memory
 from hpcps.torch.model.shard_parameters import ShardParameters
 from hpcps.torch.update.derived_state import DerivedState
 from hpcps.worker.merger import Merger
-from hpcps.worker.path_trials import choose_push_transport, survey_links
+from hpcps.worker.paths import choose_push_path, survey_links
 from hpcps.worker.training_loop import TrainingLoop
 
 __all__ = ["LocalSteps"]
@@ -369,7 +369,7 @@ class LocalSteps:
         client = self._client
         params = list(state.params.values())
         if self._group_reduction is None:
-            choose_push_transport(client)
+            choose_push_path(client)
             self._group_reduction = self._whole_reduction or make_reduction(client, state.params, self._specs)
             self._carried = CarriedGradient(params)
             self._notices.say(

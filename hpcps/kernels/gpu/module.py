@@ -21,7 +21,7 @@ from hpcps.kernels.gpu.arrays import address_of
 __all__ = ["INSTALL_CUPY", "KernelModule", "Launcher", "find_module", "num_tiles"]
 
 INSTALL_CUPY = "pip install 'hpcps[gpu]' with a torch for CUDA 13, or 'hpcps[gpu-cuda12]' with one for CUDA 12"
-"""CuPy takes NVRTC and NCCL from torch's dependencies, so both must be built for the same CUDA."""
+"""CuPy takes NVRTC from torch's dependencies, so both must be built for the same CUDA."""
 SOURCES = ("elements.h", "kernels.cuh", "topk.cuh")
 """Each file includes the previous one."""
 COMPILE_OPTIONS = ("--std=c++17", "--fmad=false", "--prec-div=true")

@@ -6,13 +6,11 @@ backward writes, and its host memory is pinned. Copies run on a side stream, so 
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
 
-from hpcps.torch.device.devices import accelerator, pin, pinnable_zeros
+from hpcps.torch.device.devices import pin
 
-__all__ = ["GradientBuffer", "copy_trial"]
+__all__ = ["GradientBuffer"]
 
 _ALL = slice(None)
 
@@ -42,15 +40,3 @@ class GradientBuffer:
     def upload(self, part: slice = _ALL) -> None:
         """Queue a copy to the device on the current stream."""
         self.local[part].copy_(self.host[part], non_blocking=True)
-
-
-def copy_trial(device: torch.device, num_bytes: int) -> Callable[[], None]:
-    """Return a function that copies so many bytes from a device to the host and back, and waits for it."""
-    buffer = GradientBuffer(pinnable_zeros(num_bytes // 4, torch.float32), device)
-
-    def copy_both_ways() -> None:
-        buffer.download()
-        buffer.upload()
-        accelerator(device).synchronize()
-
-    return copy_both_ways

@@ -1,4 +1,4 @@
-"""Sums a group's gradients during backward, in two hops or by MPI, NCCL or gloo. Each chunk of the plan is a bucket.
+"""Sums a group's gradients during backward, in two hops or by MPI or NCCL. Each chunk of the plan is a bucket.
 
 Gradients are stored in flat *segments*, one per dtype and compression rule. Parameters that are unfrozen later get new
 segments, so existing memory never moves. The parameters themselves are not touched. The reducer follows its worker
@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import torch
@@ -17,12 +18,12 @@ import torch
 from hpcps.compression.rules import LARGE_GRADIENT
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import read_together
-from hpcps.torch.device.encoder import choose_encoder, is_encoded
+from hpcps.torch.device.encoder import choose_encoder, enter, is_encoded
 from hpcps.torch.device.responses import DeviceResponses, choose_response_encoder
 from hpcps.torch.device.stage import GradientBuffer
 from hpcps.torch.model.flat import describe_tensor, shaped
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
-from hpcps.torch.reduce.libraries import GroupLibraries, mpi_sums_on
+from hpcps.torch.reduce.nccl import NcclGroup, open_nccl
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.buckets import Buckets
 from hpcps.worker.client import Array, RequestHandle, WorkerClient
@@ -83,7 +84,7 @@ class ChunkReducer(Reducer):
         self._exchange = exchange
         self._segments: list[_Segment] = []
         self._transfers: ChunkTransfers | None = None
-        self._libraries = GroupLibraries(client, exchange)
+        self._nccl: NcclGroup | None = None
         self._responses: DeviceResponses | None = None
         self._has_plan = False
         self._is_scaled = False
@@ -97,7 +98,7 @@ class ChunkReducer(Reducer):
     @property
     def may_overlap(self) -> bool:
         # Two NCCL communicators that run at once may deadlock, and a DDP script may use its own during backward.
-        return self._is_planned and not (self._client.config.ddp and self._libraries.nccl is not None)
+        return self._is_planned and not (self._client.config.ddp and self._nccl is not None)
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         first = len(self.params)
@@ -132,10 +133,10 @@ class ChunkReducer(Reducer):
         self._replan()
 
     def start(self, begin: int, stop: int) -> None:
-        nccl = self._libraries.nccl
+        nccl = self._nccl
         transfers = self._transfers
         batch = Batch(stop=stop) if transfers is None else transfers.start_transfer(begin, stop, nccl)
-        if not self._libraries.stays_on_devices:
+        if not self._stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
             self._exchange.submit(batch, is_host_only=transfers is None, is_node_sum=nccl is not None, target=target)
 
@@ -147,10 +148,10 @@ class ChunkReducer(Reducer):
         super().wait([*handles, own] if own is not None else handles)
         if self._is_alone:
             return False
-        if self._libraries.nccl is not None:
-            self._libraries.nccl.wait()
-        if self._transfers is not None and not (self._libraries.stays_on_devices or self._exchange.use.is_sharded):
-            self._transfers.publish_sums(range(self._num_planned), self._libraries.nccl)
+        if self._nccl is not None:
+            self._nccl.wait()
+        if self._transfers is not None and not (self._stays_on_devices or self._exchange.use.is_sharded):
+            self._transfers.publish_sums(range(self._num_planned), self._nccl)
         return True
 
     def finish(self, summed: GroupSum) -> Sequence[bool]:
@@ -176,7 +177,7 @@ class ChunkReducer(Reducer):
     def close(self) -> None:
         """A later gradient starts anew, as in a new group."""
         self._has_plan = False
-        self._libraries.close()
+        self._close_nccl()
         if self._transfers is not None:
             self._transfers.forget_plan()
 
@@ -229,6 +230,33 @@ class ChunkReducer(Reducer):
     @property
     def _is_alone(self) -> bool:
         return len(self._client.group.workers) == 1
+
+    @property
+    def _stays_on_devices(self) -> bool:
+        """Whether NCCL sums over the whole group."""
+        return self._nccl is not None and len(self._nccl.members) == len(self._client.group.workers)
+
+    def _choose_path(self) -> None:
+        """Choose the reduction, and connect the group or this worker's node by NCCL. Collective over the group."""
+        exchange = self._exchange
+        self._close_nccl()
+        gradients = [each.flat for each in self._segments]
+        exchange.choose_reduction(on_gpu=not all(each.is_cpu for each in gradients))
+        is_by_host = self._client.config.comm.intra_node_reduce == "host" or exchange.is_separate
+        nodes = exchange.nodes if exchange.reduction == "servers" else None
+        if exchange.reduction != "mpi" and not (exchange.use.is_sharded or (nodes and is_by_host)):
+            self._nccl = open_nccl(self._client, gradients, nodes)
+        if exchange.reduction == "torch" and self._nccl is None:
+            exchange.reduction = "mpi"
+
+    def _close_nccl(self) -> None:
+        if self._nccl is not None:
+            self._nccl.close()
+        self._nccl = None
+
+    def _mpi_sums_on(self, device: torch.device) -> bool:
+        """Whether this worker uses GPU-aware MPI; group members may differ. The first call may take seconds."""
+        return self._client.config.comm.gpu_aware and self._client.channel.reduces_on_device(partial(enter, device))
 
     def _allocate_segment(self, rule: SegmentRule, indices: list[int], bounds: list[int]) -> None:
         host = torch.from_numpy(self._exchange.segment(len(self._segments), rule))
@@ -299,7 +327,7 @@ class ChunkReducer(Reducer):
             exchange.add_residuals(self._join(self._restored.push), self._join(self._restored.response))
             self._restored = None
         if not self._is_planned or self._num_planned < len(self._segments):
-            self._libraries.open([None if each.flat.is_cpu else each.flat for each in self._segments])
+            self._choose_path()
         arrival_order = {index: place for place, index in enumerate(self._arrivals)}
 
         def ready_at(segment: int, begin: int, end: int) -> int:
@@ -308,12 +336,12 @@ class ChunkReducer(Reducer):
                 for index in self._segments[segment].overlapping(begin, end)
             )
 
-        plan = exchange.replan(ready_at, as_one_node=self._libraries.stays_on_devices)
+        plan = exchange.replan(ready_at, as_one_node=self._stays_on_devices)
         starts: Sequence[int] = range(len(plan.chunks))
         if transfers is not None:
-            is_by_mpi = plan.is_collective and exchange.reduction == "mpi" and not plan.is_sharded
-            transfers.is_read_by_mpi = is_by_mpi and mpi_sums_on(self._client, transfers.device)
-            starts = transfers.adopt(plan, exchange.residual, is_node_sum=self._libraries.nccl is not None)
+            is_by_mpi = plan.is_collective and not plan.is_sharded
+            transfers.is_read_by_mpi = is_by_mpi and self._mpi_sums_on(transfers.device)
+            starts = transfers.adopt(plan, exchange.residual, is_node_sum=self._nccl is not None)
         firsts = [len(plan.chunks)] * len(self.params)
         for start, chunk in zip(starts, plan.chunks, strict=True):
             for index in self._segments[chunk.segment].overlapping(chunk.begin, chunk.end):

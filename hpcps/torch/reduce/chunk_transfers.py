@@ -26,7 +26,7 @@ from hpcps.torch.device.devices import accelerator, record_event
 from hpcps.torch.device.encoder import DeviceEncoder
 from hpcps.torch.device.responses import DeviceDecoder
 from hpcps.torch.device.stage import GradientBuffer
-from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
+from hpcps.torch.reduce.nccl import NcclGroup
 from hpcps.worker.client import Array, Bytes
 from hpcps.worker.exchange import Batch, ExchangePlan
 
@@ -133,7 +133,7 @@ class ChunkTransfers:
             if task.residual is not None:
                 task.residual.fill(0)
 
-    def start_transfer(self, begin: int, stop: int, nccl: IntraNodeAllReduce | None) -> Batch:
+    def start_transfer(self, begin: int, stop: int, nccl: NcclGroup | None) -> Batch:
         """Start some complete spans: sum over the node if NCCL is used; copy to the host unless that is the total."""
         plan = self._plan
         assert plan is not None  # `adopt` was called
@@ -179,7 +179,7 @@ class ChunkTransfers:
             with self._module.device(self.device), self._module.stream(self._response_stream):
                 self.buffers[segment].upload(part)
 
-    def publish_sums(self, segments: Iterable[int], nccl: IntraNodeAllReduce | None) -> None:
+    def publish_sums(self, segments: Iterable[int], nccl: NcclGroup | None) -> None:
         """Expose the sums to the script after the last response. Later transfers wait for this work."""
         self._module.current_stream(self.device).wait_stream(self._response_stream)
         for segment in sorted(self.buffers.keys() & segments):

@@ -18,7 +18,8 @@ from hpcps.torch.reduce.group_decisions import ShardedDecisions
 from hpcps.worker.client import RequestHandle
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.exchange_control import ExchangeUse, SegmentRule
+from hpcps.worker.exchange_control import SegmentRule
+from hpcps.worker.paths import ExchangeUse
 from hpcps.worker.step_state import GroupSum
 
 __all__ = ["ShardReducer"]

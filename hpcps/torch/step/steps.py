@@ -406,7 +406,6 @@ class Steps:
             index,
             num_optimizers=len(self.models),
             waited_s=waited_s + exchange_s,
-            exchange_s=exchange_s,
             staleness=self._client.protocol.take_staleness(),
             fields=fields,
         )

@@ -21,7 +21,6 @@ from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.model.portability import check_not_shared, for_servers
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
-from hpcps.torch.reduce.libraries import choose_native_reduction
 from hpcps.torch.reduce.reducer import LocalReducer, Reducer
 from hpcps.torch.update.local_steps import LocalUpdate
 from hpcps.torch.update.on_servers import ServerUpdate
@@ -29,12 +28,7 @@ from hpcps.torch.update.on_workers import WorkerUpdate
 from hpcps.torch.update.remote_state import RemoteState
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.exchange import GroupExchange
-from hpcps.worker.path_trials import (
-    choose_push_transport,
-    choose_shard_sums,
-    spans_hosts,
-    survey_links,
-)
+from hpcps.worker.paths import choose_push_path, survey_links, warn_of_fast_links
 
 __all__ = ["UpdateSite"]
 
@@ -82,9 +76,6 @@ class UpdateSite:
         self._has_chosen_transport = False
         self.saved_group: tuple[Sequence[int], Sequence[Mapping[str, Any]]] = (), ()
         """Until the first step after a resume: the members and the optimizer states of this worker's last group."""
-        if "workers" not in self._client.restored_reductions:
-            self._client.reductions.pop("workers", None)  # a further optimizer makes the gradient larger
-        self._has_chosen_reduction = False
 
     @property
     def has_fixed_layout(self) -> bool:
@@ -110,6 +101,7 @@ class UpdateSite:
         """Start from the first worker's parameters and optimizer state, once the shard layout is registered."""
         if self.worker.config.sync_mode == "hybrid" or self._place.steps_locally:
             survey_links(self._client)
+        warn_of_fast_links(self._client)
         self._check_memory()
         if self.on_servers:
             self._choose_transport()
@@ -124,8 +116,6 @@ class UpdateSite:
         )
         if self.worker.config.wants_local_steps:
             self._client.report_local_steps(is_supported=self._place.steps_locally)
-        if self.worker.config.sync_mode != "async":
-            self._choose_reduction()
 
     def close(self) -> None:
         """Give the optimizers their own ``state`` back, also after an error."""
@@ -161,7 +151,6 @@ class UpdateSite:
         elif isinstance(self.update, LocalUpdate):
             self.update = WorkerUpdate(self.worker, self.models, self.update.reducer, self.hooks)
             self.update.share_state()
-        self._choose_reduction()
 
     def detach_states(self) -> None:
         """Give the optimizers their own ``state`` back, before the servers' state is loaded into it."""
@@ -213,21 +202,7 @@ class UpdateSite:
     def _choose_transport(self) -> None:
         if not (self._has_chosen_transport or self.facts.is_embedded):
             self._has_chosen_transport = True
-            choose_push_transport(self._client)
-
-    def _choose_reduction(self) -> None:
-        """Run the trial of reduction methods once, in the first generation that needs it."""
-        client = self._client
-        place = self._place_name
-        if len(client.grouping.groups) == self.worker.num_workers or place in client.reductions:
-            return
-        if self._has_chosen_reduction and not spans_hosts(client):
-            return
-        self._has_chosen_reduction = True
-        if self.facts.is_sharded:
-            choose_shard_sums(client, self._model_bytes, all_members=False)
-        else:
-            choose_native_reduction(client, [param for model in self.models for param in model.params], place=place)
+            choose_push_path(self._client)
 
     @property
     def _place_name(self) -> str:
@@ -245,10 +220,10 @@ class UpdateSite:
         params = [param for model in self.models for param in model.params]
         reducer: Reducer = LocalReducer(params, self._client)
         if self.worker.num_workers > 1:
-            self._choose_reduction()
-            reducer = ChunkReducer(
-                params, [each.codec for each in self.specs], self._client, GroupExchange(self._client)
-            )
+            # With several optimizers, as in a GAN, a gradient that no step uses would enter a residual.
+            may_compress = len(self.models) == 1 or bool(self.worker.config.compression.rules)
+            codecs = [each.codec if may_compress else "none" for each in self.specs]
+            reducer = ChunkReducer(params, codecs, self._client, GroupExchange(self._client))
         self.update = update = WorkerUpdate(self.worker, self.models, reducer, self.hooks)
         return update
 

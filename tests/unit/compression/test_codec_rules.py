@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpcps.compression.rules import CodecRules, auto_candidates, codec_of_rows
+from hpcps.compression.rules import CodecRules, choose_codec, codec_of_rows
 from hpcps.core.codecs import Codec
 from hpcps.core.config import CompressionConfig
 from hpcps.core.layout import TensorSpec
@@ -67,11 +67,30 @@ def test_float64_refuses_codecs_that_read_float32(codec: str) -> None:
     assert decide("w=none", f"*={codec}", specs=specs) == (codec, "none")
 
 
-def test_candidates_of_auto_follow_the_dtype() -> None:
-    config = CompressionConfig(auto_codecs=("none", "fp32", "topk", "int8"))
-    assert [str(spec) for spec in auto_candidates(config, "float32")] == ["none", "topk:0.01", "int8"]
-    assert [str(spec) for spec in auto_candidates(config, "float64")] == ["none", "fp32"]
-    assert [str(spec) for spec in auto_candidates(CompressionConfig(), "float64")] == ["none"]
+@pytest.mark.parametrize(
+    ("gbit", "numel", "dtype", "settings", "expected"),
+    [
+        (0, 10**8, "float32", {}, "none"),
+        (0.25, 10**6, "float32", {}, "int8"),
+        (5, 10**8, "float32", {}, "int8"),
+        (10, 10**8, "float32", {}, "none"),  # the CPU would take as long as the link saves
+        (1, 10**5, "float32", {}, "fp16"),  # int8 would save less than a further millisecond
+        (1, 10**4, "float32", {}, "none"),
+        (5, 10**8, "float32", {"min_gain_frac": 0.5}, "none"),
+        (1, 10**8, "float32", {"switch_gain_frac": 0.5}, "fp16"),
+        (1, 10**8, "float32", {"auto_codecs": ("none", "fp32", "int8", "topk")}, "topk:0.01"),
+        (1, 10**8, "float32", {"error_feedback": False, "max_error": 0.001}, "fp16"),
+        (1, 10**8, "float32", {"error_feedback": False, "max_error": 0.02}, "int8"),
+        (1, 10**8, "float64", {}, "none"),
+        (1, 10**8, "float64", {"auto_codecs": ("none", "fp32", "int8")}, "fp32"),
+    ],
+)
+def test_auto_weighs_link_time_against_cpu_time(gbit, numel, dtype, settings, expected) -> None:
+    assert str(choose_codec(CompressionConfig(**settings), numel, dtype, gbit * 1e9 / 8)) == expected
+
+
+def test_the_default_of_hybrid_mode_leaves_rows_alone() -> None:
+    assert codec_of_rows("auto", CompressionConfig(), link_bytes_per_s=1e6) is Codec.NONE
 
 
 @pytest.mark.parametrize(
@@ -89,5 +108,5 @@ def test_candidates_of_auto_follow_the_dtype() -> None:
     ],
 )
 def test_rows_of_tables_keep_at_least_the_digits_of_int8(rule: str, link_bytes_per_s: float, expected: str) -> None:
-    found = codec_of_rows(rule, CompressionConfig(), link_bytes_per_s=link_bytes_per_s)
+    found = codec_of_rows(rule, CompressionConfig(rules=(rule,)), link_bytes_per_s=link_bytes_per_s)
     assert found is Codec[expected.upper()]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-from clocks import ThreadClock, simulate_time
+from clocks import simulate_time
 from faults import Faults
 from ranks import Outcome, run_ranks
 
@@ -18,9 +18,7 @@ from hpcps.errors import ConfigError
 from hpcps.protocol.messages import PushHeader
 from hpcps.runtime.job import Job
 from hpcps.server.parts import ServerParts
-from hpcps.transport.link import LinkUse
 from hpcps.worker.client import WorkerClient
-from hpcps.worker.encoders import Compression
 
 pytestmark = pytest.mark.usefixtures("on_servers")
 
@@ -42,7 +40,7 @@ def train(job: Job, x: torch.Tensor, *, epochs: int, pins: tuple[str, ...] = ())
     loader = ht.DistributedLoader(torch.utils.data.TensorDataset(x), BATCH, job)
     for epoch in job.epochs(epochs):
         if pins:
-            job.loop.client.compression._auto.codec_of = lambda _, name=pins[epoch]: CodecSpec.parse(name)
+            job.loop.client.compression.auto_codecs[0, "float32"] = CodecSpec.parse(pins[epoch])
         for (inputs,) in loader:
             optimizer.zero_grad()
             (model(inputs) * factors).sum(1).mean().backward()
@@ -279,86 +277,15 @@ def test_non_finite_values_are_reported_and_sent_but_never_enter_the_residual(co
 # --- auto ------------------------------------------------------------------------------------------------------------
 
 
-def with_link(monkeypatch: pytest.MonkeyPatch, bytes_per_s: float) -> None:
-    """Let the channel report that its frames took what a link of this rate takes, and exchanges as long as them."""
-    monkeypatch.setitem(Compression.__init__.__kwdefaults__, "clock", ThreadClock().monotonic)  # times the codecs
-    real = Channel.link_use
-
-    def link_use(self: Channel, server: int) -> LinkUse:
-        use = real(self, server)
-        return use._replace(busy_s=20e-6 * use.num_frames + use.num_bytes / bytes_per_s)
-
-    monkeypatch.setattr(Channel, "link_use", link_use)
-    real_end, seen = Compression.end_step, {}
-
-    def end_step(self: Compression, *, exchange_s: float, step_s: float, is_overlapped: bool) -> None:
-        busy_s = self._channel.link_use(0).busy_s
-        before_s, seen[id(self)] = seen.get(id(self), 0.0), busy_s
-        real_end(self, exchange_s=busy_s - before_s, step_s=busy_s - before_s, is_overlapped=is_overlapped)
-
-    monkeypatch.setattr(Compression, "end_step", end_step)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("bytes_per_s", "expected_codecs"), [(1e6, {"topk:0.01"}), (1e13, {"none"})])
+@pytest.mark.parametrize(("bytes_per_s", "expected"), [(1e5, Codec.INT8), (1e13, Codec.NONE)])
 def test_auto_follows_the_link(
-    bytes_per_s: float, expected_codecs: set[str], monkeypatch: pytest.MonkeyPatch, arrivals: list
+    bytes_per_s: float, expected: Codec, monkeypatch: pytest.MonkeyPatch, arrivals: list
 ) -> None:
-    with_link(monkeypatch, bytes_per_s)
-    x = constant_gradients(8, 800)
-
-    def worker(job: Job) -> tuple[np.ndarray, np.ndarray]:
-        return train(job, x, epochs=1)
-
-    config = RunConfig(compression=CompressionConfig(rules=("*=auto",), min_gain_frac=0.5))
-    outcome = run_ranks(worker, num_workers=1, config=config)
-    last = {str(CodecSpec(codec=header.codec, keep_frac=0.01 if header.codec is Codec.TOPK else 0.0))
-            for header, _ in arrivals if header.clock > 90}  # fmt: skip
-    assert last == expected_codecs
-    switches = outcome.of_event("codec")
-    assert bool(switches) == (expected_codecs != {"none"})
-    for switch in switches:
-        assert switch["codec"] in switch["reason"]
-        assert set(switch["predicted_s"]) == {"none", "fp16", "int8", "topk:0.01"}
-        assert switch["link_bytes_per_s"] == pytest.approx(bytes_per_s, rel=0.3)
-
-
-@pytest.mark.slow
-def test_a_link_that_becomes_fast_is_noticed(monkeypatch: pytest.MonkeyPatch, arrivals: list) -> None:
-    """Small frames cannot reveal a faster link, so an uncompressed step is sent at growing intervals."""
-    x = constant_gradients(9, 800)
-
-    def worker(job: Job) -> None:
-        train_with_turn(job, x, monkeypatch)
-
-    with_link(monkeypatch, 1e6)
-    config = CompressionConfig(rules=("*=auto",), hold_steps=10, min_gain_frac=0.5)
-    outcome = run_ranks(worker, num_workers=1, config=RunConfig(compression=config))
-    codecs = [switch["codec"] for switch in outcome.of_event("codec")]
-    assert codecs[0] == "topk:0.01"
-    assert codecs[-1] == "none"
-
-
-def train_with_turn(job: Job, x: torch.Tensor, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Trains twice over the data and makes the link fast in between."""
-    model = torch.nn.Linear(NUM_FEATURES, WIDTH, bias=False)
-    optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=RATE), model, job)
-    real = job.loop.client.channel.link_use
-    turn = [0.0, 0, 0]
-
-    def fast_link(server: int) -> LinkUse:
-        use = real(server)
-        if not turn[1]:
-            turn[:] = [use.busy_s, use.num_bytes, use.num_frames]
-        return use._replace(busy_s=turn[0] + 20e-6 * (use.num_frames - turn[2]) + (use.num_bytes - turn[1]) / 1e13)
-
-    for epoch in job.epochs(8):
-        if epoch == 1:
-            monkeypatch.setattr(job.loop.client.channel, "link_use", fast_link)
-        for (inputs,) in ht.DistributedLoader(torch.utils.data.TensorDataset(x), BATCH, job):
-            optimizer.zero_grad()
-            model(inputs).sum(1).mean().backward()
-            optimizer.step()
+    monkeypatch.setattr(Channel, "slowest_link_bytes_per_s", bytes_per_s)
+    config = RunConfig(compression=CompressionConfig(rules=("*=auto",)))
+    outcome = run_ranks(lambda job: train(job, constant_gradients(8, 32), epochs=1), num_workers=1, config=config)
+    assert {header.codec for header, _ in arrivals} == {expected}
+    assert outcome.of_event("path")[0]["reason"].endswith(f"push codec {expected.name.lower()}")
 
 
 def test_weights_of_zero_leave_the_residual_unchanged() -> None:

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
-
 import numpy as np
 import pytest
 
 from hpcps import kernels
-from hpcps.compression.costs import try_codec
 from hpcps.compression.encoder import Encoded, ErrorFeedback, ShardEncoder, empty_payload, fits, plain
 from hpcps.core.codecs import Codec, CodecSpec
 from hpcps.errors import ConfigError
@@ -138,27 +135,6 @@ def test_a_zero_residual_counts_as_none() -> None:
 
 
 # --- costs ------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("text", [*LOSSY, "none"])
-def test_a_trial_reports_seconds_bytes_and_error_and_changes_nothing(text: str) -> None:
-    x, ticks = sparse(), itertools.count()
-    before, spec = x.copy(), CodecSpec.parse(text)
-    trial = try_codec(spec, x, clock=lambda: float(next(ticks)))
-    assert (trial.encode_s, trial.decode_s) == (1.0, 1.0)
-    encoded = encoder(text).encode(x)
-    assert trial.num_bytes == encoded.payload.size
-    error = np.linalg.norm(decoded(encoded) - x) / np.linalg.norm(x)
-    assert trial.error == pytest.approx(float(error), rel=1e-5)
-    assert (trial.error == 0) == spec.lossless
-    assert np.array_equal(x, before)
-
-
-def test_a_trial_of_zeros_or_non_finite_values_has_no_error() -> None:
-    zeros = np.zeros(NUMEL, np.float32)
-    assert try_codec(CodecSpec.parse("int8"), zeros).error == 0
-    zeros[0] = np.nan
-    assert try_codec(CodecSpec.parse("onebit"), zeros).error == 0
 
 
 def test_values_that_do_not_count_become_a_payload_of_no_elements() -> None:

@@ -233,7 +233,6 @@ COMPRESSION = [
         "compression.switch_gain_frac: got -0.1, need a number, with a decimal point as in 1.5 (0 to below 1)",
     ),
     ({"max_error": -1.0}, "compression.max_error: got -1.0, need a number, with a decimal point as in 1.5 (0 or more)"),
-    ({"hold_steps": 0}, "compression.hold_steps: got 0, need an integer (at least 1)"),
 ]
 
 

@@ -1,4 +1,4 @@
-"""The pure parts of the two-hop exchange: placement, chunking, per-link codecs, and when links are measured."""
+"""The pure parts of the two-hop exchange: placement, chunking, and when links are measured."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpcps.compression.link_codecs import ExchangeFacts, LinkCodecs, choose_link_codecs, fit_slowdown
 from hpcps.compression.rules import CodecLimits
-from hpcps.compression.tuner import Candidate, CodecTuner
 from hpcps.core.config import CompressionConfig, RunConfig
 from hpcps.core.units import KiB, MiB
 from hpcps.errors import ConfigError
@@ -80,12 +78,6 @@ def test_chunks_and_bytes_in_flight_follow_the_link() -> None:
     assert [wake_interval_s(mbit * 1e6 / 8) for mbit in (250, 10_000)] == [0.003, 0.0]
 
 
-@pytest.mark.parametrize(("wait_s", "slowdown"), [(0.0, 1.0), (0.04, 1.2), (1.0, 1.5)])
-def test_the_measured_wait_corrects_the_predicted_transfer(wait_s: float, slowdown: float) -> None:
-    backlog = [(0.2, 1.0), (0.1, 0.5), (0.0, 0.1)]
-    assert fit_slowdown(backlog, busy_s=0.2, wait_s=wait_s) == pytest.approx(slowdown)
-
-
 @given(st.integers(1, 100_000), st.integers(0, 5000))
 def test_chunks_cover_a_segment_once(numel: int, most: int) -> None:
     ranges = list(cut_segment(numel, most))
@@ -121,30 +113,6 @@ def test_compression_gives_fewer_chunks_instead_of_smaller_messages(codec: str, 
     plan, _ = make_plan(topology, links(*[1e9] * 8), [segment], ready_at=lambda _, begin, end: begin)
     assert len(plan.chunks) == num_chunks
     assert {chunk.aggregator for chunk in plan.chunks} == set(range(8))
-
-
-def choose(*mbit: float) -> LinkCodecs:
-    """For 5 MB that a backward of 180 ms yields evenly; the last host is a server."""
-    sizes = {"none": 5e6, "fp16": 2.5e6, "int8": 1.25e6, "topk:0.01": 4e4}
-    facts = ExchangeFacts(
-        hosts=links(*(each * 1e6 / 8 for each in mbit)),
-        others=Volume(raw_bytes=5e6, push_bytes=(0.0,) * (len(mbit) - 1), response_bytes=0.0),
-        candidates=[
-            Candidate(name=name, num_bytes=size, seconds=0.002 * (name != "none")) for name, size in sizes.items()
-        ],
-        backlog=[(0.012 * left, (left + 1) / 16) for left in range(16)],
-        compute_s=0.27,
-    )
-    return choose_link_codecs(CodecTuner(CompressionConfig()), facts, step=0)[0]
-
-
-@pytest.mark.parametrize(("mbit", "codec"), [(2000, "none"), (200, "fp16"), (110, "int8"), (10, "topk:0.01")])
-def test_auto_takes_the_least_lossy_codec_that_hides_behind_backward(mbit: float, codec: str) -> None:
-    assert choose(*[mbit] * 5) == LinkCodecs(push=(codec,) * 4, response=codec)
-
-
-def test_auto_compresses_only_the_push_of_the_slow_link() -> None:
-    assert choose(2000, 2000, 2000, 80, 2000) == LinkCodecs(push=("none", "none", "none", "int8"), response="int8")
 
 
 def asks(monitor: RemeasureLinks, transfer_s: float, wait_s: float, *, now_s: float) -> bool:

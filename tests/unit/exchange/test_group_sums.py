@@ -1,10 +1,8 @@
-"""One reducer serves every group: as groups change, with the servers' optimizer, compressed, and by MPI or gloo."""
+"""One reducer serves every group: as groups change, with the servers' optimizer, compressed, and by MPI."""
 
 from __future__ import annotations
 
 import copy
-import threading
-import time
 
 import pytest
 import torch
@@ -14,7 +12,6 @@ from ranks import run_ranks
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, CommConfig, CompressionConfig, RunConfig
-from hpcps.torch.reduce import libraries
 
 pytestmark = pytest.mark.slow
 GROUPINGS = ([[1, 2], [3, 4]], [[1], [2, 3, 4]], [[1, 2, 3, 4]], [[1, 4], [2, 3]])
@@ -30,8 +27,7 @@ def test_groups_that_change_sum_every_gradient_once(monkeypatch, local_steps, re
     assert {len(plan.nodes) for plan in plans} == {2, 3, 4}
     assert {(plan.is_collective, plan.segments[0].response) for plan in plans} == {(reduce != "auto", codec)}
     libraries = {event["library"] for event in outcome.of_event("exchange")}
-    assert libraries == {{"auto": "", "mpi": "mpi", "torch": "gloo"}[reduce]}
-    assert "hpcps-gloo" not in [thread.name for thread in threading.enumerate()]
+    assert libraries == {"" if reduce == "auto" else "mpi"}
 
 
 def test_each_group_with_local_steps_has_a_server_of_its_own_and_no_top_k(monkeypatch):
@@ -39,29 +35,6 @@ def test_each_group_with_local_steps_has_a_server_of_its_own_and_no_top_k(monkey
     plans = [plans[-1] for _, plans in outcome.results[::2]]
     assert [sorted(plan.in_flight_bytes) for plan in plans] == [[0, 2, 3], [1, 4, 5]]
     assert {plan.segments[0].response for plan in plans} == {"int8"}
-
-
-def test_a_group_falls_back_to_two_hops_if_gloo_fails_on_a_member(monkeypatch, caplog):
-    monkeypatch.setattr(libraries, "_CONNECT_S", 0.3)
-    monkeypatch.setattr(libraries, "_interfaces", lambda client: ["missing" if client.rank == 1 else "lo"])
-    outcome, expected = run(monkeypatch, [[[1, 2]]], reduce="torch")
-    torch.testing.assert_close(outcome.results[0][0], expected, rtol=1e-5, atol=0)
-    assert "gloo is not used" in caplog.text
-
-
-def test_a_gloo_sum_waits_longer_than_the_connection_may_take(monkeypatch):
-    monkeypatch.setattr(libraries, "_CONNECT_S", 1.0)
-    monkeypatch.delattr(torch.distributed, "AllreduceOptions")  # before 2.9, torch ignores the timeout of one sum
-    all_reduce, late = libraries.GlooGroup.all_reduce, [1.5]
-
-    def after_a_while(group, buffer, done):
-        time.sleep(late.pop() if group._client.rank == 2 and late else 0)
-        all_reduce(group, buffer, done)
-
-    monkeypatch.setattr(libraries.GlooGroup, "all_reduce", after_a_while)
-    outcome, expected = run(monkeypatch, [[[1, 2]]], reduce="torch")
-    torch.testing.assert_close(outcome.results[0][0], expected, rtol=1e-5, atol=0)
-    assert not late
 
 
 @pytest.mark.parametrize("gradients", ["replicated", "sharded"])

@@ -307,3 +307,13 @@ def test_residuals_follow_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [each["on"] for each in outcome.of_event("optimizer")] == ["servers"]
     assert len(outcome.of_event("grouping")) >= 3
     check_conserved(outcome.results, 12)
+
+
+@pytest.mark.slow
+def test_auto_compresses_the_push_of_the_slow_link_and_the_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LoopbackTransport, "declared_bytes_per_s", lambda self, *_: 1e5 if self.rank == 4 else 1e10)
+    outcome = run_ranks(exchange, num_workers=4, config=config_of("auto"))
+    (plan,) = outcome.of_event("exchange")
+    assert (plan["push_codecs"], plan["reply_codec"]) == (["none", "none", "none", "int8"], "int8")
+    for seen, _ in outcome.results:
+        torch.testing.assert_close(seen.double(), true_means(), rtol=0, atol=0.05)

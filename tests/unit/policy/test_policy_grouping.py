@@ -19,7 +19,6 @@ from hpcps.core.layout import Grouping, Piece, Route, Shard
 from hpcps.policy.cost_model import ClusterFacts, CostModel, WorkerFacts
 from hpcps.policy.grouping import GroupingDecision, choose_groups
 from hpcps.policy.local_steps import AUTO_PERIODS
-from hpcps.policy.paths import choose_path
 from hpcps.policy.pull_wait import wait_limit_s
 
 STEP_S, MODEL_BYTES, MBIT = 0.27, 5_000_000, 125_000
@@ -244,13 +243,6 @@ def test_groups_split_when_stalls_begin_and_merge_when_they_are_over() -> None:
     changes = [event for event in events if isinstance(event, GroupingEvent)]
     assert [event.generation for event in changes] == list(range(1, len(changes) + 1))
     assert len(changes) <= 4
-
-
-@pytest.mark.parametrize(
-    ("own", "blocked_frac", "path"), [(2.0, 0.0, "rma"), (0.96, 0.2, "rma"), (0.95, 0.0, "p2p"), (2.0, 0.9, "p2p")]
-)
-def test_the_first_path_is_preferred_within_five_percent(own: float, blocked_frac: float, path: str) -> None:
-    assert choose_path({"rma": own, "p2p": 1.0}, blocked_frac=blocked_frac)[0] == path
 
 
 @pytest.mark.parametrize(

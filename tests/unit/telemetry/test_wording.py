@@ -7,9 +7,8 @@ import pytest
 from made_runs import made_run
 
 from hpcps.core.config import EmulateConfig, RunConfig
-from hpcps.core.events import ExchangeEvent, PathEvent
+from hpcps.core.events import ExchangeEvent
 from hpcps.core.units import counted, format_bit_rate, format_number
-from hpcps.policy.paths import choose_path
 from hpcps.telemetry.checks import estimated_gain
 from hpcps.telemetry.summary import diagnose
 
@@ -25,22 +24,6 @@ def test_counts_and_numbers():
     assert [counted(0, "row"), counted(1, "batch"), counted(2, "batch")] == ["0 rows", "1 batch", "2 batches"]
     assert [format_number(each) for each in (0, 1.234e-5, 30.0, 999.9)] == ["0", "0.0000123", "30", "1,000"]
     assert format_bit_rate(1.021e12 / 8) == "1,020 Gb/s"
-
-
-@pytest.mark.parametrize(
-    ("rate", "said"),
-    [
-        (50e6, "the hpcps exchange (100% faster than MPI collectives;"),
-        (26e6, "MPI collectives (at most 5% slower than the hpcps exchange;"),
-        (20e6, "MPI collectives (faster than the hpcps exchange;"),
-    ],
-)
-def test_a_path_names_its_baseline(rate, said):
-    rates = {"mpi": 25e6, "servers": rate}
-    chosen, reason = choose_path(rates)
-    line = str(PathEvent(what="reduction", chosen=chosen, reason=reason, bytes_per_s=rates, optimizer_on="workers"))
-    assert line.startswith(f"how workers sum their gradients: {said} measured 200 Mb/s by MPI collectives")
-    assert "server" not in line
 
 
 @pytest.mark.parametrize(("frac", "said"), [(0.0, "by the workers alone"), (0.5, "50% of them by servers")])

@@ -184,17 +184,12 @@ def test_a_job_reports_its_memory_and_link_measurements(monkeypatch: pytest.Monk
     assert all(error_frac > 0 for error_frac in capacity["error_frac"])
 
 
-def test_links_are_reported_by_server_and_direction() -> None:
+def test_links_are_reported_by_server() -> None:
     made, links = observer(0.0, 0.0)
     reported = []
     for step in range(1, 21):
-        size = 4_000_000 if step <= 10 else 1_000_000
-        links.num_frames += 2
-        links.num_bytes += 2 * size
-        links.busy_s[0] += 2 * (0.001 + size / 1e9)
-        links.busy_s[1] += 2 * (0.002 + size / 1e8)
-        links.responses[1] = LinkUse(step, step * 500_000, step * 0.01)
+        links.responses[1] = LinkUse(step, step * 500_000, step * 0.01 + max(0, step - 10) * 0.01)
         made.end_step(1)
         reported.append(made.take().links)
     assert [bool(numbers) for numbers in reported] == [step in (10, 20) for step in range(1, 21)]
-    assert reported[-1] == pytest.approx([0.001, 1e9, 0.0, 0.0, 0.002, 1e8, 0.0, 5e7])
+    assert reported[9] + reported[19] == pytest.approx([0.0, 5e7, 0.0, 2.5e7])

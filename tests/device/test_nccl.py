@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import sys
-import threading
 from collections.abc import Mapping
 from typing import Any
 
@@ -23,7 +21,7 @@ from hpcps.core.config import CommConfig, CompressionConfig, PartitionConfig, Ru
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.reduce.chunk_transfers import ChunkTransfers
-from hpcps.torch.reduce.intra_node_allreduce import IntraNodeAllReduce
+from hpcps.torch.reduce.nccl import NcclGroup
 
 pytestmark = pytest.mark.usefixtures("nccl", "both_places")
 
@@ -166,22 +164,18 @@ def test_host_device_transfers_per_step() -> None:
 @pytest.mark.usefixtures("on_servers")
 def test_a_missing_wait_is_detected(monkeypatch: pytest.MonkeyPatch, what: str, waits: bool) -> None:
     """The tests above can fail: here gradients are complete late, or sums take long."""
-    sum_ = IntraNodeAllReduce.sum_
+    sum_ = NcclGroup.sum_
 
-    def begin_late(self: IntraNodeAllReduce, gradient: torch.Tensor) -> Any:
+    def begin_late(self: NcclGroup, gradient: torch.Tensor) -> Any:
         whole = gradient.clone()
         gradient.zero_()
         gradient.copy_(whole)
         return sum_(self, gradient)
 
     if what == "gradients":
-        monkeypatch.setattr(IntraNodeAllReduce, "sum_", begin_late)
+        monkeypatch.setattr(NcclGroup, "sum_", begin_late)
     if not waits:
-        place = (
-            "standin.Stream.wait_stream"
-            if what == "gradients"
-            else "hpcps.torch.reduce.intra_node_allreduce.IntraNodeAllReduce.wait"
-        )
+        place = "standin.Stream.wait_stream" if what == "gradients" else "hpcps.torch.reduce.nccl.NcclGroup.wait"
         monkeypatch.setattr(place, lambda *_: None, raising=False)
     expected, got = both(SMALL, CHANGES["nothing"])
     assert all(map(torch.equal, got[0], expected[0])) == waits
@@ -202,19 +196,19 @@ def test_a_different_summation_order_is_detected(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trouble", ["available", "NcclCommunicator", "NCCL_SUM"])
+@pytest.mark.parametrize("trouble", ["__init__", "allreduce"])
 def test_a_failure_of_one_member_makes_all_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, trouble: str, both_places: str
 ) -> None:
-    class Faulty:
-        def __getattr__(self, name: str) -> Any:
-            places = threading.current_thread().name, torch.accelerator.current_device_index()
-            if name == trouble and places in (("worker-1", 0), ("hpcps-nccl", 1)):
-                raise RuntimeError("out of order")
-            return getattr(collectives, name)
+    original = getattr(collectives.ProcessGroupNCCL, trouble)
 
-    monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", Faulty())
-    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce._TRIAL_TIMEOUT_S", 1.0)
+    def faulty(*arguments: Any) -> Any:
+        if torch.accelerator.current_device_index() == 1:
+            raise RuntimeError("out of order")
+        return original(*arguments)
+
+    monkeypatch.setattr(collectives.ProcessGroupNCCL, trouble, faulty)
+    monkeypatch.setattr("hpcps.torch.reduce.nccl._TEST_TIMEOUT_S", 1.0)
     with caplog.at_level("INFO"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -232,9 +226,11 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
         raise RuntimeError("invalid device ordinal")
 
     monkeypatch.setenv("SLURM_JOB_ID", "7")
-    monkeypatch.setattr(collectives, "NcclCommunicator", refuse)
-    monkeypatch.setattr(IntraNodeAllReduce, "_describe", lambda self: [bool(self._module)] * 2 + [self._client.rank])
-    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.gpu_identities", lambda: ("its own",))
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", refuse)
+    monkeypatch.setattr(
+        "hpcps.torch.reduce.nccl._describe", lambda client, device: [device.type != "cpu"] * 2 + [client.rank]
+    )
+    monkeypatch.setattr("hpcps.torch.reduce.nccl.gpu_identities", lambda: ("its own",))
     with caplog.at_level("WARNING"):
         expected, got = both(SMALL, CHANGES["nothing"])
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -245,7 +241,7 @@ def test_a_failed_test_sum_under_slurms_binding_names_the_remedy(
 def test_members_that_share_a_gpu_fall_back_to_the_host(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("hpcps.torch.reduce.intra_node_allreduce.gpu_identities", lambda: ("one", "one", "one"))
+    monkeypatch.setattr("hpcps.torch.reduce.nccl.gpu_identities", lambda: ("one", "one", "one"))
     with caplog.at_level("INFO"):
         both(SMALL, CHANGES["nothing"])
     assert caplog.messages.count("the host sums gradients: members share a GPU") == 2
