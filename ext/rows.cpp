@@ -397,18 +397,4 @@ void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64
     }
 }
 
-void sum_rows(const int64_t* indices, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
-              float* out, int64_t num_rows) {
-    std::fill_n(out, num_rows * dim, 0.0f);
-    const int64_t num_indices = num_gradients * num_each;
-    for (int64_t i = 0, row = 0; row < num_gradients; ++row) {
-        const float* const __restrict term = gradients + row * dim;
-        for (int64_t each = 0; each < num_each; ++each, ++i) {
-            if (i + AHEAD < num_indices) prefetch(out + indices[i + AHEAD] * dim, dim);
-            float* const __restrict sum = out + indices[i] * dim;
-            for (int64_t column = 0; column < dim; ++column) sum[column] += term[column];
-        }
-    }
-}
-
 }  // namespace hpcps

@@ -80,9 +80,4 @@ int64_t unique_ids(const int64_t* ids, int64_t num_ids, int64_t* unique, int64_t
 // Writes the index of each id in the sorted array known, or -1 if it is absent. Fastest if ids are sorted too.
 void find_ids(const int64_t* known, int64_t num_known, const int64_t* ids, int64_t num_ids, int64_t* indices);
 
-// Backward pass of a lookup: adds each gradient row to the rows of out at its num_each consecutive indices. Indices are
-// in [0, num_rows). out has num_rows rows and is overwritten.
-void sum_rows(const int64_t* indices, int64_t num_gradients, int64_t num_each, const float* gradients, int64_t dim,
-              float* out, int64_t num_rows);
-
 }  // namespace hpcps

@@ -217,39 +217,6 @@ int64_t find_unique(const Input& ids, const Output& unique, const Output& places
     return unique_ids(readable<int64_t>(from), from.numel, writable<int64_t>(once), writable<int64_t>(at));
 }
 
-void find_places(const Input& known, const Input& ids, const Output& places) {
-    const View among = look_typed<int64_t>(known, "find_ids known");
-    const View from = look_typed<int64_t>(ids, "find_ids ids");
-    const View at = look_typed<int64_t>(places, "find_ids places");
-    if (at.numel != from.numel)
-        refuse("find_ids",
-               std::to_string(at.numel) + " indices for " + std::to_string(from.numel) + " ids; pass one per id");
-    refuse_overlap(at, among, "known"), refuse_overlap(at, from, "ids");
-    nb::gil_scoped_release released;
-    find_ids(readable<int64_t>(among), among.numel, readable<int64_t>(from), from.numel, writable<int64_t>(at));
-}
-
-void sum_gradients(const Input& places, const Input& gradients, const Output& out, int64_t dim) {
-    const View at = look_typed<int64_t>(places, "sum_rows places");
-    const View from = look_typed<float>(gradients, "sum_rows gradients");
-    const View to = look_typed<float>(out, "sum_rows out");
-    const int64_t num_gradients = dim > 0 ? from.numel / dim : 0, num_rows = dim > 0 ? to.numel / dim : 0;
-    if (num_gradients * dim != from.numel || num_rows * dim != to.numel ||
-        (num_gradients > 0 ? at.numel % num_gradients : at.numel) != 0)
-        refuse("sum_rows", std::to_string(at.numel) + " indices, " + std::to_string(from.numel) + " gradients and " +
-                               std::to_string(to.numel) + " sums for rows of " + std::to_string(dim) +
-                               "; pass whole rows, and the same number of indices for each");
-    const int64_t* const place = readable<int64_t>(at);
-    for (int64_t i = 0; i < at.numel; ++i)
-        if (place[i] < 0 || place[i] >= num_rows)
-            refuse("sum_rows places[" + std::to_string(i) + "]",
-                   "row " + std::to_string(place[i]) + ", need 0 to " + std::to_string(num_rows - 1));
-    refuse_overlap(to, at, "places"), refuse_overlap(to, from, "gradients");
-    nb::gil_scoped_release released;
-    sum_rows(place, num_gradients, num_gradients > 0 ? at.numel / num_gradients : 0, readable<float>(from), dim,
-             writable<float>(to), num_rows);
-}
-
 }  // namespace
 
 void add_row_table(nb::module_& module) {
@@ -263,9 +230,6 @@ void add_row_table(nb::module_& module) {
     nb::class_<RowMemory>(module, "RowMemory", "See hpcps.kernels.reference.rows")
         .def("__init__", &make_memory, "folder"_a, "num_bytes"_a);
     module.def("unique_ids", &find_unique, "ids"_a.noconvert(), "unique"_a.noconvert(), "places"_a.noconvert());
-    module.def("find_ids", &find_places, "known"_a.noconvert(), "ids"_a.noconvert(), "places"_a.noconvert());
-    module.def("sum_rows", &sum_gradients, "places"_a.noconvert(), "gradients"_a.noconvert(), "out"_a.noconvert(),
-               "dim"_a);
     nb::class_<RowTable>(module, "RowTable", "See hpcps.kernels.reference.rows")
         .def("__init__", &make_table, "num_rows"_a, "dim"_a, nb::kw_only(), "seed"_a, "scale"_a, "rule"_a,
              "memory"_a.none() = nb::none(), "extra_slots"_a = 0)

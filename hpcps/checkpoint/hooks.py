@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import abc
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
@@ -14,18 +13,15 @@ from hpcps.comm.channel import Array
 __all__ = ["SnapshotHook", "SnapshotHooks"]
 
 
-class SnapshotHook(abc.ABC):
+class SnapshotHook(Protocol):
     """State on a server, besides the dense shards, that is saved and restored with them."""
 
-    @abc.abstractmethod
     def index_fields(self) -> dict[str, Any]:
         """JSON values to add to the checkpoint's index."""
 
-    @abc.abstractmethod
     def mismatches(self, index: Mapping[str, Any]) -> list[str]:
         """The differences that keep this job from resuming from a checkpoint with this index, one phrase each."""
 
-    @abc.abstractmethod
     def begin_snapshot(self) -> None:
         """Fix the state to save. Later updates must not change the snapshot.
 
@@ -34,19 +30,15 @@ class SnapshotHook(abc.ABC):
         """
 
     @property
-    @abc.abstractmethod
     def copying(self) -> bool:
         """True until the snapshot is completely copied."""
 
-    @abc.abstractmethod
     def copy_next(self) -> None:
         """Copy the next piece of the snapshot; the server handles no messages meanwhile."""
 
-    @abc.abstractmethod
     def take_snapshot(self) -> dict[str, Array]:
         """Hand over the copied arrays, by their names in the server's file."""
 
-    @abc.abstractmethod
     def read_checkpoint(self, checkpoint: CheckpointReader) -> None:
         """Read this server's state from a checkpoint, without applying it yet.
 
@@ -54,13 +46,11 @@ class SnapshotHook(abc.ABC):
             StorageError: a file is damaged.
         """
 
-    @abc.abstractmethod
     def apply_checkpoint(self) -> None:
         """Replace the state by what was read. Must not fail."""
 
     def start_from(self, table: int, saved: SavedTable) -> str:
-        """Give one of the job's tables the rows of another job, if the feature holds it; say what it got."""
-        return ""
+        """Give one of the job's tables the rows of another job; say what it got."""
 
 
 class SnapshotHooks(Protocol):
@@ -83,6 +73,9 @@ class SnapshotHooks(Protocol):
 
     def before_load(self) -> None:
         """Stop using the state on the servers, which are about to replace it. Collective over the workers."""
+
+    def put_back(self) -> None:
+        """Undo the loads that a resumed script has repeated. Collective over the workers."""
 
     def seeded(self) -> list[bool]:
         """Return for each table whether evaluation gives seeded values to ids without a row, and not zeros."""

@@ -9,7 +9,7 @@ runs the code between them again:
 The code before each training pass of an epoch is a *section*. Every attempt records the RNG state at the start of a
 section, and the previous values of the hyperparameters and small registered objects that it changes. Rewinding sets
 these, so the section draws and computes what it did before. All else, such as weights, has the checkpoint's values.
-Embedding tables are too large to hold, so they ignore the edits of a section.
+The servers hold an embedding table once a section loads its rows or their optimizer state.
 """
 
 from __future__ import annotations

@@ -294,6 +294,7 @@ class ScriptState(StepHooks):
 
         def put_back() -> None:
             undo()
+            self._tables.put_back()
             for put_dict_back in dicts:
                 put_dict_back()
             with self._tables.excluded():

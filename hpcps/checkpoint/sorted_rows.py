@@ -15,7 +15,7 @@ from hpcps.checkpoint.saved_table import SavedTable, chunk_rows
 from hpcps.comm.channel import Array
 from hpcps.core.units import MiB
 
-__all__ = ["Patch", "compare_keyed", "compare_matrices", "merge_keyed", "merge_matrix", "sorted_runs"]
+__all__ = ["Patch", "compare_keyed", "compare_matrices", "concatenate", "merge_keyed", "merge_matrix", "sorted_runs"]
 
 _MAX_ID = 2**63 - 1
 _SMALL_BYTES = MiB
@@ -51,7 +51,7 @@ def sorted_runs(table: SavedTable, folder: Path | None) -> list[Patch]:
             ends.append(ends[-1] + ids.size)
             yield Patch(ids[order], values.take(order, axis=0))
 
-    whole = _concatenate(runs(), table.dim, folder)
+    whole = concatenate(runs(), table.dim, folder)
     return [Patch(whole.ids[begin:end], whole.rows[begin:end]) for begin, end in itertools.pairwise(ends)]
 
 
@@ -59,7 +59,7 @@ def merge_keyed(patches: Sequence[Patch], dim: int, folder: Path | None) -> Patc
     """The rows that remain when patches are applied in turn to an empty table."""
     if len(patches) == 1:
         return Patch(patches[0].ids, patches[0].rows)
-    return _concatenate(map(_merge, _windows(patches, dim)), dim, folder)
+    return concatenate(map(_merge, _windows(patches, dim)), dim, folder)
 
 
 def merge_matrix(
@@ -76,7 +76,7 @@ def merge_matrix(
                 rows[part.ids - begin] = part.rows
             yield Patch(ids[:0], rows)
 
-    return _concatenate(pieces(), shape[1], folder).rows
+    return concatenate(pieces(), shape[1], folder).rows
 
 
 def compare_keyed(old: Patch, new: Patch, folder: Path | None) -> Patch:
@@ -90,7 +90,7 @@ def compare_keyed(old: Patch, new: Patch, folder: Path | None) -> Patch:
             is_changed[new_at] = _differ(before.rows.take(old_at, axis=0), now.rows.take(new_at, axis=0))
             yield Patch(now.ids[is_changed], now.rows[is_changed], np.delete(before.ids, old_at))
 
-    return _concatenate(pieces(), dim, folder)
+    return concatenate(pieces(), dim, folder)
 
 
 def compare_matrices(old: Array, new: Array, folder: Path | None) -> Patch:
@@ -102,7 +102,7 @@ def compare_matrices(old: Array, new: Array, folder: Path | None) -> Patch:
             ids = begin + np.flatnonzero(_differ(old[begin : begin + size], new[begin : begin + size]))
             yield Patch(ids, new[ids])
 
-    return _concatenate(pieces(), new.shape[1], folder)
+    return concatenate(pieces(), new.shape[1], folder)
 
 
 def _differ(old: Array, new: Array) -> Array:
@@ -131,7 +131,8 @@ def _merge(patches: Sequence[Patch]) -> Patch:
     return Patch(ids[stays], rows.take(has_row.cumsum()[newest[stays]] - 1, axis=0))
 
 
-def _concatenate(pieces: Iterable[Patch], dim: int, folder: Path | None) -> Patch:
+def concatenate(pieces: Iterable[Patch], dim: int, folder: Path | None) -> Patch:
+    """Join patches in the order given."""
     with ExitStack() as stack:
         files = [stack.enter_context(tempfile.TemporaryFile(dir=folder)) for _ in range(3)]
         for piece in pieces:

@@ -14,30 +14,32 @@ from dataclasses import dataclass
 import numpy as np
 
 from hpcps import kernels
+from hpcps.comm.channel import Array
 from hpcps.core.codecs import Codec
-from hpcps.embedding.row_codec import decode_ids, encode_ids, gradient_codec, ids_bytes, rows_bytes
+from hpcps.embedding.row_codec import gradient_codec, rows_bytes
 from hpcps.kernels import Bytes
 from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.table_spec import TableSpec
 
-__all__ = ["NO_IDS", "Bank", "BankIds", "count_ids", "make_banks", "read_ids", "split_body"]
+__all__ = ["NO_IDS", "Bank", "BankIds", "count_ids", "make_banks", "read_ids", "split_body", "split_rows"]
 
 NO_IDS: Ids = np.empty(0, np.int64)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Bank:
-    """Tables of one width and codec, by number. ``num_rows`` is that of the largest, and decides the size of an id."""
+    """Tables of one width and codec, by number. An id takes four bytes, or eight in tables of over 2^32 rows."""
 
     tables: tuple[int, ...]
     dim: int
     codec: Codec
-    num_rows: int
+    id_dtype: np.dtype[np.integer]
 
-    def concat(self, ids: Mapping[int, Ids]) -> BankIds:
-        """Concatenate this bank's part of some ids by table."""
-        parts = [ids.get(table, NO_IDS) for table in self.tables]
-        return BankIds(self, np.concatenate(parts), _offsets([part.size for part in parts]))
+    def concat(self, ids: Mapping[int, Sequence[Ids]]) -> BankIds:
+        """Concatenate this bank's part of some arrays of ids by table."""
+        tables = [ids.get(table, ()) for table in self.tables]
+        offsets = _offsets([sum(map(len, parts)) for parts in tables])
+        return BankIds(self, np.concatenate([NO_IDS, *itertools.chain(*tables)]), offsets)
 
     def gradient_bytes(self, num_ids: int) -> int:
         """The encoded size of the gradients of this many ids."""
@@ -71,18 +73,15 @@ class BankIds:
 
     def encode(self) -> Bytes:
         """The ids as they are sent."""
-        return encode_ids(self.ids, self.bank.num_rows)
+        return self.ids.astype(self.bank.id_dtype, copy=False).view(np.uint8)
 
 
 def make_banks(tables: Sequence[TableSpec]) -> list[Bank]:
     """Group the tables of a job. Every rank gets the same result."""
-    members: dict[tuple[int, Codec, int], list[int]] = {}
+    members: dict[tuple[int, Codec, str], list[int]] = {}
     for number, spec in enumerate(tables):
-        members.setdefault((spec.dim, spec.codec, ids_bytes(1, spec.num_rows)), []).append(number)
-    return [
-        Bank(tables=tuple(numbers), dim=dim, codec=codec, num_rows=max(tables[each].num_rows for each in numbers))
-        for (dim, codec, _), numbers in members.items()
-    ]
+        members.setdefault((spec.dim, spec.codec, "u4" if spec.num_rows <= 1 << 32 else "i8"), []).append(number)
+    return [Bank(tuple(numbers), dim, codec, np.dtype(kind)) for (dim, codec, kind), numbers in members.items()]
 
 
 def count_ids(ids: Sequence[BankIds]) -> list[int]:
@@ -100,9 +99,10 @@ def read_ids(banks: Sequence[Bank], counts: Sequence[int], body: Bytes) -> tuple
         raise ValueError(f"got {list(counts)} ids, need a count for each table")
     remaining = iter(counts)
     offsets = [_offsets(list(itertools.islice(remaining, len(bank.tables)))) for bank in banks]
-    sizes = [ids_bytes(int(own[-1]), bank.num_rows) for bank, own in zip(banks, offsets, strict=True)]
+    sizes = [int(own[-1]) * bank.id_dtype.itemsize for bank, own in zip(banks, offsets, strict=True)]
     parts = zip(banks, split_body(body[: sum(sizes)], sizes), offsets, strict=True)
-    return [BankIds(bank, decode_ids(part, bank.num_rows), own) for bank, part, own in parts], body[sum(sizes) :]
+    ids = [BankIds(bank, part.view(bank.id_dtype).astype(np.int64), own) for bank, part, own in parts]
+    return ids, body[sum(sizes) :]
 
 
 def split_body(body: Bytes, sizes: Sequence[int]) -> list[Bytes]:
@@ -114,6 +114,17 @@ def split_body(body: Bytes, sizes: Sequence[int]) -> list[Bytes]:
     if body.size != sum(sizes) or min(sizes, default=0) < 0:
         raise ValueError(f"got {body.size} bytes, need parts of {list(sizes)}")
     return [body[begin:end] for begin, end in itertools.pairwise(itertools.accumulate(sizes, initial=0))]
+
+
+def split_rows(body: Bytes, *widths: int) -> list[Array]:
+    """Split the body of a `TableCall` into a copy of its ids, and flat floats of each width per id.
+
+    Raises:
+        ValueError: it has another size.
+    """
+    count = body.size // (8 + 4 * sum(widths))
+    ids, *floats = split_body(body, [8 * count, *(4 * count * width for width in widths)])
+    return [ids.copy().view(np.int64), *(each.view(np.float32) for each in floats)]
 
 
 def _offsets(counts: Sequence[int]) -> Ids:

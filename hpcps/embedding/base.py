@@ -2,58 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, NoReturn, Protocol
+from collections.abc import Mapping
+from functools import partial
+from typing import NoReturn
 
 import numpy as np
 import torch
 
 from hpcps import kernels
 from hpcps.checkpoint.keyed_rows import KeyedRows
-from hpcps.embedding.batch_rows import UniqueIds
 from hpcps.embedding.client import Ids
-from hpcps.embedding.pooling import Bags, pool
-from hpcps.embedding.state import TableHost, TableState
+from hpcps.embedding.lookups import Lookups, UniqueIds, host_ids
+from hpcps.embedding.pooling import Bags, GradientSink, pool
+from hpcps.embedding.state import TableState
 from hpcps.errors import ConfigError, DataError
 from hpcps.protocol.table_spec import ANY_ID
+from hpcps.torch.device.devices import accelerator
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.worker.client import Array
 
-__all__ = ["ANY_ID", "RowSource", "ServerTable", "host_ids", "request_rows"]
-
-
-class RowSource(TableHost, Protocol):
-    """The interface through which a table reaches the servers of a job."""
-
-    def announce(self, ids: Mapping[int, Ids]) -> None:
-        """Take the ids that the script is about to look up, by table."""
-
-    def deduplicate(self, table: int, ids: Ids) -> UniqueIds:
-        """Deduplicate the ids of a lookup."""
-
-    def look_up(self, table: int, ids: Ids, *, exact: bool = False, stored_only: bool = False) -> Array:
-        """Fetch the rows of sorted, distinct ids.
-
-        ``exact`` bypasses the table's codec. With ``stored_only``, an id without a stored row gives zeros.
-        """
-
-    def has_optimizer(self, table: int) -> bool:
-        """Whether the job can train a table."""
-
-    def gradient_sink(self, table: int, ids: Ids) -> Callable[[Array], None] | None:
-        """The function that takes the gradient of some rows during backward; None if they need none."""
-
-    def as_tensor(self, table: int, ids: Ids, found: Array, device: torch.device) -> torch.Tensor:
-        """Some rows on a device; in grad mode their gradients will be pushed."""
-
-    def bring(self, tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
-        """Copy a tensor to a device."""
+__all__ = ["ServerTable", "request_rows"]
 
 
 class ServerTable(TableState):
     """The base class of `ServerEmbedding`, which documents the arguments, and `ServerEmbeddingBag`."""
-
-    _source: RowSource | None
 
     def zeroes_unseen(self, *, records_gradient: bool) -> bool:
         """Whether an id without a stored row gives zeros, as it does when an export is served.
@@ -77,11 +49,11 @@ class ServerTable(TableState):
         with torch.no_grad():
             found = self._deduplicate(ids)
             values = self._fetch(found.unique, torch.device("cpu"), exact=True)
-            return values[self._indices(found, ids, values.device)]
+            return values[torch.from_numpy(found.inverse).view(ids.shape)]
 
     def _deduplicate(self, ids: torch.Tensor) -> UniqueIds:
         given = host_ids(ids)
-        found = UniqueIds(given) if self._source is None else self._source.deduplicate(self._number, given)
+        found = UniqueIds(given) if self._source is None else self._source.lookups.deduplicate(self._number, given)
         if found.within(self.num_embeddings) is not found.unique:
             self._refuse_ids(given)
         return found
@@ -94,19 +66,29 @@ class ServerTable(TableState):
         return is_plain and self._source is not None and ids.is_cpu and ids.numel() > 0 and kernels.available()
 
     def _pool(self, unique: Ids, bags: Bags) -> torch.Tensor:
-        assert self._source is not None  # _can_pool
-        stored_only = self.zeroes_unseen(records_gradient=torch.is_grad_enabled())
-        rows = self._source.look_up(self._number, unique, stored_only=stored_only)
-        return pool(rows, bags, self._source.gradient_sink(self._number, unique))
+        rows, sink = self._look_up(unique)
+        return pool(rows, bags, sink)
+
+    def _look_up(self, unique: Ids, *, exact: bool = False) -> tuple[Array, GradientSink | None]:
+        """Some rows from the servers, and the function that takes their gradient if they need one."""
+        source = self._source
+        assert source is not None
+        source.check_open(self._number)
+        records = torch.is_grad_enabled()
+        stored_only = self.zeroes_unseen(records_gradient=records)
+        rows = source.lookups.rows(self._number, unique, exact=exact, stored_only=stored_only)
+        return rows, source.gradient_sink(self._number, unique) if records else None
 
     def _fetch(self, unique: Ids, device: torch.device, *, exact: bool = False) -> torch.Tensor:
         """The rows of the distinct ids of a batch, for torch's operators."""
         if self._source is None:
             return self._fetch_local(unique).to(device, self.weight.dtype)
         self._refuse_late_weight()
-        stored_only = self.zeroes_unseen(records_gradient=torch.is_grad_enabled())
-        rows = self._source.look_up(self._number, unique, exact=exact, stored_only=stored_only)
-        return self._source.as_tensor(self._number, unique, rows, device).to(self.weight.dtype)
+        found, sink = self._look_up(unique, exact=exact)
+        rows = _to_device(found, device)
+        if sink is not None:
+            rows.requires_grad_().register_post_accumulate_grad_hook(partial(_take_gradient, sink))  # type: ignore[no-untyped-call]
+        return rows.to(self.weight.dtype)
 
     def _refuse_ids(self, given: Ids) -> NoReturn:
         place = np.argwhere((given < 0) | (given > self.num_embeddings - 1))[0].tolist()
@@ -129,8 +111,7 @@ class ServerTable(TableState):
 
     def _indices(self, found: UniqueIds, ids: torch.Tensor, device: torch.device) -> torch.Tensor:
         """The index of each id among the distinct ones, on a device."""
-        indices = torch.from_numpy(found.inverse).view(ids.shape)
-        return indices.to(device) if self._source is None else self._source.bring(indices, device)
+        return _to_device(found.inverse.reshape(ids.shape), device)
 
     def _padding_index(self, found: UniqueIds) -> int | None:
         if self.padding_idx is None:
@@ -164,21 +145,32 @@ def request_rows(ids: Mapping[torch.nn.Module, torch.Tensor]) -> None:
                 ht.request_rows(ids)
                 vectors = [table(own) for table, own in ids.items()]
     """
-    by_source: dict[RowSource, dict[int, Ids]] = {}
+    by_source: dict[Lookups, dict[int, Ids]] = {}
     for table, own in ids.items():
         if isinstance(table, ServerTable) and table._source is not None:
-            by_source.setdefault(table._source, {})[table._number] = host_ids(own)
+            by_source.setdefault(table._source.lookups, {})[table._number] = host_ids(own)
     for source, wanted in by_source.items():
         source.announce(wanted)
 
 
-def host_ids(ids: Any) -> Ids:
-    """Ids of any type and device as an array, which may share their memory."""
-    tensor = ids if isinstance(ids, torch.Tensor) else torch.as_tensor(ids, device="cpu")
-    if not (tensor.is_cpu and tensor.dtype is torch.int64):
-        tensor = tensor.detach().cpu().long()
-    array: Ids = tensor.numpy()
-    return array
+def _to_device(array: Array, device: torch.device) -> torch.Tensor:
+    """Copy an array to a device without waiting for it. On the CPU, share its memory."""
+    tensor = torch.from_numpy(array)
+    return tensor if device.type == "cpu" else tensor.pin_memory().to(device, non_blocking=True)
+
+
+@uncompiled
+def _take_gradient(sink: GradientSink, rows: torch.Tensor) -> None:
+    """Start copying the gradient of some rows to the host. Only its consumer waits for that."""
+    gradient, rows.grad = rows.grad, None
+    assert gradient is not None  # it was just accumulated
+    if gradient.is_cpu:
+        return sink(gradient.numpy)
+    staged = torch.empty(gradient.shape, dtype=gradient.dtype, device="cpu", pin_memory=True)
+    staged.copy_(gradient, non_blocking=True)
+    copied = accelerator(gradient.device).Event()
+    copied.record(accelerator(gradient.device).current_stream(gradient.device))
+    return sink(lambda: copied.synchronize() or staged.numpy())
 
 
 def _refuse_without_job(*_: object) -> NoReturn:

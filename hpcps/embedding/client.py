@@ -7,32 +7,24 @@ push    each server gets its ids and gradients, and applies them once all member
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import TypeAlias
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
 
+import msgspec
 import numpy as np
 
-from hpcps.comm.channel import Array, BulkMessage
+from hpcps.comm.channel import Array, BulkMessage, Bytes
 from hpcps.core.codecs import Codec
 from hpcps.core.units import MiB
-from hpcps.embedding.banks import BankIds, count_ids, make_banks, split_body
-from hpcps.embedding.load_monitor import RowLoadMonitor
-from hpcps.embedding.partition import RowPartition, initial_partition
-from hpcps.embedding.protocol import (
-    NUM_PARTS,
-    Repartition,
-    RowGradients,
-    RowRequest,
-    RowResponse,
-    RowValues,
-    pack_rows,
-    unpack_rows,
-)
-from hpcps.embedding.row_codec import decode_rows, encode_ids, encode_rows, gradient_codec, rows_bytes
+from hpcps.embedding.banks import BankIds, count_ids, make_banks, split_body, split_rows
+from hpcps.embedding.partition import RowRouter, initial_partition, owners_of
+from hpcps.embedding.protocol import NUM_PARTS, RowGradients, RowRequest, RowResponse, TableCall, pack_rows, unpack_rows
+from hpcps.embedding.row_codec import decode_rows, encode_rows, gradient_codec, rows_bytes
 from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.batch_messages import RowMigrationRequest
-from hpcps.protocol.table_spec import RowInit, TableSpec
+from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
 __all__ = ["Ids", "RowClient"]
@@ -44,7 +36,7 @@ _REQUEST_NUMBERS = itertools.count(1)
 _MIGRATION_BYTES, _MIGRATION_FRAC = 64 * MiB, 0.01
 """Bytes of rows scanned per round of a migration; with bounded memory, a fraction of ``tables.memory_bytes``."""
 _LISTED_IDS = 1 << 22
-"""Stored ids per request for them, which bounds the size of a response."""
+"""Stored ids and state values per request for them, which bounds the size of a response."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -58,18 +50,18 @@ class _Pending:
         rows: the result, by bank.
         exact: the rows arrive uncompressed.
         stored_only: the tables that give zeros for an id without a stored row.
-        listed: as in `RowRequest`.
-        listings: the responses to that, with their ids.
+        clock: this worker's clock when it was made or refreshed; None: a prefetch, whose rows may still change.
+        results: the responses to a `TableCall`, with their bodies.
     """
 
-    num_missing: int
+    num_missing: int = 0
     ids: list[BankIds] = field(default_factory=list)
     places: list[_Places] = field(default_factory=list)
     rows: list[Array] = field(default_factory=list)
     exact: bool = False
     stored_only: tuple[int, ...] = ()
-    listed: tuple[int, int, int] | None = None
-    listings: list[tuple[RowResponse, Ids]] = field(default_factory=list)
+    clock: tuple[int, int] | None = None
+    results: list[tuple[RowResponse, Bytes]] = field(default_factory=list)
 
 
 class RowClient:
@@ -85,27 +77,22 @@ class RowClient:
         """The generation, and this worker's number of pushes in it."""
         self._num_steps = 0
         facts = client.control.facts
-        self._partition = initial_partition([facts[server].bytes_per_s for server in sorted(facts)] or [1.0])
-        self._proposed: RowPartition | None = None
+        rates = [facts[server].bytes_per_s for server in sorted(facts)] or [1.0]
+        self._partition = initial_partition(rates)
+        self._proposed: Ids | None = None
         """The partition to switch to at the workers' next rendezvous."""
-        is_monitor = len(self._servers) > 1 and client.rank == client.roles.workers[0]
-        self._monitor = RowLoadMonitor(client.config.routing, len(self._servers)) if is_monitor else None
+        self._router = None
+        if len(self._servers) > 1 and client.rank == client.roles.workers[0]:
+            row_bytes = 4 * max((spec.dim for spec in tables), default=0)
+            self._router = RowRouter(client.config.routing, rates, row_bytes=row_bytes)
         self._pending: dict[int, _Pending] = {}
         """By request number."""
-        self._prefetched: set[int] = set()
-        """The prefetch requests, whose rows may still change before they are needed."""
-        self._refreshed: dict[int, tuple[int, int]] = {}
-        """By request: this worker's clock when it was made or, for a prefetch, at its refresh."""
         client.control.on_bulk = self._on_bulk
 
     @property
     def gains_by_prefetch(self) -> bool:
         """True if rows come over a network or from a disk. Else it costs more to track their changes than to wait."""
         return self._client.channel.slowest_link_bytes_per_s > 0 or self._client.config.tables.memory_bytes > 0
-
-    def send_partition(self) -> None:
-        """Send the initial partition to the servers. One worker calls this before any lookup."""
-        self._migrate(self._partition)
 
     def look_up(
         self, ids: Mapping[int, Ids], *, exact: bool = False, stored_only: Collection[int] = ()
@@ -124,9 +111,8 @@ class RowClient:
             exact: bypass the tables' codecs.
             stored_only: the tables that give zeros for an id without a stored row, instead of its initial values.
         """
-        wanted = [bank.concat(ids) for bank in self._banks]
+        wanted = [bank.concat({table: [own] for table, own in ids.items()}) for bank in self._banks]
         pending = _Pending(
-            num_missing=0,
             ids=wanted,
             places=self._split_by_server(wanted),
             rows=[np.empty((each.ids.size, each.bank.dim), np.float32) for each in wanted],
@@ -135,57 +121,25 @@ class RowClient:
         )
         number = self._register(pending)
         self._request(number, early=early)
-        if early:
-            self._prefetched.add(number)
-        else:
-            self._refreshed[number] = self._clock
         return number
-
-    def count_stored(self, table: int) -> int:
-        """The number of a table's stored rows."""
-        return sum(response.num_stored for response, _ in self._list(table, 0, 0))
-
-    def list_stored(self, table: int) -> tuple[Ids, RowInit]:
-        """The ascending ids of a table's stored rows after all steps of this worker, and what generates the others."""
-        num_requests = min(1 + self.count_stored(table) // _LISTED_IDS, NUM_PARTS)
-        ranges = np.array_split(np.arange(NUM_PARTS), num_requests)
-        listings = [each for parts in ranges for each in self._list(table, int(parts[0]), len(parts))]
-        ids = np.concatenate([own for _, own in listings])
-        ids.sort()
-        initial = listings[0][0].initial
-        assert initial is not None  # as in every listing
-        return ids, initial
-
-    def _list(self, table: int, first: int, num_parts: int) -> list[tuple[RowResponse, Ids]]:
-        places = self._split_by_server(self._no_ids)
-        number = self._register(
-            _Pending(num_missing=0, ids=self._no_ids, places=places, listed=(table, first, num_parts))
-        )
-        self._request(number)
-        return self._wait(number).listings
-
-    def _refresh(self, number: int) -> None:
-        """Request the prefetched rows that have changed, once."""
-        if number not in self._refreshed:
-            self._request(number, is_refresh=True)
-            self._refreshed[number] = self._clock
 
     def wait(self, number: int) -> dict[int, Array]:
         """Wait for a request. Returns its rows by table, in the order of its ids, after all steps of this worker."""
-        self._prefetched.discard(number)
-        self._refresh(number)
-        self._generation()
-        if self._refreshed.pop(number) != self._clock:  # a further step has changed the rows
+        pending = self._pending[number]
+        if pending.clock is None:
+            self._request(number, is_refresh=True)
+        if pending.clock != (self._generation(), self._clock[1]):  # a further step has changed the rows
             self._pending[number] = self._wait(number)
-            self._pending[number].places = self._split_by_server(self._pending[number].ids)
+            pending.places = self._split_by_server(pending.ids)
             self._request(number)
-        pending = self._wait(number)
+        self._wait(number)
         pairs = zip(pending.ids, pending.rows, strict=True)
         return {table: rows[span] for ids, rows in pairs for table, span in ids.spans() if span.stop > span.start}
 
     def _request(self, number: int, *, early: bool = False, is_refresh: bool = False) -> None:
         pending = self._pending[number]
         pending.num_missing += len(self._servers)
+        pending.clock = None if early else (self._generation(), self._clock[1])
         for rank, places in zip(self._servers, pending.places, strict=True):
             ids = self._no_ids if is_refresh else list(map(BankIds.select, pending.ids, places))
             header = RowRequest(
@@ -198,7 +152,6 @@ class RowClient:
                 refresh=is_refresh,
                 exact=pending.exact,
                 stored_only=pending.stored_only,
-                listed=pending.listed,
             )
             self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids])
 
@@ -208,18 +161,6 @@ class RowClient:
         self._pending[number] = pending
         return number
 
-    def _migrate(self, partition: RowPartition) -> None:
-        """Have the servers migrate rows to match a partition; returns when all are done."""
-        num_stored = self._monitor.num_stored if self._monitor is not None else 0
-        num_bytes = 4 * num_stored * max(spec.dim for spec in self.tables)
-        max_bytes = _MIGRATION_FRAC * self._client.config.tables.memory_bytes or _MIGRATION_BYTES
-        for parts in np.array_split(np.arange(NUM_PARTS), min(1 + int(num_bytes / max_bytes), NUM_PARTS)):
-            number = self._register(_Pending(num_missing=len(self._servers)))
-            head = pack_rows(Repartition(number=number, ends=list(partition.ends), parts=parts.tolist()))
-            for rank in self._servers:
-                self._client.channel.bulk_parts(rank, head, [])
-            self._wait(number)
-
     def _wait(self, number: int) -> _Pending:
         """Wait for the responses of all servers, and return the completed request."""
         pending = self._pending[number]
@@ -228,17 +169,17 @@ class RowClient:
 
     def push(
         self,
-        gradients: Mapping[int, tuple[Ids, Array]],
+        gradients: Mapping[int, Sequence[tuple[Ids, Array]]],
         *,
         share_frac: float,
         num_steps: int,
-        options: Sequence[Mapping[str, float]],
+        options: list[dict[str, float]],
         renews: bool = False,
     ) -> None:
         """Push this member's contribution to its group's step. Every member must push, even without rows.
 
         Args:
-            gradients: by table, the ids and a gradient row for each; the members' gradients sum to the group's mean.
+            gradients: by table, pairs of ids and their gradients; the members' gradients sum to the group's mean.
             share_frac: the group's fraction of the global batch.
             num_steps: steps that the script has made.
             options: the numeric optimizer options of each table.
@@ -255,44 +196,74 @@ class RowClient:
             counts=[],
             touched=[table in gradients for table in range(len(self.tables))],
             num_steps=num_steps,
-            options=[dict(each) for each in options],
+            options=options,
         )
-        by_table = {table: own for table, (own, _) in gradients.items()}
-        ids = [bank.concat(by_table) for bank in self._banks]
-        rows = [[gradients[table][1] for table in bank.tables if table in gradients] for bank in self._banks]
+        ids = [
+            bank.concat({table: [own for own, _ in gradients[table]] for table in gradients}) for bank in self._banks
+        ]
+        rows = [[own for table in bank.tables for _, own in gradients.get(table, ())] for bank in self._banks]
         for rank, places in zip(self._servers, self._split_by_server(ids), strict=True):
             self._send_gradients(rank, header, ids=ids, rows=rows, places=places)
         if renews:
-            for number in sorted(self._prefetched):
-                self._refresh(number)
-        if self._monitor is not None and self._proposed is None:
-            self._proposed, reason = self._monitor.end_step(self._partition)
-            if self._proposed is not None:
-                self._client.control.send_to_coordinator(
-                    RowMigrationRequest(rank=self._client.rank, generation=self._clock[0], reason=reason)
-                )
+            for number in [number for number, each in self._pending.items() if each.ids and each.clock is None]:
+                self._request(number, is_refresh=True)
+        if self._router and self._proposed is None and (found := self._router.end_step(time.monotonic())):
+            self._proposed, reason = found
+            request = RowMigrationRequest(rank=self._client.rank, generation=self._clock[0], reason=reason)
+            self._client.control.send_to_coordinator(request)
 
     def migrate(self) -> None:
         """Migrate rows if the first worker proposed it. Collective over the workers, once their steps are applied."""
-        if len(self._servers) == 1:
-            return
         if self._proposed is not None:
-            self._migrate(self._proposed)
-        ends = np.array((self._proposed or self._partition).ends, np.float64)
-        self._client.broadcast(ends)
-        if self._proposed is not None and self._monitor is not None:
-            self._monitor.reset()
-        self._partition = RowPartition(ends.astype(int).tolist())
-        self._proposed = None
+            self._partition, self._proposed = self._proposed, None
+            self.send_partition()
+        if len(self._servers) > 1:
+            self._client.broadcast(self._partition)
 
-    def load(self, table: int, ids: Ids, values: Array) -> None:
-        """Overwrite rows while no worker looks any up; `settle` waits until that is done."""
-        owners = self._partition.owners(ids) if len(self._servers) > 1 else None
-        for server, rank in enumerate(self._servers):
-            own = slice(None) if owners is None else np.flatnonzero(owners == server)
-            header = RowValues(counts=[0] * table + [ids[own].size])
-            parts = [encode_ids(ids[own], self.tables[table].num_rows), values[own]]
-            self._client.channel.bulk_parts(rank, pack_rows(header), parts)
+    def send_partition(self) -> None:
+        """Have the servers migrate rows to match this worker's partition, while no worker uses any."""
+        max_bytes = _MIGRATION_FRAC * self._client.config.tables.memory_bytes or _MIGRATION_BYTES
+        for parts in _split_parts(self._router.stored_bytes / max_bytes if self._router else 0):
+            self.call("migrate", [[self._partition]] * len(self._servers), parts=parts)
+
+    def call(
+        self, action: Any, bodies: Sequence[Sequence[Array]] = (), **fields: Any
+    ) -> list[tuple[RowResponse, Bytes]]:
+        """Send each server a `TableCall`, with its entry of ``bodies`` if any, and return the responses."""
+        return self._wait(self._start_call(action, bodies, **fields)).results
+
+    def count_stored(self, table: int) -> int:
+        """The number of a table's stored rows after all steps of this worker."""
+        self.flush()
+        return sum(response.num_stored for response, _ in self.call("list", table=table))
+
+    def read_stored(self, table: int, *, state_dim: int = 0) -> Iterator[tuple[RowResponse, Ids, Array]]:
+        """Yield responses with pieces of a table's stored ids, and their optimizer state if its width is given."""
+        for parts in _split_parts(self.count_stored(table) * (1 + state_dim) / _LISTED_IDS):
+            for response, body in self.call("read_state" if state_dim else "list", table=table, parts=parts):
+                ids, state = split_rows(body, state_dim)
+                yield response, ids, state.reshape(ids.size, state_dim)
+
+    def write(self, action: str, table: int, chunks: Iterable[tuple[Ids, Array]]) -> None:
+        """Send chunks of ids with their rows or state, each while the servers store the previous one."""
+        numbers = []
+        for ids, rows in chunks:
+            owners = owners_of(ids, self._partition) if len(self._servers) > 1 else None
+            places: list[Any] = [
+                slice(None) if owners is None else owners == each for each in range(len(self._servers))
+            ]
+            numbers.append(self._start_call(action, [[ids[own], rows[own]] for own in places], table=table))
+            if len(numbers) > 1:
+                self._wait(numbers.pop(0))
+        for number in numbers:
+            self._wait(number)
+
+    def _start_call(self, action: Any, bodies: Sequence[Sequence[Array]], **fields: Any) -> int:
+        number = self._register(_Pending(num_missing=len(self._servers)))
+        head = pack_rows(TableCall(action=action, number=number, **fields))
+        for rank, parts in itertools.zip_longest(self._servers, bodies):
+            self._client.channel.bulk_parts(rank, head, parts or [])
+        return number
 
     def barrier(self) -> None:
         """Wait until the servers have applied everything that any worker sent. Collective over the workers."""
@@ -314,7 +285,7 @@ class RowClient:
         """Split ids by owning server."""
         if len(self._servers) == 1:
             return [[None] * len(ids)]
-        owners = [self._partition.owners(each.ids) for each in ids]
+        owners = [owners_of(each.ids, self._partition) for each in ids]
         return [[np.flatnonzero(own == server) for own in owners] for server in range(len(self._servers))]
 
     def _send_gradients(
@@ -335,7 +306,7 @@ class RowClient:
                 _gather(pieces, own, out=part.view(np.float32).reshape(-1, bank.dim))
             else:
                 part[:] = encode_rows(gradient_codec(bank.codec), _gather(pieces, own).ravel(), bank.dim)
-        head = pack_rows(replace(header, counts=count_ids(chosen)))
+        head = pack_rows(msgspec.structs.replace(header, counts=count_ids(chosen)))
         self._client.channel.bulk(rank, head, body, then=then)
 
     def _on_bulk(self, bulk: BulkMessage) -> None:
@@ -345,8 +316,8 @@ class RowClient:
         if pending is None:  # a further optimizer has replaced the client that made the request
             bulk.release()
             return
-        if pending.listed is not None:
-            pending.listings.append((response, bulk.body.copy().view(np.int64)))
+        if not pending.ids:
+            pending.results.append((response, bulk.body.copy()))
         server = self._servers.index(bulk.source)
         offset = 4 * sum(response.changed)
         changed = split_body(bulk.body[:offset], [4 * count for count in response.changed])
@@ -363,9 +334,15 @@ class RowClient:
                 _scatter(rows, own, decode_rows(codec, bulk.body[offset:end], count, bank.dim))
             offset = end
         pending.num_missing -= 1
-        if self._monitor is not None and response.num_rows:
-            self._monitor.on_response(server, response)
+        if self._router and response.num_rows:
+            self._router.responses[server] = response
         bulk.release()
+
+
+def _split_parts(num_rounds: float) -> list[tuple[int, int]]:
+    """Split the parts of a table into more than this many ranges, if it has enough."""
+    size = max(1, NUM_PARTS // (1 + int(num_rounds)))
+    return [(first, min(size, NUM_PARTS - first)) for first in range(0, NUM_PARTS, size)]
 
 
 def _scatter(rows: Array, indices: Ids | None, flat: Array) -> None:

@@ -1,26 +1,28 @@
-"""Reads and writes whole tables from a worker: initial rows, ``state_dict`` and ``load_state_dict``."""
+"""Reads and writes whole tables from a worker: initial rows, and the ``state_dict`` of models and optimizers."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
 from hpcps.checkpoint.keyed_rows import KeyedRows
+from hpcps.checkpoint.sorted_rows import Patch, concatenate
 from hpcps.comm.channel import Array
 from hpcps.core.units import MiB, format_bytes
 from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.lookups import Lookups
-from hpcps.embedding.modules import ANY_ID
-from hpcps.embedding.protocol import BeginTableLoad, EndTableLoad, TableLoadAck
+from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable
 from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks, iter_ids
 from hpcps.errors import ConfigError, DataError
 from hpcps.kernels import checksum
+from hpcps.protocol.table_spec import ANY_ID
 from hpcps.torch.gradient.hooks import StepHooks
 from hpcps.torch.step.steps import Steps
 from hpcps.worker.training_loop import TrainingLoop
@@ -45,27 +47,31 @@ class TableContents(StepHooks):
         loop.join_loads = self.join_loads
         self.loaded: dict[int, int] = {}
         """By table, the digest of the rows that this worker has sent to the servers since the last step."""
+        self._held: dict[int, bool] = {}
+        """The tables that `put_back` restores, each with its ``_has_moved``."""
         self.is_over = False
         self.is_excluded = False
         self.max_matrix_bytes = loop.config.tables.state_dict_bytes
         modules = [table.module for table in tables]
         self._with_first_values = modules.copy()
-        self._lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
+        self.lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
 
     def load(self) -> None:
         """Send the first worker's initial rows to the servers. Collective over the workers."""
         if not self._tables:
             return
-        is_first = self._loop.worker.worker_index == 0
-        if is_first:
+        if self._loop.worker.worker_index == 0:
             self._rows.send_partition()
         for number, table in enumerate(self._tables):
-            if not is_first:
+            if self._loop.worker.worker_index:
                 table.module.first_values = None
-            elif table.module.first_values is not None:
+                continue
+            if table.module.first_values is not None:
                 self._write(number, table.module.first_values)
             elif (padding := table.module.padding_idx) is not None:
-                self._rows.load(number, np.array([padding]), np.zeros((1, table.spec.dim), np.float32))
+                self._rows.write("write", number, [(np.array([padding]), np.zeros((1, table.spec.dim), np.float32))])
+            if table.module.first_state is not None:
+                self._write_state(number, table.module.first_state)
         self._rows.barrier()
 
     def check_step(self, optimizer_index: int) -> None:
@@ -81,7 +87,7 @@ class TableContents(StepHooks):
     def before_load(self) -> None:
         """Wait until no worker uses rows, and forget those that this one has. Collective over the workers."""
         if self._tables:
-            self._lookups.cancel()
+            self.lookups.cancel()
             self._rows.barrier()
             self._rows.invalidate()
 
@@ -102,13 +108,14 @@ class TableContents(StepHooks):
         """
         own = self._tables[table]
         spec = own.spec
-        self._check_open(table)
+        self.check_open(table)
         self._metrics.pause()
-        ids, initial = self._rows.list_stored(table)
+        responses, pieces, _ = zip(*self._rows.read_stored(table), strict=True)
+        ids, initial = np.sort(np.concatenate(pieces)), responses[0].initial
         if (num_bytes := 4 * ids.size * spec.dim) > _LOGGED_READ_BYTES:
             logger.info("reading all %s of table %r from the servers into TMPDIR", format_bytes(num_bytes), spec.name)
-        pieces = (self._rows.look_up({table: some}, exact=True)[table] for some in iter_ids(ids))
-        rows = concat_chunks(pieces, (ids.size, spec.dim))
+        chunks = (self._rows.look_up({table: some}, exact=True)[table] for some in iter_ids(ids))
+        rows = concat_chunks(chunks, (ids.size, spec.dim))
         self._metrics.resume()
         if self.seeded()[table]:
             return KeyedRows(torch.from_numpy(ids), rows, initial)
@@ -139,20 +146,57 @@ class TableContents(StepHooks):
         Raises:
             DataError: the first worker does not load this table.
         """
-        if not all(hook.admits_edit() for hook in self._loop.hooks):
-            return
-        if self._begin_load(table, is_seeded=isinstance(rows, KeyedRows) and rows.initial is not None) != table:
-            raise DataError(
-                f"cannot load table {self._tables[table].spec.name!r} at rank {self._loop.client.rank}: the first"
-                " worker does not, and only its rows count; call load_state_dict on all workers"
-            )
-        self._metrics.pause()
-        if self._loop.worker.worker_index == 0:
-            self._write(table, rows)
-            if not self._steps.num_gradients:  # a further optimizer would reset the servers
-                self._tables[table].module.keep_rows(rows)
-        self._rows.barrier()
-        self._metrics.resume()
+        with self._loading(table, is_seeded=isinstance(rows, KeyedRows) and rows.initial is not None) as is_first:
+            if is_first:
+                self._write(table, rows)
+                if not (self._steps.num_gradients or self._held):  # a further optimizer would reset the servers
+                    self._tables[table].module.keep_rows(rows)
+
+    def add_optimizer_state(self, optimizer_index: int, state_dict: dict[str, Any]) -> None:
+        """Add the step count of each table, its stored ids, and their state in the layout of its row optimizer."""
+        for table, key in self._with_state(optimizer_index, state_dict).items():
+            spec = self._tables[table].spec
+            pieces = (Patch(ids, state) for _, ids, state in self._rows.read_stored(table, state_dim=state_dim(spec)))
+            found = concatenate(pieces, state_dim(spec), None)
+            step = self._rows.call("list", table=table)[0][0].num_steps
+            entry = {"step": step, "row_ids": found.ids, f"row_{spec.rule}": found.rows}
+            state_dict["state"][key] = {name: torch.as_tensor(each, device="cpu") for name, each in entry.items()}
+
+    def take_optimizer_state(self, optimizer_index: int, state_dict: dict[str, Any]) -> Callable[[], None]:
+        """Remove what `add_optimizer_state` has added, and return the collective function that loads it.
+
+        Raises:
+            ConfigError: the optimizer had made steps, but the state of a table is missing or has another form.
+        """
+        taken = {}
+        given = state_dict.get("state", {})
+        for table, key in self._with_state(optimizer_index, state_dict).items():
+            spec = self._tables[table].spec
+            entry = given.get(key, {})
+            rows = entry.get(f"row_{spec.rule}")
+            if rows is not None and rows.shape[1] == state_dim(spec):
+                state_dict["state"] = {other: each for other, each in state_dict["state"].items() if other != key}
+                taken[table] = int(entry["step"]), KeyedRows(entry["row_ids"].cpu(), rows)
+            elif any(each.get("step") for each in given.values()):
+                raise ConfigError(
+                    f"cannot load optimizer state for table {spec.name!r}: it is not from the state_dict() of a"
+                    " DistributedOptimizer with such a table; resume with --checkpoint-dir, or use a new optimizer"
+                )
+            else:
+                taken[table] = 0, KeyedRows(torch.empty(0), torch.empty(0))
+        return partial(self._load_states, taken)
+
+    def put_back(self) -> None:
+        """Undo the loads that a resumed script has repeated. Collective over the workers."""
+        if self._held:
+            self.before_load()
+            if self._loop.worker.worker_index == 0:
+                self._rows.call("put_back")
+            for table, has_moved in self._held.items():
+                self._tables[table].module._has_moved = has_moved
+                self.loaded.pop(table, None)
+            self._held = {}
+            self._rows.barrier()
 
     def join_loads(self) -> None:
         """Take part in the loads that the first worker makes alone before it gets here. Collective over the workers."""
@@ -168,13 +212,54 @@ class TableContents(StepHooks):
         finally:
             self.is_excluded = False
 
-    def _check_open(self, table: int) -> None:
+    def check_open(self, table: int) -> None:
+        """Raise `ConfigError` if the servers have shut down."""
         if self.is_over:
             raise ConfigError(
                 f"cannot read the rows of table {self._tables[table].spec.name!r}: the job is over, and they were too"
                 " large to keep on this worker; use the model inside 'with hpcps.init()', or "
                 + (f"export it: {self._loop.export_command}" if self._loop.export_command else "only if job.is_first")
             )
+
+    def _of(self, optimizer_index: int) -> dict[int, TrainedTable]:
+        return {number: table for number, table in enumerate(self._tables) if table.optimizer_index == optimizer_index}
+
+    def _with_state(self, optimizer_index: int, state_dict: dict[str, Any]) -> dict[int, Any]:
+        """An optimizer's tables whose rows have a state, each with its key in a ``state_dict``."""
+        own = {at: each for at, each in self._of(optimizer_index).items() if state_dim(each.spec)}
+        if self.is_excluded or not own:
+            return {}
+        if self.is_over:
+            raise ConfigError(
+                "cannot access the optimizer state of embedding tables: the job is over, and its servers have shut"
+                " down; call optimizer.state_dict() inside 'with hpcps.init()'"
+            )
+        params = self._steps.models[optimizer_index].all_params
+        keys = dict(zip(map(id, params), (key for each in state_dict["param_groups"] for key in each["params"])))  # noqa: B905
+        return {at: keys.get(id(each.module.weight)) for at, each in own.items()}
+
+    def _load_states(self, states: dict[int, tuple[int, KeyedRows]]) -> None:
+        for table, state in states.items():
+            with self._loading(table, is_seeded=self.seeded()[table]) as is_first:
+                if is_first:
+                    self._write_state(table, state)
+                    if not (self._steps.num_gradients or self._held):
+                        self._tables[table].module.first_state = state
+
+    @contextlib.contextmanager
+    def _loading(self, table: int, *, is_seeded: bool) -> Iterator[bool]:
+        """Let the first worker, which gets True, change a table while no worker uses rows. Collective."""
+        if self._begin_load(table, is_seeded=is_seeded) != table:
+            raise DataError(
+                f"cannot load table {self._tables[table].spec.name!r} at rank {self._loop.client.rank}: the first"
+                " worker does not, and only its rows count; call load_state_dict on all workers"
+            )
+        self._metrics.pause()
+        if table in self._held and self._loop.worker.worker_index == 0:
+            self._rows.call("hold", table=table)
+        yield self._loop.worker.worker_index == 0
+        self._rows.barrier()
+        self._metrics.resume()
 
     def _begin_load(self, table: int, *, is_seeded: bool = False) -> int:
         """Return the table that the first worker loads, or -1, once no worker uses rows. Collective."""
@@ -184,6 +269,8 @@ class TableContents(StepHooks):
         table, seeded = map(int, self._loop.client.gather([table, is_seeded], "the first worker's load")[0])
         if table >= 0:
             self.before_load()
+            if not all(hook.admits_edit() for hook in self._loop.hooks):
+                self._held.setdefault(table, self._tables[table].module._has_moved)
             self.note_loaded(table, is_seeded=bool(seeded))
         return table
 
@@ -192,26 +279,18 @@ class TableContents(StepHooks):
             pieces = enumerate(iter_chunks(given))
             self._send(table, ((index * CHUNK_ROWS + np.arange(len(piece)), piece) for index, piece in pieces))
             return
-        rank = self._loop.client.rank
-        seed, scale = given.initial or given.training_initial or ("", 0.0)
-        self._tell_servers(BeginTableLoad(rank=rank, table=table, seed=str(seed), scale=scale))
+        self._rows.call("begin_load", table=table, initial=given.initial or given.training_initial)
         self._send(table, given.chunks(CHUNK_ROWS))
-        self._tell_servers(EndTableLoad(rank=rank, table=table))
+        self._rows.call("end_load", table=table)
 
     def _send(self, table: int, chunks: Iterable[tuple[Array, Array]]) -> None:
-        """Send each chunk while the servers store the previous one, and wait until they have all."""
-        pending = self._rows.request({})
-        self.loaded[table] = hash((table,))
-        for ids, rows in chunks:
-            self._rows.load(table, ids, rows)
-            self.loaded[table] = hash((self.loaded[table], checksum(rows.reshape(-1).view(np.uint8))))
-            self._rows.wait(pending)
-            pending = self._rows.request({})
-        self._rows.wait(pending)
+        def digest(chunk: tuple[Array, Array]) -> tuple[Array, Array]:
+            self.loaded[table] = hash((self.loaded[table], checksum(chunk[1].reshape(-1).view(np.uint8))))
+            return chunk
 
-    def _tell_servers(self, message: BeginTableLoad | EndTableLoad) -> None:
-        client = self._loop.client
-        acks: list[TableLoadAck] = []
-        client.control.register(TableLoadAck, acks.append)
-        client.control.send_to_servers(message)
-        client.control.wait("the servers to load a table", until=lambda: len(acks) == len(client.roles.servers))
+        self.loaded[table] = hash((table,))
+        self._rows.write("write", table, map(digest, chunks))
+
+    def _write_state(self, table: int, state: tuple[int, KeyedRows]) -> None:
+        self._rows.call("clear_state", table=table, num_steps=state[0])
+        self._rows.write("write_state", table, state[1].chunks(CHUNK_ROWS))

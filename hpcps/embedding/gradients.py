@@ -9,7 +9,6 @@ import numpy as np
 
 from hpcps.embedding.client import Ids
 from hpcps.embedding.specs import TrainedTable
-from hpcps.embedding.staging import RowGradient
 from hpcps.embedding.weight import is_gradient_cleared, mark_gradient
 from hpcps.torch.gradient.group import GroupGradients
 from hpcps.torch.gradient.hooks import GradientHooks
@@ -19,16 +18,18 @@ from hpcps.worker.client import Array
 __all__ = ["RowGradients"]
 
 
-class _Reduced(NamedTuple):
-    """One member's part of a group's mean gradient of some rows.
+class _Rows(NamedTuple):
+    """The gradient of some rows: ``scale`` times what ``fetch`` returns, which may wait for a copy from the device.
 
-    It keeps the group's fraction of the global batch, because the member may push it in another group.
+    Once reduced, it is one member's part of a group's mean gradient. It then keeps the group's fraction of the global
+    batch, because the member may push it in another group.
     """
 
     table: int
     ids: Ids
-    values: Array
-    batch_frac: float
+    fetch: Callable[[], Array]
+    scale: float
+    batch_frac: float = 0.0
 
 
 class RowGradients(GradientHooks):
@@ -47,27 +48,29 @@ class RowGradients(GradientHooks):
         self._dense = dense
         self._tables = tables
         self._numbers = range(len(tables))
-        self._rows: list[RowGradient] = []
-        self._carried: list[_Reduced] = []
+        self._rows: list[_Rows] = []
+        self._carried: list[_Rows] = []
         """The rows of a reduced gradient that the script adds to."""
         self._marked: set[int] = set()
         """The tables whose weight has got a ``grad`` that stands for these rows, and that the script may clear."""
 
     def add(self, table: int, ids: Ids, fetch: Callable[[], Array]) -> None:
         """Add the gradient of some rows during backward; ``fetch`` returns it once it has reached the host."""
-        self._dense.add_external(lambda scale: self._rows.append(RowGradient(table, ids, fetch, scale)))
+        self._dense.add_external(lambda scale: self._rows.append(_Rows(table, ids, fetch, scale)))
 
-    def take(self, tables: Collection[int], *, batch_frac: float) -> list[tuple[int, Ids, Array]]:
-        """Remove and return the gradients of some tables. Their sum over the members is the group's mean.
+    def take(self, tables: Collection[int], *, batch_frac: float) -> dict[int, list[tuple[Ids, Array]]]:
+        """Remove and return the ids and gradients of each lookup, by table. The members' sum is the group's mean.
 
         Args:
             tables: their numbers.
             batch_frac: the group's fraction of the global batch, by which the servers multiply them.
         """
-        return [
-            (each.table, each.ids, _times(each.values, each.batch_frac / batch_frac if batch_frac else 1.0))
-            for each in self._take_reduced(tables)
-        ]
+        taken: dict[int, list[tuple[Ids, Array]]] = {}
+        for each in self._take_reduced(tables):
+            values = each.fetch()
+            values *= np.float32(each.scale * (each.batch_frac / batch_frac if batch_frac else 1.0))
+            taken.setdefault(each.table, []).append((each.ids, values))
+        return taken
 
     def start_step(self, *, kept: bool, carries: bool) -> None:
         carried = self._take_reduced(self._numbers) if carries else []
@@ -115,19 +118,19 @@ class RowGradients(GradientHooks):
         self.incomplete.difference_update(params)
 
     def is_finite(self) -> bool:
-        return all(np.isfinite(each.values).all() for each in self._rows)
+        return all(np.isfinite(each.fetch()).all() for each in self._rows)
 
     def discard(self) -> None:
         self._rows = []
 
-    def _take_reduced(self, tables: Collection[int]) -> list[_Reduced]:
+    def _take_reduced(self, tables: Collection[int]) -> list[_Rows]:
         """Remove and return the gradients of some tables that the script has not cleared."""
         self._drop_cleared(tables)
         last = self._dense.state.last
         taken = [each for each in self._carried if each.table in tables]
         if last.total_weight > 0:
             taken += [
-                _Reduced(each.table, each.ids, _times(each.values, 1 / last.divisor), self._dense.share.base_frac)
+                _Rows(each.table, each.ids, each.fetch, each.scale / last.divisor, self._dense.share.base_frac)
                 for each in self._rows
                 if each.table in tables
             ]
@@ -148,7 +151,3 @@ class RowGradients(GradientHooks):
         for number in self._marked.intersection(tables):
             self._tables[number].module.weight.grad = None
         self._marked.difference_update(tables)
-
-
-def _times(values: Array, factor: float) -> Array:
-    return values if factor == 1 else values * np.float32(factor)

@@ -41,7 +41,7 @@ def initial_std(initialize: Initializer, weight: torch.Tensor) -> float | None:
     try:
         with last:
             initialize(probe)
-    except (RuntimeError, TypeError):  # it reads values, which the meta device lacks
+    except (RuntimeError, TypeError, ValueError):  # it needs values, or the size of a hashed table
         return None
     return last.std
 

@@ -3,7 +3,8 @@
 They are known from the loader's ``rows=``, which also prefetches them; from `request_rows`; or from the columns that
 earlier batches have looked up (`IdColumns`). Any other lookup is a request of its own.
 
-A model calls its tables one after another. If the ids are known, the first call fetches the rows of all tables.
+A model calls its tables one after another. If the ids are known, the first call fetches the rows of all tables. They
+are only a hint: a lookup is served from those rows if all of its ids are among them, so no hint changes a result.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
-from hpcps.embedding.base import ServerTable, host_ids
-from hpcps.embedding.batch_rows import BatchRows, UniqueIds
+from hpcps import kernels
 from hpcps.embedding.client import Ids, RowClient
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID
@@ -28,7 +29,7 @@ from hpcps.torch.nested import tensors_in
 from hpcps.worker.client import Array
 from hpcps.worker.step_metrics import StepMetrics
 
-__all__ = ["Lookups"]
+__all__ = ["Lookups", "UniqueIds", "host_ids"]
 
 logger = logging.getLogger(__name__)
 
@@ -128,27 +129,120 @@ def _as_ids(array: Array) -> Ids:
         return array.astype(np.int64).reshape(-1)
 
 
+def host_ids(ids: Any) -> Ids:
+    """Ids of any type and device as an array, which may share their memory."""
+    tensor = ids if isinstance(ids, torch.Tensor) else torch.as_tensor(ids, device="cpu")
+    if not (tensor.is_cpu and tensor.dtype is torch.int64):
+        tensor = tensor.detach().cpu().long()
+    array: Ids = tensor.numpy()
+    return array
+
+
+class UniqueIds:
+    """The deduplicated ids of a lookup.
+
+    Args:
+        ids: of any shape. They are copied, because the script may change them.
+
+    Attributes:
+        unique: the distinct ids, ascending.
+        inverse: the index of each id in ``unique``, flattened.
+    """
+
+    def __init__(self, ids: Ids) -> None:
+        self._given = ids.tobytes()
+        unique = np.empty(ids.size, np.int64)
+        self.inverse = np.empty(ids.size, np.int64)
+        self.unique = unique[: kernels.unique_ids(np.frombuffer(self._given, np.int64), unique, self.inverse)]
+
+    def equals(self, ids: Ids) -> bool:
+        """Whether these are the same ids in the same order."""
+        return ids.size == self.inverse.size and ids.tobytes() == self._given
+
+    def within(self, num_rows: int) -> Ids:
+        """The distinct ids that a table of this size has; `unique` itself if it has all."""
+        unique = self.unique
+        if not unique.size or (unique.item(0) >= 0 and unique.item(-1) < num_rows):
+            return unique
+        return unique[(unique >= 0) & (unique <= num_rows - 1)]
+
+
+class _BatchRows:
+    """The announced ids of a batch, and their rows once a lookup has needed them.
+
+    Args:
+        client: fetches the rows.
+        ids: by table number. Those outside their table are left out, because the script may still correct them.
+        stored_only: the tables that give zeros for an id without a stored row.
+
+    Attributes:
+        rows: by table; None until `fetch`, and again after a step has changed them.
+    """
+
+    def __init__(self, client: RowClient, ids: Mapping[int, Ids], stored_only: Collection[int]) -> None:
+        self.rows: dict[int, Array] | None = None
+        self._client = client
+        self._given = ids
+        self._stored_only = stored_only
+        self._request: int | None = None
+
+    @cached_property
+    def ids(self) -> dict[int, UniqueIds]:
+        """The deduplicated ids, by table."""
+        return {table: UniqueIds(own) for table, own in self._given.items()}
+
+    @cached_property
+    def _wanted(self) -> dict[int, Ids]:
+        return {table: own.within(self._client.tables[table].num_rows) for table, own in self.ids.items()}
+
+    def request(self, *, early: bool = False) -> None:
+        """Request the rows, unless that is done. ``early``: a step comes first, so fetch again what it changes."""
+        if self._request is None and self._given:
+            self._request = self._client.request(self._wanted, early=early, stored_only=self._stored_only)
+
+    def find(self, table: int, unique: Ids, *, stored_only: bool) -> Ids | slice | None:
+        """Where some sorted ids are among the rows of a table; None if any is missing."""
+        if table not in self._given or stored_only != (table in self._stored_only):
+            return None
+        known = self._wanted[table]
+        if unique is known:
+            return slice(None)
+        places = known.searchsorted(unique)
+        return places if places[-1] < known.size and np.array_equal(known[places], unique) else None
+
+    def fetch(self) -> dict[int, Array]:
+        """Wait for the rows as they are after all steps of this worker."""
+        self.request()
+        assert self._request is not None
+        self.rows, self._request = self._client.wait(self._request), None
+        return self.rows
+
+    def cancel(self) -> None:
+        """Complete a pending request, so that the servers stop tracking it, and forget the rows."""
+        if self._request is not None:
+            self.fetch()
+        self.rows = None
+
+
 class Lookups:
     """The lookups of one worker.
 
     Args:
         client: fetches rows.
-        modules: the tables, by number.
+        modules: the tables, by number; each is a `ServerTable`.
         metrics: times the worker.
         advises: this worker logs the advice for all.
     """
 
-    def __init__(
-        self, client: RowClient, modules: Sequence[ServerTable], metrics: StepMetrics, *, advises: bool
-    ) -> None:
+    def __init__(self, client: RowClient, modules: Sequence[Any], metrics: StepMetrics, *, advises: bool) -> None:
         self._client = client
         self._modules = modules
         self._numbers = {module: number for number, module in enumerate(modules)}
         self._metrics = metrics
         self._advises = advises
-        self._announced: dict[str, BatchRows] = {}
+        self._announced: dict[str, _BatchRows] = {}
         """The rows of the current batch, by who named them: the loader or the script."""
-        self._next: tuple[object, BatchRows] | None = None
+        self._next: tuple[object, _BatchRows] | None = None
         """What ``rows=`` returned for the next batch, and its prefetch."""
         self._columns: dict[int, IdColumns] = defaultdict(IdColumns)
         """By loader."""
@@ -199,16 +293,16 @@ class Lookups:
             return np.empty((0, self._modules[table].embedding_dim), np.float32)
         for batch in () if exact else self._announced.values():
             if (places := batch.find(table, unique, stored_only=stored_only)) is not None:
-                rows = (batch.rows() if batch.has_rows else self._wait(batch.rows))[table]
+                rows = (batch.rows or self._wait(batch.fetch))[table]
                 return rows if isinstance(places, slice) else rows.take(places, axis=0)
         self._num_requests += not exact
         zeroed = [table] if stored_only else []
         return self._wait(lambda: self._client.look_up({table: unique}, exact=exact, stored_only=zeroed))[table]
 
     def expire(self) -> None:
-        """Forget the rows that lookups have taken, because they have changed on the servers."""
+        """Forget the rows that lookups have taken, because they have changed. Pending requests stay valid."""
         for batch in self._announced.values():
-            batch.expire()
+            batch.rows = None
 
     def cancel(self) -> None:
         """Forget all rows, prefetched ones too. The ids stay, so that one request fetches the rows again."""
@@ -240,14 +334,15 @@ class Lookups:
         self._waited_s += time.monotonic() - began_s
         return rows
 
-    def _batch_rows(self, ids: Mapping[int, Ids]) -> BatchRows:
+    def _batch_rows(self, ids: Mapping[int, Ids]) -> _BatchRows:
         # A script may enter no_grad only inside its loop, so the module's mode is the better prediction.
         stored_only = {table for table in ids if self._modules[table].zeroes_unseen(records_gradient=False)}
-        return BatchRows(self._client, ids, stored_only)
+        return _BatchRows(self._client, ids, stored_only)
 
     def _by_number(self, ids: Mapping[Any, torch.Tensor]) -> dict[int, Ids]:
         for table in ids.keys() - self._numbers.keys():
-            if not isinstance(table, torch.nn.Embedding | torch.nn.EmbeddingBag):  # too small to be converted
+            # A layer of torch may have been too small to be converted.
+            if not isinstance(table, torch.nn.Embedding | torch.nn.EmbeddingBag) or not table.weight.numel():
                 raise ConfigError(
                     f"cannot prefetch rows: {table!r} is no embedding table of the job; the loader's rows= must name"
                     " tables of the model"

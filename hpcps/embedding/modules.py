@@ -12,28 +12,30 @@ from typing import Any
 import torch
 from torch.nn import functional
 
-from hpcps.embedding.base import ANY_ID, ServerTable, request_rows
+from hpcps.embedding.base import ServerTable, request_rows
 from hpcps.embedding.pooling import Bags, bag_offsets
 from hpcps.errors import ConfigError
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["ANY_ID", "ServerEmbedding", "ServerEmbeddingBag", "ServerTable", "request_rows"]
+__all__ = ["ServerEmbedding", "ServerEmbeddingBag", "ServerTable", "request_rows"]
 
 
-class ServerEmbedding(ServerTable):
+class ServerEmbedding(ServerTable, torch.nn.Embedding):  # type: ignore[misc]
     """A replacement for ``torch.nn.Embedding(sparse=True)`` whose rows are stored and trained on the servers.
 
     Train it through a ``DistributedOptimizer`` with SGD (without momentum), Adagrad, SparseAdam, `RowWiseAdagrad` or
     `FTRL`. Adam, AdamW and weight decay need ``"lazy_rows": True`` in the parameter group.
     Its ``weight`` is an empty placeholder: read rows with `rows` or ``state_dict``, and set them with
-    `from_pretrained`, `initialize_from` or ``load_state_dict``.
+    `from_pretrained`, `initialize_from` or ``load_state_dict``. Before the optimizer is wrapped, an initializer that
+    gives zeros, or normal or uniform values around 0, sets ``std`` and draws a new ``seed``; any other is refused.
 
     Args:
-        num_embeddings: number of rows; None accepts any non-negative int64 id, such as 63 bits of a hash.
+        num_embeddings: number of rows; None accepts any non-negative int64 id, such as 63 bits of a hash. Such an id
+            without a trained row gives zeros in ``eval()`` mode under ``torch.no_grad()``, and else initial values.
         embedding_dim: values per row.
         padding_idx: id of a row that starts as zeros and is never trained.
         sparse: ignored; a step always updates only the rows in its batch.
-        std: standard deviation of the initial values; None: 1, as in torch.
+        std: standard deviation of the initial values, which are nearly normal; None: 1, as in torch.
         seed: a row's initial values depend on this and on its id; None: drawn from torch's generator.
         admit_after: an id is stored and trained once it has occurred in this many steps.
         expire_after: a row is evicted soon after this many steps of the table without its id; 0: never.
@@ -59,7 +61,7 @@ class ServerEmbedding(ServerTable):
     """
 
     @uncompiled
-    def forward(self, ids: torch.Tensor | None = None, *, input: torch.Tensor | None = None) -> torch.Tensor:
+    def forward(self, ids: torch.Tensor | None = None, *, input: torch.Tensor | None = None) -> torch.Tensor:  # type: ignore[override]
         """Look up the row of each id. The result has shape ``[*ids.shape, embedding_dim]``.
 
         Args:
@@ -76,7 +78,7 @@ class ServerEmbedding(ServerTable):
         return functional.embedding(self._indices(found, ids, device), rows, padding_idx=padding)
 
 
-class ServerEmbeddingBag(ServerTable):
+class ServerEmbeddingBag(ServerTable, torch.nn.EmbeddingBag):  # type: ignore[misc]
     """A replacement for ``torch.nn.EmbeddingBag(sparse=True)`` whose rows are stored and trained on the servers.
 
     It is trained, saved and initialized like `ServerEmbedding`.
@@ -118,7 +120,7 @@ class ServerEmbeddingBag(ServerTable):
         self.include_last_offset = include_last_offset
 
     @uncompiled
-    def forward(
+    def forward(  # type: ignore[override]
         self,
         ids: torch.Tensor | None = None,
         offsets: torch.Tensor | None = None,

@@ -165,9 +165,9 @@ def update_rows(
         table.step(ids, gradients, batch_frac, used | {"step": step} if optimizer.state else used)
         return
     unique, inverse = np.unique(np.concatenate(ids), return_inverse=True)
-    weight, grad = np.empty((2, unique.size, spec.dim), np.float32)
+    weight, grad = np.zeros((2, unique.size, spec.dim), np.float32)
     state = np.empty((unique.size, len(optimizer.state), spec.dim), np.float32)
-    kernels.sum_rows(inverse, np.concatenate(gradients), grad.reshape(-1), spec.dim)
+    np.add.at(grad, inverse, np.concatenate(gradients).reshape(-1, spec.dim))
     table.look_up(unique, weight.reshape(-1))
     table.write(unique, weight.reshape(-1), spec.initial_state)  # stores the new rows, with their initial state
     table.read(unique, weight.reshape(-1), state.reshape(-1))

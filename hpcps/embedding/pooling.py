@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
@@ -14,7 +14,10 @@ from hpcps.embedding.client import Ids
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.worker.client import Array
 
-__all__ = ["Bags", "bag_offsets", "pool"]
+__all__ = ["Bags", "GradientSink", "bag_offsets", "pool"]
+
+GradientSink: TypeAlias = Callable[[Callable[[], Array]], None]
+"""Takes the gradient of some rows during backward, as a function that returns it once it has reached the host."""
 
 with torch.inference_mode(False):
     _LEAF = torch.empty(0, device="cpu", requires_grad=True)
@@ -38,7 +41,7 @@ class _Pool(torch.autograd.Function):
     """Its only tensor input is empty, and makes autograd call it in a backward pass that reaches all parameters."""
 
     @staticmethod
-    def forward(ctx: Any, _: torch.Tensor, call: tuple[Array, Bags, Callable[[Array], None]]) -> torch.Tensor:
+    def forward(ctx: Any, _: torch.Tensor, call: tuple[Array, Bags, GradientSink]) -> torch.Tensor:
         rows, ctx.bags, ctx.on_gradient = call
         ctx.shape = rows.shape
         return pool(rows, ctx.bags, None)
@@ -53,11 +56,11 @@ class _Pool(torch.autograd.Function):
         sums = np.empty(ctx.shape, np.float32)
         skipped = max(bags.padding, bags.frozen)
         kernels.unpool_rows(given, bags.places, bags.offsets, sums, mean=bags.mean, padding=skipped)
-        ctx.on_gradient(sums)
+        ctx.on_gradient(lambda: sums)
         return None, None
 
 
-def pool(rows: Array, bags: Bags, on_gradient: Callable[[Array], None] | None) -> torch.Tensor:
+def pool(rows: Array, bags: Bags, on_gradient: GradientSink | None) -> torch.Tensor:
     """Sum or average the rows of each bag. Backward passes give the rows' gradient to ``on_gradient``."""
     if on_gradient is not None:
         pooled: torch.Tensor = _Pool.apply(_LEAF, (rows, bags, on_gradient))  # type: ignore[no-untyped-call]

@@ -10,28 +10,21 @@ Steps of different groups are applied in order of arrival.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 
-from hpcps.errors import ProtocolError
-from hpcps.protocol.control_base import ControlMessage, Natural, NonNegative, Sender
+from hpcps.errors import version_error
 from hpcps.protocol.messages import BulkKind
 from hpcps.protocol.table_spec import RowInit
 
 __all__ = [
     "NUM_PARTS",
-    "BeginTableLoad",
-    "EndTableLoad",
-    "Repartition",
-    "RowResponse",
     "RowGradients",
     "RowProtocol",
     "RowRequest",
-    "RowValues",
-    "TableLoadAck",
-    "is_row_message",
+    "RowResponse",
+    "TableCall",
     "pack_rows",
     "unpack_rows",
 ]
@@ -43,8 +36,7 @@ Token: TypeAlias = Any
 """The runtime's opaque handle of a received message."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RowRequest:
+class RowRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Worker to server: look up rows.
 
     Args:
@@ -57,7 +49,6 @@ class RowRequest:
         refresh: send only the rows that changed since the prefetch with the same number; no ids follow.
         exact: bypass the table's codec.
         stored_only: the tables that give zeros for an id without a stored row.
-        listed: a table, and the first and the number of some of its parts, whose stored ids replace the rows.
     """
 
     number: int
@@ -69,32 +60,31 @@ class RowRequest:
     refresh: bool = False
     exact: bool = False
     stored_only: tuple[int, ...] = ()
-    listed: tuple[int, int, int] | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RowResponse:
-    """Server to worker: the requested rows, in the order of the request.
+class RowResponse(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Server to worker: the requested rows, in the order of the request; or the result of a `TableCall`.
 
     Args:
         number: number of the request.
         changed: for a refresh, the number of rows per bank, whose indices in the request precede the rows; else empty.
         busy_s: seconds that the server has spent on rows since the job began.
         num_rows: rows that it has looked up or updated in that time.
-        num_stored: rows that it stores; in response to ``listed``, those of that table.
-        initial: in response to ``listed``, the seed and standard deviation of the table's other rows.
+        num_stored: rows that it stores; in response to a call, those of that table.
+        initial: in response to a call, the seed and standard deviation of the table's other rows.
+        num_steps: in response to a call, the steps that the table has made.
     """
 
     number: int
-    changed: list[int]
+    changed: list[int] = []
     busy_s: float = 0.0
     num_rows: int = 0
     num_stored: int = 0
     initial: RowInit | None = None
+    num_steps: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RowGradients:
+class RowGradients(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Worker to server: the worker's contribution to a step.
 
     Args:
@@ -121,89 +111,43 @@ class RowGradients:
     options: list[dict[str, float]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RowValues:
-    """Row values, either set by a script or migrating from one server to another.
+class TableCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Any other request to a server, which handles it on arrival. Ids in a body are int64, and precede the floats.
+
+        list         respond with the stored ids of some ``parts``
+        read_state   the same, followed by their optimizer state
+        write        set the rows in the body
+        begin_load   the rows that are written until ``end_load`` replace all; ``initial`` generates any others
+        clear_state  give all rows a new optimizer state, and the table ``num_steps``
+        write_state  set the optimizer state in the body
+        hold         keep the table as it is now, unless that is done; ``put_back`` returns all tables to that state
+        migrate      switch to the partition in the body, for some ``parts`` of all tables; respond once that is done
+        restore      from another server: rows that migrate, with their state; ``migrated`` follows the last ones
 
     Args:
-        counts: number of ids per table; the ids and then the values follow, table by table.
-        is_migration: the rows migrate, so each table's values are followed by their optimizer state.
-    """
-
-    counts: list[int]
-    is_migration: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Repartition:
-    """First worker to server, while no worker uses rows: switch to a new partition.
-
-    The server responds once it has received its new rows.
-
-    Args:
-        number: identifies the request in its response.
-        ends: the end of each server's range, see `hpcps.embedding.partition.RowPartition`.
-        parts: the consecutive parts of each table that migrate now; further requests cover the others.
-    """
-
-    number: int
-    ends: list[int]
-    parts: list[int]
-
-
-class BeginTableLoad(ControlMessage, frozen=True, kw_only=True):
-    """First worker to every server: the rows that follow replace all stored rows of a table.
-
-    Args:
-        rank: world rank of the worker.
+        action: one of these.
+        number: identifies the request in its response; 0: there is none.
         table: the number of the table.
-        seed: the new seed of all other rows, as text because it may be any int64; empty: they stay as they are.
-        scale: their new standard deviation.
+        parts: the first and the number of consecutive parts.
     """
 
-    rank: Natural
-    table: Natural
-    seed: str
-    scale: NonNegative
+    action: Literal[
+        "list", "read_state", "write", "begin_load", "end_load", "clear_state", "write_state", "hold", "put_back",
+        "migrate", "restore", "migrated",
+    ]  # fmt: skip
+    number: int = 0
+    table: int = 0
+    parts: tuple[int, int] = (0, 0)
+    initial: RowInit | None = None
+    num_steps: int = 0
 
 
-class EndTableLoad(ControlMessage, frozen=True, kw_only=True):
-    """First worker to every server: all rows since `BeginTableLoad` have arrived."""
-
-    rank: Natural
-    table: Natural
+_DECODER = msgspec.msgpack.Decoder(RowRequest | RowGradients | RowResponse | TableCall)
 
 
-class TableLoadAck(ControlMessage, frozen=True, kw_only=True):
-    """Server to first worker: the response to either message, which rows might otherwise overtake."""
-
-    sender = Sender.SERVER
-
-    server: Natural
-
-
-_KINDS = {
-    BulkKind.ROW_REQUEST: RowRequest,
-    BulkKind.ROW_GRADIENTS: RowGradients,
-    BulkKind.ROW_VALUES: RowValues,
-    BulkKind.ROWS: RowResponse,
-    BulkKind.ROW_CUT: Repartition,
-}
-_ENCODER = msgspec.msgpack.Encoder()
-_DECODERS: dict[BulkKind, msgspec.msgpack.Decoder[Any]] = {
-    kind: msgspec.msgpack.Decoder(header) for kind, header in _KINDS.items()
-}
-_KIND_OF = {header: kind for kind, header in _KINDS.items()}
-
-
-def is_row_message(kind: BulkKind) -> bool:
-    """True for the bulk messages about rows that a server receives."""
-    return kind in _KINDS and kind is not BulkKind.ROWS
-
-
-def pack_rows(header: RowRequest | RowGradients | RowValues | RowResponse | Repartition) -> bytes:
+def pack_rows(header: RowRequest | RowGradients | RowResponse | TableCall) -> bytes:
     """Encode the head of a bulk message."""
-    return bytes([_KIND_OF[type(header)]]) + _ENCODER.encode(header)
+    return bytes([BulkKind.ROWS]) + msgspec.msgpack.encode(header)
 
 
 def unpack_rows(head: bytes) -> Any:
@@ -213,11 +157,9 @@ def unpack_rows(head: bytes) -> Any:
         ProtocolError: a field is missing or has the wrong type.
     """
     try:
-        return _DECODERS[BulkKind(head[0])].decode(head[1:])
-    except (ValueError, KeyError, IndexError) as error:
-        raise ProtocolError(
-            f"cannot decode an embedding message: {error!r}; run the same hpcps on every rank", op="rows"
-        ) from error
+        return _DECODER.decode(head[1:])
+    except msgspec.DecodeError as error:
+        raise version_error(f"cannot decode an embedding message: {error!r}", op="rows") from error
 
 
 class RowProtocol:

@@ -1,7 +1,4 @@
-"""The wire format of embedding rows: float32, 16-bit floats, or int8 with one scale per row.
-
-Ids take four bytes, or eight in tables of more than 2^32 rows.
-"""
+"""The wire format of embedding rows: float32, 16-bit floats, or int8 with one scale per row."""
 
 from __future__ import annotations
 
@@ -11,33 +8,15 @@ from hpcps.compression import dispatch
 from hpcps.core.codecs import Codec
 from hpcps.kernels import Bytes
 from hpcps.kernels.reference.arrays import Floats
-from hpcps.kernels.reference.rows import Ids
 
-__all__ = ["gradient_codec", "decode_ids", "decode_rows", "encode_ids", "encode_rows", "ids_bytes", "rows_bytes"]
+__all__ = ["decode_rows", "encode_rows", "gradient_codec", "rows_bytes"]
 
 _INT8_MAX = 127
-_MAX_UINT32_ROWS = 1 << 32
-"""The largest table whose ids fit in four bytes."""
 
 
 def gradient_codec(codec: Codec) -> Codec:
     """The codec for the gradients of rows that use ``codec``. The gradients of a large batch underflow fp16."""
     return Codec.BF16 if codec is Codec.FP16 else codec
-
-
-def ids_bytes(num_ids: int, num_rows: int) -> int:
-    """The encoded size of ``num_ids`` ids of a table of ``num_rows``."""
-    return num_ids * (4 if num_rows <= _MAX_UINT32_ROWS else 8)
-
-
-def encode_ids(ids: Ids, num_rows: int) -> Bytes:
-    """Encode ids of a table of ``num_rows``."""
-    return (ids.astype(np.uint32) if num_rows <= _MAX_UINT32_ROWS else ids).view(np.uint8)
-
-
-def decode_ids(payload: Bytes, num_rows: int) -> Ids:
-    """Decode ids into a new array."""
-    return payload.view(np.uint32 if num_rows <= _MAX_UINT32_ROWS else np.int64).astype(np.int64)
 
 
 def rows_bytes(codec: Codec, num_rows: int, dim: int) -> int:

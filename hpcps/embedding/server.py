@@ -3,44 +3,46 @@
 from __future__ import annotations
 
 import itertools
+import os
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from hpcps import kernels
-from hpcps.comm.channel import Array, BulkMessage, Bytes, Channel
+from hpcps.comm.channel import Array, BulkMessage, Bytes
 from hpcps.core.codecs import Codec
-from hpcps.core.pacing import REAL_DEVICE, Device
-from hpcps.embedding.banks import NO_IDS, BankIds, make_banks, read_ids, split_body
-from hpcps.embedding.optimizers import state_dim, update_rows
-from hpcps.embedding.partition import RowPartition
+from hpcps.core.pacing import REAL_DEVICE
+from hpcps.embedding.banks import BankIds, make_banks, read_ids, split_body, split_rows
+from hpcps.embedding.optimizers import update_rows
+from hpcps.embedding.partition import owners_of
 from hpcps.embedding.protocol import (
-    Repartition,
     RowGradients,
     RowProtocol,
     RowRequest,
     RowResponse,
-    RowValues,
+    TableCall,
     pack_rows,
     unpack_rows,
 )
-from hpcps.embedding.row_codec import (
-    decode_ids,
-    decode_rows,
-    encode_ids,
-    encode_rows,
-    gradient_codec,
-    ids_bytes,
-    rows_bytes,
-)
-from hpcps.embedding.store import TableStore, read_rows
-from hpcps.errors import ProtocolError
-from hpcps.protocol.table_spec import RowInit, TableSpec
+from hpcps.embedding.row_codec import decode_rows, encode_rows, gradient_codec, rows_bytes
+from hpcps.embedding.store import TableStore
+from hpcps.errors import version_error
+from hpcps.protocol.messages import BulkKind
+from hpcps.protocol.table_spec import RowInit
+from hpcps.server.context import ServerContext
+from hpcps.server.feature import Feature
+from hpcps.server.parts import ServerParts
 
 __all__ = ["RowServer"]
+
+_MAX_THREADS = 4
+"""That work on different tables. They take turns in Python between the kernels, so more gain nothing."""
+_MIN_SHARED_IDS = 4096
+"""A step or lookup with fewer ids takes less time than waking a thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,90 +75,88 @@ class _Prefetch:
         return [np.flatnonzero(changed[:-1]) for changed in self._changed]
 
 
-class RowServer(TableStore):
-    """The embedding rows stored on one server.
+class RowServer(TableStore, Feature):
+    """The embedding rows stored on one server."""
 
-    Args:
-        channel: the server's channel.
-        server: index of this server.
-        tables: all tables of the job.
-        memory: the memory budget of all tables; None: unbounded.
-        folder: directory for snapshots that exceed the budget; empty: snapshots stay in memory.
-        device: sets the pace; its unit of work is a byte.
-    """
-
-    def __init__(
-        self,
-        channel: Channel,
-        server: int,
-        tables: Sequence[TableSpec],
-        *,
-        memory: kernels.RowMemory | None = None,
-        folder: str = "",
-        device: Device | None = None,
-    ) -> None:
-        super().__init__(server, tables, num_servers=len(channel.servers), memory=memory, folder=folder)
-        self._channel = channel
-        self._banks = make_banks(tables)
+    def __init__(self, context: ServerContext) -> None:
+        super().__init__(context.index, len(context.roles.servers), context.config.tables)
+        self._context = context
+        self._channel = context.channel
         self._protocol = RowProtocol()
         self._prefetches: dict[tuple[int, int], _Prefetch] = {}
         """By worker rank and request number."""
-        self._repartition: tuple[int, int] | None = None
-        """Worker rank and request number of a repartition that still waits for rows from other servers."""
-        self._num_senders = 0
-        """Servers whose rows for the newest partition have arrived."""
-        self._device = device or REAL_DEVICE
+        self._migrations: list[tuple[int, int]] = []
+        """Request number and rank of the worker's call to migrate, and of the other servers that have done so."""
+        # The workers on this host wait for their rows, so the server is not limited to its own part of the cores.
+        self._num_helpers = min(len(os.sched_getaffinity(0)), _MAX_THREADS) - 1
+        self._helpers = ThreadPoolExecutor(_MAX_THREADS, "hpcps-rows")
         self._busy_s = 0.0
         self._num_rows = 0
 
+    def open(self, parts: ServerParts) -> None:
+        """Create the tables that the workers registered."""
+        self.create_tables(parts.registration.tables)
+        self._banks = make_banks(parts.registration.tables)
+        self._protocol = RowProtocol()
+        self._prefetches = {}
+        self._context.handlers.on_bulk(BulkKind.ROWS, lambda _, bulk: self.on_bulk(bulk))
+
+    def close(self) -> None:
+        """Release the pending messages, whose buffers are in the workers' memory."""
+        self._helpers.shutdown()
+        for message in self._protocol.waiting():
+            message.bulk.release()
+
     def on_bulk(self, bulk: BulkMessage) -> None:
-        """Handle a row message: a lookup, gradients, initial values, a repartition, or another server's rows."""
+        """Handle a lookup, gradients, or a call."""
         began_s = time.monotonic()
         num_bytes = bulk.body.size
         header = unpack_rows(bulk.head)
-        if isinstance(header, Repartition):
-            self._repartition = bulk.source, header.number
-            self._migrate(RowPartition(header.ends), header.parts)
-            bulk.release()
+        if isinstance(header, TableCall):
+            self._on_call(header, bulk)
+        elif isinstance(header, RowRequest):
+            self._protocol.on_request(header, self._parse(header, bulk))
         else:
-            self._dispatch(header, bulk)
-        if self._repartition is not None and self._num_senders == len(self._channel.servers) - 1:
-            (worker, number) = self._repartition
-            self._repartition = None
-            self._num_senders = 0
-            self._channel.bulk_parts(worker, pack_rows(RowResponse(number=number, changed=[])), [])
-        self._device.pace(max(self._num_steps, default=0), num_bytes, began_s=began_s)
-        self._busy_s += time.monotonic() - began_s
-
-    def _dispatch(self, header: Any, bulk: BulkMessage) -> None:
-        try:
-            if isinstance(header, RowValues):
-                self._load(header, bulk)
-                return
-            message = self._parse(header, bulk)
-        except ValueError as error:
-            raise ProtocolError(
-                f"cannot parse an embedding message from rank {bulk.source}: {error}; run the same hpcps on every rank",
-                rank=self._channel.rank,
-                op="rows",
-            ) from error
-        if isinstance(header, RowRequest):
-            self._protocol.on_request(header, message)
-        else:
-            for parts in self._protocol.on_gradients(header, bulk.source, message):
+            for parts in self._protocol.on_gradients(header, bulk.source, self._parse(header, bulk)):
                 self._step(parts)
         for request in self._protocol.take_ready():
-            if request.header.listed is None:
-                self._respond(request)
-            else:
-                self._list(request)
+            self._respond(request)
+        (self._context.emulated or REAL_DEVICE).pace(max(self._num_steps, default=0), num_bytes, began_s=began_s)
+        if not isinstance(header, TableCall):
+            self._busy_s += time.monotonic() - began_s
+        self._channel.timeline.add("apply", began_s, what="rows of tables")
 
     def _parse(self, header: RowRequest | RowGradients, bulk: BulkMessage) -> _Parsed:
         """Check the size of a message body, then split it into ids and gradients."""
-        ids, rest = read_ids(self._banks, header.counts, bulk.body)
-        pushed = ids if isinstance(header, RowGradients) else ()
-        sizes = [each.bank.gradient_bytes(each.ids.size) for each in pushed]
-        return _Parsed(bulk, header, ids, split_body(rest, sizes))
+        try:
+            ids, rest = read_ids(self._banks, header.counts, bulk.body)
+            pushed = ids if isinstance(header, RowGradients) else ()
+            return _Parsed(
+                bulk, header, ids, split_body(rest, [each.bank.gradient_bytes(each.ids.size) for each in pushed])
+            )
+        except ValueError as error:
+            raise version_error(
+                f"cannot parse an embedding message from rank {bulk.source}: {error}", op="rows"
+            ) from error
+
+    def _run(self, tasks: Sequence[Callable[[], None]], ids: Sequence[BankIds]) -> None:
+        """Run one task per table, on several threads if they have many ids together."""
+        num_ids = sum(each.ids.size for each in ids)
+        self._num_rows += num_ids
+        pending = iter(tasks)
+
+        def work() -> None:
+            for task in pending:
+                task()
+
+        num_helpers = min(self._num_helpers, len(tasks) - 1, num_ids // _MIN_SHARED_IDS)
+        helpers = [self._helpers.submit(work) for _ in range(num_helpers)]
+        work()
+        for helper in helpers:
+            if not helper.cancel():
+                helper.result()
+
+    # --- steps -------------------------------------------------------------------------------------
 
     def _step(self, parts: Sequence[_Parsed]) -> None:
         """Apply one step of a group, given the gradients of all its members."""
@@ -166,29 +166,27 @@ class RowServer(TableStore):
         for index, bank in enumerate(self._banks):
             touched = [part.ids[index] for part in parts]
             members = [_by_table(part.ids[index], part.payloads[index]) for part in parts]
-            self._num_rows += sum(each.ids.size for each in touched)
-            evicted = {}
-            for table, *pairs in zip(bank.tables, *members, strict=True):
-                if has_gradients[table] and (gone := self._update(table, pairs, header)).size:
-                    evicted[table] = gone
+            evicted: dict[int, list[Array]] = {}
+            given = [each for each in zip(bank.tables, *members, strict=True) if has_gradients[each[0]]]
+            self._run([partial(self._update, table, pairs, header, evicted) for table, *pairs in given], touched)
             touched += [bank.concat(evicted)] if evicted else []
             for prefetch, ids in itertools.product(self._prefetches.values(), touched):
                 prefetch.mark_changed(index, ids)
         for part in parts:
             part.bulk.release()
 
-    def _update(self, index: int, members: Sequence[tuple[Array, Array]], header: RowGradients) -> Array:
-        """Update a table with the ids and gradients of each member. Returns the ids that the step evicts."""
-        table = self._tables[index]
-        spec = self._specs[index]
+    def _update(
+        self, index: int, members: Sequence[tuple[Array, Array]], header: RowGradients, evicted: dict[int, list[Array]]
+    ) -> None:
+        """Update a table with the ids and gradients of each member, and add the ids that this evicts."""
+        table, spec = self._tables[index], self._specs[index]
         self._num_steps[index] += 1
         ids = [own for own, _ in members]
         gradients = [rows for _, rows in members]
-        evicted = NO_IDS
         if spec.tracks_accesses:
             admission = self._admission(index)
             ids, gradients = admission.admit(ids, gradients)
-            evicted = admission.evict(table)
+            evicted[index] = [admission.evict(table)]
         update_rows(
             table,
             spec,
@@ -198,45 +196,47 @@ class RowServer(TableStore):
             batch_frac=header.share_frac,
             step=self._num_steps[index],
         )
-        return evicted
 
-    def _load(self, header: RowValues, bulk: BulkMessage) -> None:
-        given = list(zip(self._tables, self._specs, header.counts, strict=False))
-        sizes = [ids_bytes(count, spec.num_rows) for _, spec, count in given]
-        sizes += [4 * count * (spec.dim + header.is_migration * state_dim(spec)) for _, spec, count in given]
-        parts = split_body(bulk.body, sizes)
-        for (table, spec, count), encoded, payload in zip(given, parts, parts[len(given) :], strict=False):
-            ids = decode_ids(encoded, spec.num_rows)
-            values, state = np.split(payload.view(np.float32), [count * spec.dim])
-            if header.is_migration:
-                table.restore(ids, values, state)
-            else:
-                table.write(ids, values, spec.initial_state)
-        self._num_senders += header.is_migration
+    # --- calls -------------------------------------------------------------------------------------
+
+    def _on_call(self, call: TableCall, bulk: BulkMessage) -> None:
+        if call.action == "migrate":
+            self._migrate(split_rows(bulk.body)[0], call.parts)
+        if call.action in ("migrate", "migrated"):
+            self._migrations.append((call.number, bulk.source))
+            if len(self._migrations) == len(self._channel.servers):
+                number, worker = max(self._migrations)
+                self._migrations = []
+                self._channel.bulk_parts(worker, pack_rows(RowResponse(number=number)), [])
+        else:
+            parts = self._execute(call, bulk.body)
+            spec = self._specs[call.table]
+            response = RowResponse(
+                number=call.number,
+                num_stored=self._tables[call.table].num_touched,
+                initial=RowInit(spec.seed, spec.scale),
+                num_steps=self._num_steps[call.table],
+            )
+            if call.number:
+                self._channel.bulk_parts(bulk.source, pack_rows(response), parts)
         bulk.release()
 
-    def _migrate(self, partition: RowPartition, parts: Sequence[int]) -> None:
+    def _migrate(self, partition: Array, parts: tuple[int, int]) -> None:
         """Switch to a new partition, and send the rows in some parts of each table to their new owners."""
         self._partition = partition
-        all_ids = [table.touched(parts[0], len(parts)) for table in self._tables]
-        owners = [partition.owners(ids) for ids in all_ids]
-        for server, rank in enumerate(self._channel.servers):
-            if server == self._server:
-                continue
-            leaving = [ids[owner == server] for ids, owner in zip(all_ids, owners, strict=True)]
-            sent = [encode_ids(ids, spec.num_rows) for ids, spec in zip(leaving, self._specs, strict=True)]
-            for table, spec, ids in zip(self._tables, self._specs, leaving, strict=True):
-                sent += read_rows(table, spec, ids)
-                table.forget(ids)
-            header = RowValues(counts=[ids.size for ids in leaving], is_migration=True)
-            self._channel.bulk_parts(rank, pack_rows(header), sent)
+        others = {server: rank for server, rank in enumerate(self._channel.servers) if server != self._server}
+        for index, table in enumerate(self._tables):
+            ids = table.touched(*parts)
+            owners = owners_of(ids, partition)
+            for server, rank in others.items():
+                if (leaving := ids[owners == server]).size:
+                    head = pack_rows(TableCall(action="restore", table=index))
+                    self._channel.bulk_parts(rank, head, self._read(index, leaving, table))
+                    table.forget(leaving)
+        for rank in others.values():
+            self._channel.bulk_parts(rank, pack_rows(TableCall(action="migrated")), [])
 
-    def close(self) -> None:
-        """Release the pending messages, whose buffers are in the workers' memory."""
-        for message in self._protocol.waiting():
-            message.bulk.release()
-
-    # --- responses ---------------------------------------------------------------------------------
+    # --- lookups -----------------------------------------------------------------------------------
 
     def _respond(self, request: _Parsed) -> None:
         header: RowRequest = request.header
@@ -268,29 +268,17 @@ class RowServer(TableStore):
         )
         self._channel.bulk(request.bulk.source, pack_rows(response), body, then=then)
 
-    def _list(self, request: _Parsed) -> None:
-        index, first, num_parts = request.header.listed
-        table, spec = self._tables[index], self._specs[index]
-        request.bulk.release()
-        response = RowResponse(
-            number=request.header.number,
-            changed=[],
-            num_stored=table.num_touched,
-            initial=RowInit(spec.seed, spec.scale),
-        )
-        ids = table.touched(first, num_parts) if num_parts else NO_IDS
-        self._channel.bulk_parts(request.bulk.source, pack_rows(response), [ids])
-
-    def _look_up(self, ids: BankIds, out: Bytes, *, codec: Codec, stored_only: Collection[int]) -> None:
+    def _look_up(self, ids: BankIds, out: Bytes, *, codec: Codec, stored_only: Sequence[int]) -> None:
         dim = ids.bank.dim
         rows = out.view(np.float32) if codec is Codec.NONE else np.empty(ids.ids.size * dim, np.float32)
-        for table, span in ids.spans():
-            if span.stop > span.start:
-                own = rows[span.start * dim : span.stop * dim]
-                self._tables[table].look_up(ids.ids[span], own, stored_only=table in stored_only)
+        tasks = [
+            partial(self._tables[table].look_up, ids.ids[span], own, stored_only=table in stored_only)
+            for table, span in ids.spans()
+            if (own := rows[span.start * dim : span.stop * dim]).size
+        ]
+        self._run(tasks, [ids])
         if codec is not Codec.NONE:
             out[:] = encode_rows(codec, rows, dim)
-        self._num_rows += ids.ids.size
 
 
 def _by_table(ids: BankIds, payload: Bytes) -> list[tuple[Array, Array]]:

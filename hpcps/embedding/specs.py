@@ -18,15 +18,7 @@ from hpcps.embedding.state import TableHost
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import TableSpec
 
-__all__ = [
-    "TrainedTable",
-    "check_settings",
-    "find_tables",
-    "check_optimizer_state",
-    "adopt_weights",
-    "is_in_job",
-    "note_job",
-]
+__all__ = ["TrainedTable", "adopt_weights", "check_settings", "find_tables", "is_in_job", "note_job"]
 
 _DENSE_OPTIONS = ("dampening", "momentum", "nesterov", "maximize", "weight_decay")
 """Options that must be off unless a row optimizer lists them; most would change rows that a batch does not touch."""
@@ -111,7 +103,6 @@ def adopt_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> N
     Raises:
         ConfigError: servers cannot reproduce a change.
     """
-    check_optimizer_state(model, optimizer.state)
     num_owners = Counter(id(param) for module in model.modules() for param in module.parameters(recurse=False))
     for name, table in model.named_modules():
         if not isinstance(table, ServerTable):
@@ -122,20 +113,10 @@ def adopt_weights(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> N
                 " same table in both places, or torch.nn.Embedding if a step needs all rows"
             )
         table.take_weight(name)
-        optimizer.state.pop(table.weight, None)
-
-
-def check_optimizer_state(model: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
-    """Check the per-parameter state that an optimizer is about to resume from.
-
-    Raises:
-        ConfigError: it has state for the rows of a table.
-    """
-    for name, table in model.named_modules():
-        if isinstance(table, ServerTable) and state.get(table.weight, {}).get("step"):
+        if optimizer.state.pop(table.weight, {}).get("step"):
             raise ConfigError(
-                f"cannot load optimizer state for table {name!r}: servers restore it only from checkpoints; resume"
-                " with --checkpoint-dir, or use a new optimizer"
+                f"cannot take over the optimizer state of table {name!r}: the servers start its rows anew; call"
+                " load_state_dict on the DistributedOptimizer, or use a new optimizer"
             )
 
 

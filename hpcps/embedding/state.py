@@ -14,6 +14,8 @@ import torch
 from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, initial_rows
 from hpcps.comm.channel import Array
 from hpcps.core.config import TablesConfig
+from hpcps.embedding.lookups import Lookups
+from hpcps.embedding.pooling import GradientSink
 from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, iter_ids
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID, RowInit
@@ -26,12 +28,22 @@ _Table = TypeVar("_Table", bound="TableState")
 
 
 class TableHost(Protocol):
-    """The interface through which a table reads and writes all of its rows on the servers of a job."""
+    """The interface through which a table reaches the servers of a job."""
 
     is_over: bool
     is_excluded: bool
     """True while a checkpoint is saved or restored. The servers handle the rows, so a ``state_dict`` omits them."""
     max_matrix_bytes: int
+    lookups: Lookups
+
+    def check_open(self, table: int) -> None:
+        """Raise `ConfigError` if the servers have shut down."""
+
+    def has_optimizer(self, table: int) -> bool:
+        """Whether the job can train a table."""
+
+    def gradient_sink(self, table: int, ids: Array) -> GradientSink | None:
+        """The function that takes the gradient of some rows during backward; None if they need none."""
 
     def read_all(self, table: int) -> KeyedRows:
         """Return a copy of the stored rows."""
@@ -47,7 +59,7 @@ class TableState(torch.nn.Module):
     """
 
     # Libraries read these attributes of torch's modules. norm_type has no effect without max_norm.
-    max_norm = None
+    max_norm: float | None = None
     norm_type = 2.0
     scale_grad_by_freq = False
     sparse = True
@@ -55,6 +67,13 @@ class TableState(torch.nn.Module):
     _max_matrix_bytes = TablesConfig().state_dict_bytes
     """A larger table has ids and rows in its ``state_dict``. A job sets its own limit."""
     _copied_from: weakref.ref[TableState] | None = None
+    _has_random_padding = False
+    """An initializer has overwritten the padding row, which the servers keep at zero."""
+    first_state: tuple[int, KeyedRows] | None = None
+    """The step count and optimizer state that the script has loaded, until the first step.
+
+    :meta private:
+    """
 
     def __init__(
         self,
@@ -74,7 +93,7 @@ class TableState(torch.nn.Module):
         _freeze: bool = False,
         **others: Any,
     ) -> None:
-        super().__init__()
+        torch.nn.Module.__init__(self)  # that of torch's layer would allocate the rows
         unknown = next((name for name, value in others.items() if value), "")
         if unknown:
             raise ConfigError(f"cannot create a table with {unknown}={others[unknown]}: it is unsupported; remove it")
@@ -96,7 +115,7 @@ class TableState(torch.nn.Module):
         self.std = std
         self.admit_after = admit_after
         self.expire_after = expire_after
-        self.seed = int(torch.randint(2**62, (), device=_real_device(None))) if seed is None else seed
+        self.seed = _draw_seed() if seed is None else seed
         self.first_values: Any = None
         """The initial rows, as `KeyedRows` or any matrix that supports slicing; None: random, or already sent.
 
@@ -146,6 +165,14 @@ class TableState(torch.nn.Module):
         """
         self._check_matrix(matrix)
         self.first_values = concat_chunks(iter_chunks(matrix), (self.num_embeddings, self.embedding_dim))
+
+    def reset_parameters(self) -> None:
+        """Do nothing if the servers are yet to generate the rows; else this is refused like any initializer.
+
+        :meta private:
+        """
+        if self._source is not None or self.first_values is not None or self.weight.numel():
+            torch.nn.init.normal_(self.weight)
 
     def keep_rows(self, rows: torch.Tensor | KeyedRows) -> None:
         """Use a copy of loaded rows as the initial ones.
@@ -205,6 +232,7 @@ class TableState(torch.nn.Module):
 
         :meta private:
         """
+        self.first_state = None
         if self._has_moved:
             self.first_values = None
 
@@ -226,6 +254,11 @@ class TableState(torch.nn.Module):
                 )
             self.first_values = self.weight.detach()
             self.weight.data = self.weight.new_empty(0, self.embedding_dim)
+        elif self._has_random_padding and self.first_values is None:
+            raise ConfigError(
+                f"cannot give the padding row of table {name!r} the random values of its initializer: the servers keep"
+                " it at zero; add weight.data[padding_idx].zero_() to the initializer"
+            )
         elif self._source is not None and self._source.is_over and self._has_moved:
             raise ConfigError(
                 f"cannot resume table {name!r}: its rows were lost when the previous job ended; call"
@@ -272,16 +305,23 @@ class TableState(torch.nn.Module):
 
     def _guard(self, *, is_live: bool = False) -> None:
         shape = None if self.num_embeddings == ANY_ID else (self.num_embeddings, self.embedding_dim)
-        generated_std = weakref.WeakMethod(self._generated_std)
-        guard(self.weight, TableFacts(shape=shape, generated_std=generated_std, name=self._name, is_live=is_live))
+        facts = TableFacts(shape, self.padding_idx, weakref.WeakMethod(self._initialize), self._name, is_live)
+        guard(self.weight, facts)
 
-    def _generated_std(self) -> float | None:
-        """The standard deviation of the rows, if the servers are yet to generate them."""
-        return self._own_initial.std if self._source is None and self.first_values is None else None
+    def _initialize(self, target: torch.Tensor, std: float, only_padding: bool) -> bool:
+        """Follow an initializer of the weight or of its padding row. False if the servers cannot generate its rows."""
+        is_weight = target.untyped_storage() is self.weight.untyped_storage()  # and no copy of it
+        if not is_weight or self._source is not None or self.first_values is not None or (only_padding and std):
+            return False
+        if not only_padding:
+            self.std, self.seed = std, _draw_seed()  # tables that were copies of each other now differ
+        is_returned = self.padding_idx is not None and isinstance(self, torch.nn.Embedding)  # bags ignore that row
+        self._has_random_padding = is_returned and std > 0
+        return True
 
     def _state(self) -> dict[str, Any]:
         """The attributes for a copy without a job."""
-        state = {**self.__dict__, "_source": None, "_copied_from": None}
+        state = {**self.__dict__, "_source": None, "_copied_from": None, "first_state": None}
         if self._source is not None:
             rows = self.all_rows()
             state |= {"first_values": rows, "_has_moved": isinstance(rows, KeyedRows) and rows.initial is None}
@@ -393,6 +433,10 @@ def _clone(rows: torch.Tensor | KeyedRows) -> torch.Tensor | KeyedRows:
     matrix = rows.rows if isinstance(rows, KeyedRows) else rows
     values = concat_chunks(iter_chunks(matrix), (len(matrix), matrix.shape[1]))
     return replace(rows, ids=rows.ids.clone(), rows=values) if isinstance(rows, KeyedRows) else values
+
+
+def _draw_seed() -> int:
+    return int(torch.randint(2**62, (), device=_real_device(None)))
 
 
 def _real_device(device: torch.device | str | int | None) -> torch.device:

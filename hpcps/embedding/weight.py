@@ -1,7 +1,7 @@
 """The ``weight`` of a server-side table and its ``grad``: tensors without rows, which refuse all that would need rows.
 
-    weight   has metadata and the shape of the table, can be copied, and accepts an initializer that gives the scale
-             at which the servers generate the rows anyway
+    weight   has metadata and the shape of the table, can be copied, and accepts an initializer whose rows the
+             servers can generate
     grad     is not None between backward and step, so that every way to clear it reaches the rows' gradients
 
 Calls from hpcps, from torch's modules, and from the optimizers of torch and TorchRec pass unchecked.
@@ -10,7 +10,6 @@ Matrices that stand in for the weight are read in chunks.
 
 from __future__ import annotations
 
-import math
 import sys
 import tempfile
 import weakref
@@ -79,13 +78,14 @@ _ZEROING = ("zero_", "_foreach_zero_")
 _FILLING = ("__imul__", "__setitem__", "constant_", "fill_", "mul_")
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class TableFacts:
     """What a weight knows about its table.
 
     Args:
         shape: the shape of the table; None if it accepts any id.
-        generated_std: the table's method that returns the scale of its rows, if they are yet to be generated.
+        padding_idx: the id of its padding row.
+        initialize: the table's method that follows an initializer; see ``TableState._initialize``.
         name: the table's name in the model, once the table has joined a job.
         is_live: the weight stands for rows on the servers. That of a copy of the table does not.
         is_pickling: the table is being pickled, which saves its rows.
@@ -93,7 +93,8 @@ class TableFacts:
     """
 
     shape: tuple[int, int] | None
-    generated_std: weakref.WeakMethod[Callable[[], float | None]]
+    padding_idx: int | None
+    initialize: weakref.WeakMethod[Callable[[torch.Tensor, float, bool], bool]]
     name: str = ""
     is_live: bool = False
     is_pickling: bool = False
@@ -163,6 +164,10 @@ class _Gradient(_Guarded):
     """Stands for the gradients of rows, which the job holds; or for zeros in their place."""
 
     is_zero = False
+
+
+class _PaddingRow(_Guarded):
+    """``weight[padding_idx]``, which initializers set to zero."""
 
 
 class TableWeight(_Guarded, torch.nn.Parameter):
@@ -256,8 +261,20 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
         for each in guarded:
             vars(each)["is_zero"] = True
         return function(*args, **kwargs)
-    if is_gradient and name in ("data", "detach") and accessor != "__set__":
+    if isinstance(first, _Gradient | _PaddingRow) and name in ("data", "detach") and accessor != "__set__":
         return first
+    if name.endswith("etitem__") and not is_gradient and type(args[1]) is int and args[1] == facts.padding_idx:
+        row = _like(first.detach(), _PaddingRow, facts)
+        return row if name == "__getitem__" else _checked(torch.Tensor.fill_, (row, args[2]), {}, caller)
+    if (
+        name.endswith("_")
+        and not name.startswith("_")
+        and not is_gradient
+        and _initializes(first, function, args, kwargs)
+    ):
+        return first
+    if isinstance(first, _PaddingRow):
+        _refuse(first, name)
     if name in _SIZES and facts.shape is not None and not is_gradient:
         return function(torch.empty((), device="meta").expand(facts.shape), *args[1:], **kwargs)
     if name == "zeros_like":  # it may become the gradient
@@ -269,9 +286,6 @@ def _checked(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], calle
         result = function(*args, **kwargs)
         is_copy = type(result) is torch.Tensor and not result.numel() and not name.startswith("new")
         return _like(result, _Gradient if is_gradient else _Guarded, facts) if is_copy else result
-    is_in_place = name.endswith("_") and not name.startswith("_")
-    if is_in_place and not is_gradient and _gives_generated_rows(function, args, kwargs, facts):
-        return first
     _refuse(first, "nn.init" if caller == _INIT else name)
 
 
@@ -292,18 +306,17 @@ def _zeroes(name: str, operands: list[Any]) -> bool:
     )
 
 
-def _gives_generated_rows(function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], facts: TableFacts) -> bool:
-    """Whether a call initializes the weight at the scale at which the servers will generate its rows."""
+def _initializes(target: _Guarded, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Let a table follow a call that initializes its weight, and return whether it can."""
 
     def initialize(probe: torch.Tensor) -> None:
         own_args, own_kwargs = tree_map_only(_Guarded, lambda _: probe, (args, kwargs))
         function(*own_args, **own_kwargs)
 
-    generated_std = facts.generated_std()
-    if generated_std is None or (wanted := generated_std()) is None:
-        return False
-    std = initial_std(initialize, torch.empty(facts.shape or 1, device="meta"))
-    return std is not None and math.isclose(std, wanted, rel_tol=1e-6)
+    assert target.facts is not None
+    std = initial_std(initialize, torch.empty(target.facts.shape or 1, device="meta"))
+    follow = target.facts.initialize()
+    return std is not None and follow is not None and follow(target, std, isinstance(target, _PaddingRow))
 
 
 def _like(tensor: torch.Tensor, kind: type[_Guarded], facts: TableFacts | None) -> Any:
@@ -324,5 +337,6 @@ def _refuse(tensor: _Guarded, name: str) -> NoReturn:
         f"cannot use the weight of {tensor.facts.title} in {name}: it is a placeholder, and the rows are on the"
         " servers; read them with table.rows(ids) or model.state_dict(), set them with std= or load_state_dict, average"
         " them with torch.optim.swa_utils.AveragedModel, or keep a torch.nn.Embedding on the workers. A loop over all"
-        " parameters can skip those whose numel() is 0"
+        " parameters can skip those whose numel() is 0. An initializer must give zeros, or normal or uniform values"
+        " around 0, to a table without initial rows, before the DistributedOptimizer is created"
     )

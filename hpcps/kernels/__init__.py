@@ -30,14 +30,12 @@ __all__ = [
     "decode",
     "decode_accumulate",
     "encode",
-    "find_ids",
     "find_in_tables",
     "isa",
     "pool_rows",
     "unpool_rows",
     "num_threads",
     "set_num_threads",
-    "sum_rows",
     "unique_ids",
     "fallback_reason",
 ]
@@ -54,8 +52,6 @@ decode = _kernels.decode
 decode_accumulate = _kernels.decode_accumulate
 set_num_threads = _kernels.set_num_threads
 num_threads = _kernels.num_threads
-sum_rows = _kernels.sum_rows
-find_ids = _kernels.find_ids
 unique_ids = _kernels.unique_ids
 Engine = getattr(_kernels, "Engine", None)
 """The class that `hpcps.transport.engine` describes. The numpy fallback has none."""

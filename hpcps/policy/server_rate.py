@@ -1,7 +1,7 @@
-"""Estimates a server's time per gradient byte, with its uncertainty, from periodic load samples.
+"""Estimates a server's time per byte, with its uncertainty, from periodic load samples.
 
 A load sample is the mean over an interval of steps. Samples of an unchanged server differ by 10 % on a busy host, and
-shard migration needs to know whether two servers differ by more than that.
+migration needs to know whether two servers differ by more than that.
 """
 
 from __future__ import annotations
@@ -9,12 +9,13 @@ from __future__ import annotations
 import itertools
 import math
 import statistics
+from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-__all__ = ["EstimateRate", "LoadSample", "NUM_LOAD_SAMPLES", "RateEstimate", "RateAtHigherLoad"]
+__all__ = ["ServerSpeed"]
 
-NUM_LOAD_SAMPLES = 64
+_NUM_SAMPLES = 64
 """Number of load samples worth keeping; they determine the noise to 10 %."""
 
 _RATE_SAMPLES = 16
@@ -45,51 +46,40 @@ _EXPIRY_SAMPLES = 16
 """Samples for which a load-dependent slowdown is remembered; doubles each time the slowdown recurs."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LoadSample:
-    """One load sample of a server.
+@dataclass(kw_only=True, eq=False)
+class ServerSpeed:
+    """What is known of one server.
 
     Args:
-        byte_s: mean time per gradient byte in the interval, above 0.
-        load: gradient bytes per step, above 0.
-    """
-
-    byte_s: float
-    load: float
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RateEstimate:
-    """A server's estimated time per byte.
-
-    Args:
-        byte_s: the estimate.
-        error_frac: its relative standard error.
-        low_s: the smaller of the two latest samples; 0 with fewer than two.
+        byte_s: its estimated time per byte.
+        error_frac: the relative standard error of that.
+        low_s: the smaller of the two latest samples, as one may reflect a brief stall; 0 with fewer than two.
         high_s: the larger of them; infinite with fewer than two.
+        more_byte_s: its time per byte at a higher load than the current one; 0: the same as now.
+        step_s: the step time in its latest sample; 0: it has none.
+        memory_bytes: free memory; infinite if unknown.
+        allowed: it may hold shards.
     """
 
     byte_s: float
-    error_frac: float
-    low_s: float
-    high_s: float
+    error_frac: float = 1.0
+    low_s: float = 0.0
+    high_s: float = math.inf
+    more_byte_s: float = 0.0
+    step_s: float = 0.0
+    memory_bytes: float = math.inf
+    allowed: bool = True
+    _samples: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=_NUM_SAMPLES))
 
+    def add_sample(self, *, busy_s: float, load: float, step_s: float) -> None:
+        """Update the estimates by the means of an interval: busy seconds, bytes and seconds per step, all above 0.
 
-class EstimateRate:
-    """Estimate a server's rate from its recent load samples.
-
-    The estimate is the median of the latest run of consistent samples. If the run began with a change, its oldest
-    sample is dropped, because it may span the change. A single sample may reflect a brief stall, so the two latest are
-    also returned.
-    """
-
-    def decide(self, samples: Sequence[float]) -> RateEstimate:
-        """Estimate the rate.
-
-        Args:
-            samples: mean time per byte in each interval, above 0, newest last; at least one.
+        The estimate is the median of the latest run of consistent samples. If the run began with a change, its oldest
+        sample is dropped, because it may span the change.
         """
-        logs = [math.log(sample) for sample in samples]
+        self._samples.append((busy_s / load, load))
+        rates, loads = zip(*self._samples, strict=True)
+        logs = [math.log(rate) for rate in rates]
         noise = _noise(logs)
         newest = logs[-_RATE_SAMPLES:]
         consistent = [logs[-1]]
@@ -99,40 +89,29 @@ class EstimateRate:
             consistent.append(value)
         if 1 < len(consistent) < len(newest):
             consistent.pop()
-        count = len(consistent)
-        error = noise / math.sqrt(count) * (_MEDIAN_ERROR if count > 2 else 1.0)
-        known = len(samples) > 1
-        return RateEstimate(
-            byte_s=math.exp(statistics.median(consistent)),
-            error_frac=error,
-            low_s=min(samples[-2:]) if known else 0.0,
-            high_s=max(samples[-2:]) if known else math.inf,
-        )
+        self.byte_s = math.exp(statistics.median(consistent))
+        self.error_frac = noise / math.sqrt(len(consistent)) * (_MEDIAN_ERROR if len(consistent) > 2 else 1.0)
+        self.more_byte_s = _rate_at_higher_load(rates, loads)
+        self.step_s = step_s
+        if len(rates) > 1:
+            self.low_s, self.high_s = sorted(rates[-2:])
 
 
-class RateAtHigherLoad:
-    """Estimates a server's time per byte at a higher load than its current one.
+def _rate_at_higher_load(rates: Sequence[float], loads: Sequence[float]) -> float:
+    """Return the time per byte at a higher load than that of the last sample; 0: unknown.
 
     A CPU quota or a cache can make a server slower as its load grows. Only earlier samples at a higher load show this.
     They are ignored if the server has since been just as slow at the current load, because the load was then not the
     cause. They also expire, later each time the slowdown recurs, because the cause may disappear while the load is low.
     """
-
-    def decide(self, samples: Sequence[LoadSample]) -> float:
-        """Return the time per byte at a higher load; 0: unknown.
-
-        Args:
-            samples: load samples of one server, newest last.
-        """
-        more = [at for at, sample in enumerate(samples) if sample.load > _MORE * samples[-1].load]
-        if len(more) < _MIN_SAMPLES:
-            return 0.0
-        byte_s = statistics.median(samples[at].byte_s for at in more[-_HIGH_LOAD_SAMPLES:])
-        since = samples[more[-1] + 1 :]
-        times = 1 + sum(after - before > 1 for before, after in itertools.pairwise(more))
-        as_slow = sum(sample.byte_s * _MORE > byte_s for sample in since)
-        is_recent = len(since) <= _EXPIRY_SAMPLES * 2 ** (times - 1)
-        return byte_s if is_recent and as_slow < _MIN_SAMPLES else 0.0
+    more = [at for at, load in enumerate(loads) if load > _MORE * loads[-1]]
+    if len(more) < _MIN_SAMPLES:
+        return 0.0
+    byte_s = statistics.median(rates[at] for at in more[-_HIGH_LOAD_SAMPLES:])
+    since = rates[more[-1] + 1 :]
+    num_recurrences = sum(after - before > 1 for before, after in itertools.pairwise(more))
+    as_slow = sum(rate * _MORE > byte_s for rate in since)
+    return byte_s if len(since) <= _EXPIRY_SAMPLES << num_recurrences and as_slow < _MIN_SAMPLES else 0.0
 
 
 def _noise(logs: Sequence[float]) -> float:

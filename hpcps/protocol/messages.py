@@ -79,11 +79,7 @@ class BulkKind(enum.IntEnum):
 
     FRAME = 2
     FILE = 3
-    ROW_REQUEST = 4
-    ROW_GRADIENTS = 5
-    ROW_VALUES = 6
     ROWS = 7
-    ROW_CUT = 8
 
 
 def read_head(head: bytes, kind: Any) -> Any:

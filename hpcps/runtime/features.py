@@ -15,7 +15,7 @@ from hpcps.checkpoint.script_state import ScriptState
 from hpcps.core.events import ScriptEvent
 from hpcps.core.layout import TensorSpec
 from hpcps.embedding.convert.model import SUMMARIES
-from hpcps.embedding.feature import EmbeddingFeature
+from hpcps.embedding.server import RowServer
 from hpcps.embedding.specs import adopt_weights, find_tables, note_job
 from hpcps.embedding.tables import Tables
 from hpcps.runtime.job import Job
@@ -29,7 +29,7 @@ __all__ = ["StepFeatures", "make_features", "prepare_model"]
 
 def make_features(context: ServerContext) -> list[Feature]:
     """Create a server's features, in the order in which the server calls them."""
-    embedding = EmbeddingFeature(context)
+    embedding = RowServer(context)
     return [embedding, CheckpointFeature(context, hook=embedding)]
 
 

@@ -232,6 +232,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Return the optimizer state after this worker's last step, in torch's format, also if servers hold it.
 
         Not collective: one worker can call it alone to save it. A plain PyTorch optimizer can load the result.
+        That excludes the entries of embedding tables, whose stored rows each call reads into ``TMPDIR``.
         If servers hold the state, it is read-only; its ``copy.deepcopy`` can be changed.
         """
         return self._steps.state_dict(self._model)
@@ -243,9 +244,16 @@ class DistributedOptimizer(torch.optim.Optimizer):
             ConfigError: the state belongs to another model or to other optimizer settings; nothing was changed.
         """
         steps = self._steps
-        model = self._model
         steps.check_state_available()
         state_dict = state_dict.copy()  # as torch does, which makes the result of `state_dict` writable
+        loads = [hook.take_optimizer_state(steps.models.index(self._model), state_dict) for hook in steps.hooks]
+        self._load_dense_state(state_dict)
+        for load in loads:
+            load()
+
+    def _load_dense_state(self, state_dict: dict[str, Any]) -> None:
+        steps = self._steps
+        model = self._model
         if _customizes_load(self._wrapped):  # only the optimizer knows what this state means
             flags = [dict(group) for group in self.param_groups]
             before = self._wrapped.state

@@ -47,8 +47,9 @@ MAY_IMPORT = {
     "torch.step": "protocol worker torch.nested torch.intercept torch.device torch.model torch.gradient torch.update",
     "checkpoint": "kernels files protocol comm.channel coordinator worker server torch.device torch.state"
     " torch.server torch.model torch.reduce torch.gradient torch.update torch.step",
-    "embedding": "kernels compression protocol comm.channel worker server torch.intercept torch.device torch.nested"
-    " torch.gradient torch.step checkpoint.hooks checkpoint.reader checkpoint.saved_table checkpoint.keyed_rows",
+    "embedding": "kernels policy compression protocol comm.channel worker server torch.intercept torch.device"
+    " torch.nested torch.gradient torch.step checkpoint.reader checkpoint.saved_table"
+    " checkpoint.keyed_rows checkpoint.sorted_rows",
     "forecast": "policy telemetry compression.rules coordinator.cluster_facts",
     "runtime": "kernels policy transport launch telemetry comm coordinator.progress_meter worker server"
     " torch.intercept torch.device torch.server torch.model torch.gradient torch.update torch.step"
@@ -75,7 +76,7 @@ LIBRARIES = {
     "mpi4py": "transport",
     "torch": "checkpoint.keyed_rows checkpoint.export_file checkpoint.increments checkpoint.start_source"
     " checkpoint.warm_start checkpoint.hyperparameters"
-    " torch ddp integrations demo embedding.base embedding.modules embedding.specs embedding.staging"
+    " torch ddp integrations demo embedding.base embedding.modules embedding.specs"
     " embedding.averaging embedding.lookups embedding.pooling"
     " embedding.initializers embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",

@@ -15,7 +15,7 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import RunConfig
-from hpcps.embedding.staging import RowStaging
+from hpcps.embedding.base import _take_gradient
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
 
@@ -100,19 +100,19 @@ def test_discarded_gradients_keep_no_memory() -> None:
         for _ in range(20):
             model(IDS[:12]).square().mean().backward()
             model.zero_grad()
-        (staging,) = job.loop.stepper.hooks[0]._stagings.values()
-        return len(staging._slots)
+        return len(job.loop.stepper.hooks[0].gradients._rows)
 
-    assert run_ranks(worker, num_workers=1).results[0] < 12
+    assert run_ranks(worker, num_workers=1).results[0] <= 2
 
 
 @pytest.mark.usefixtures("late")
 def test_reading_a_gradient_waits_for_it() -> None:
     place = torch.device(KIND, 1)
-    staging = RowStaging(place)
     for number in range(3):
-        crossing = staging.to_host(torch.full((500,), float(number), device=place))
-        assert crossing().tolist() == [number] * 500
+        rows, fetches = torch.zeros(500, device=place, requires_grad=True), []
+        rows.grad = torch.full((500,), float(number), device=place)
+        _take_gradient(fetches.append, rows)
+        assert fetches[0]().tolist() == [number] * 500
 
 
 @pytest.mark.slow

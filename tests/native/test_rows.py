@@ -218,37 +218,6 @@ def test_an_invalid_table_is_refused(make, wrong):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("num_gradients", "num_each"), [(40, 1), (12, 5), (0, 0)])
-def test_rows_of_a_batch_get_the_sum_of_their_gradients(codecs, num_gradients: int, num_each: int) -> None:
-    rng = np.random.default_rng(0)
-    places = rng.integers(0, 9, num_gradients * num_each)
-    gradients = rng.standard_normal(num_gradients * DIM, dtype=np.float32)
-    out = np.full(10 * DIM, np.nan, np.float32)
-    codecs.sum_rows(places, gradients, out, DIM)
-    expected = np.zeros((10, DIM), np.float32)
-    for at, place in enumerate(places.tolist()):
-        expected[place] += gradients.reshape(-1, DIM)[at // num_each]
-    assert np.array_equal(out.reshape(-1, DIM), expected)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("places", "num_gradients", "dim", "message"),
-    [
-        ([0, 1, 2], 2, DIM, "^cannot sum_rows: 3 indices, 6 gradients and 12 sums for rows of 3; pass whole rows"),
-        ([0, 1], 2, 0, "^cannot sum_rows: 2 indices, 0 gradients and 12 sums for rows of 0; pass whole rows"),
-        ([0, 4], 2, DIM, r"^cannot sum_rows places\[1\]: row 4, need 0 to 3$"),
-        ([-1, 0], 1, DIM, r"^cannot sum_rows places\[0\]: row -1, need 0 to 3$"),
-    ],
-)
-def test_invalid_positions_are_refused(codecs, places, num_gradients: int, dim: int, message: str) -> None:
-    out = np.ones(12, np.float32)
-    with pytest.raises(ValueError, match=message):
-        codecs.sum_rows(np.array(places), np.zeros(num_gradients * dim, np.float32), out, dim)
-    assert (out == 1).all()
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("low", "high"), [(7, 8), (0, 50), (-3, 5000), (0, 10**8), (-(2**63), 2**63 - 1)])
 @pytest.mark.parametrize("size", [0, 1, 3000])
 def test_each_id_of_a_batch_is_found_once(codecs, low: int, high: int, size: int) -> None:
@@ -274,10 +243,11 @@ def test_ids_are_found_among_others(codecs, num_known: int) -> None:
     known, some = np.sort(rng.permutation(600)[:num_known]), rng.integers(0, 600, 60)
     ids = np.concatenate([np.arange(-2, 603).repeat(2), np.sort(some), some])
     places, place_of = np.empty_like(ids), {each: place for place, each in enumerate(known)}
-    codecs.find_ids(known, ids, places)
+    arguments = known, np.array([0, known.size]), ids, np.array([0, ids.size])
+    codecs.find_in_tables(*arguments, places)
     assert places.tolist() == [place_of.get(each, -1) for each in ids]
-    with pytest.raises(ValueError, match="2 indices for 60 ids"):
-        codecs.find_ids(known, some, places[:2])
+    with pytest.raises(ValueError, match="pass one per id"):
+        codecs.find_in_tables(*arguments, places[:2])
 
 
 @needs_built

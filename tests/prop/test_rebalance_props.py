@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import random
-from collections import deque
 from dataclasses import dataclass, field, replace
 
 import pytest
@@ -13,9 +12,9 @@ from hypothesis import strategies as st
 
 from hpcps.core.config import RoutingConfig
 from hpcps.core.units import MiB
-from hpcps.policy.rebalance import STATE_COPIES, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad
+from hpcps.policy.rebalance import STATE_COPIES, Rebalance, RebalanceDecision, ShardLoad
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import NUM_LOAD_SAMPLES, EstimateRate, LoadSample, RateAtHigherLoad
+from hpcps.policy.server_rate import ServerSpeed
 
 
 @dataclass
@@ -32,13 +31,9 @@ class Cluster:
     """By server: bytes a step from which on it takes longer, and how much longer, for all of them."""
     warned: bool = True
     """Servers that were slower with more are known."""
-    load_samples: list[deque[LoadSample]] = field(init=False)
-    num_samples: int = 0
-    moved_at: dict[int, int] = field(default_factory=dict)
-    unequal_at: dict[tuple[int, int], int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.load_samples = [deque(maxlen=NUM_LOAD_SAMPLES) for _ in self.byte_s]
+        self.policy = Rebalance(self.config, [ServerSpeed(byte_s=byte_s) for byte_s in self.byte_s], self.shards)
 
     def loads(self) -> list[float]:
         """Bytes a step on each server."""
@@ -69,62 +64,20 @@ class Cluster:
 
     def sample_load(self) -> RebalanceDecision:
         """Measure, decide and move."""
-        self.num_samples += 1
-        held = {shard.server for shard in self.shards}
-        for server in held:
-            byte_s = self.rates()[server] * math.exp(self.rng.gauss(0, self.noise))
-            self.load_samples[server].append(LoadSample(byte_s=byte_s, load=self.loads()[server]))
-        rates = [
-            EstimateRate().decide([each.byte_s for each in load_samples]) if load_samples else None
-            for load_samples in self.load_samples
-        ]
-        more = [
-            RateAtHigherLoad().decide(list(load_samples)) if self.warned else 0.0 for load_samples in self.load_samples
-        ]
-        servers = tuple(
-            ServerSpeed(
-                byte_s=rate.byte_s if rate else byte_s,
-                error_frac=rate.error_frac if rate else 1.0,
-                low_s=rate.low_s if rate else 0.0,
-                high_s=rate.high_s if rate else math.inf,
-                memory_bytes=0,
-                more_byte_s=more[server],
-            )
-            for server, (rate, byte_s) in enumerate(zip(rates, self.byte_s, strict=True))
-        )
-        self.shards = [
-            replace(shard, samples_since_move=self.num_samples - self.moved_at.get(shard.key, -1000))
-            for shard in self.shards
-        ]
-        decision = Rebalance(self.config).decide(
-            RoutingFacts(
-                servers=servers,
-                shards=tuple(self.shards),
-                step_s=self.step_s,
-                unequal=tuple(
-                    pair for pair, sample_load in self.unequal_at.items() if self.num_samples - sample_load <= 3
-                ),
-            )
-        )
+        self.policy.num_polls += 1
+        for server, byte_s, load in zip(self.policy.servers, self.rates(), self.loads(), strict=True):
+            if load:
+                busy_s = load * byte_s * math.exp(self.rng.gauss(0, self.noise))
+                server.add_sample(busy_s=busy_s, load=load, step_s=self.step_s)
+                server.more_byte_s *= self.warned
+        decision = self.policy.decide()
         for move in decision.moves:
-            self.shards[move.key] = replace(self.shards[move.key], server=move.target)
-            self.moved_at[move.key] = self.num_samples
-            self.unequal_at[move.source, move.target] = self.num_samples
+            self.policy.arrive(move)
         return decision
 
 
-def equal_shards(count: int, num_servers: int, *, num_bytes: int = MiB) -> list[ShardLoad]:
-    return [
-        ShardLoad(
-            key=key,
-            num_bytes=num_bytes,
-            pushes_per_step=1.0,
-            server=key % num_servers,
-            pinned=False,
-            samples_since_move=1000,
-        )
-        for key in range(count)
-    ]
+def equal_shards(count: int, num_servers: int) -> list[ShardLoad]:
+    return [ShardLoad(key=key, num_bytes=MiB, load=MiB, server=key % num_servers) for key in range(count)]
 
 
 @pytest.mark.slow
@@ -198,7 +151,7 @@ def test_unequal_servers_converge_within_three_decisions(
     rng = random.Random(seed)
     byte_s = [1e-9 / rate for rate in rates]
     shards = [
-        replace(shard, num_bytes=int(MiB * rng.uniform(0.5, 1.0)))
+        replace(shard, num_bytes=(size := int(MiB * rng.uniform(0.5, 1.0))), load=size)
         for shard in equal_shards(per_server * len(rates), len(rates))
     ]
     # placed by rate, largest first, as at the start of a run
@@ -219,9 +172,16 @@ def test_unequal_servers_converge_within_three_decisions(
     assert max(cluster.times()) <= cluster.ideal_s / 0.9
 
 
+@dataclass
+class RoutingFacts:
+    servers: tuple[ServerSpeed, ...]
+    shards: tuple[ShardLoad, ...]
+    step_s: float
+
+
 facts = st.builds(
     lambda servers, shards, step_s: RoutingFacts(
-        servers=tuple(servers),
+        servers=tuple(replace(server, step_s=step_s) for server in servers),
         shards=tuple(replace(shard, key=key, server=shard.server % len(servers)) for key, shard in enumerate(shards)),
         step_s=step_s,
     ),
@@ -238,7 +198,7 @@ facts = st.builds(
             st.floats(1e-10, 1e-8),
             st.sampled_from([0.0, 0.05, 0.3]),
             st.sampled_from([1.0, 1.2, 3.0]),
-            st.sampled_from([0, HELD_COPIES * MiB, 5 * HELD_COPIES * MiB]),
+            st.sampled_from([math.inf, HELD_COPIES * MiB, 5 * HELD_COPIES * MiB]),
             st.booleans(),
         ),
         min_size=1,
@@ -246,13 +206,12 @@ facts = st.builds(
     ),
     st.lists(
         st.builds(
-            ShardLoad,
-            key=st.just(0),
+            lambda pushes, **fields: ShardLoad(key=0, load=pushes * fields["num_bytes"], **fields),
             num_bytes=st.integers(4, 4 * MiB),
-            pushes_per_step=st.sampled_from([0.0, 0.5, 1.0, 3.0]),
+            pushes=st.sampled_from([0.0, 0.5, 1.0, 3.0]),
             server=st.integers(0, 4),
             pinned=st.booleans(),
-            samples_since_move=st.integers(1, 6),
+            moved_at=st.integers(-6, -1),
         ),
         max_size=40,
     ),
@@ -265,8 +224,8 @@ facts = st.builds(
 @given(facts=facts, hold=st.integers(0, 4))
 def test_moves_keep_every_bound(facts: RoutingFacts, hold: int) -> None:
     config = RoutingConfig(hold_intervals=hold)
-    decision = Rebalance(config).decide(facts)
-    assert decision == Rebalance(config).decide(facts)
+    decision = Rebalance(config, facts.servers, facts.shards).decide()
+    assert decision == Rebalance(config, facts.servers, facts.shards).decide()
     moved = [facts.shards[move.key] for move in decision.moves]
     assert len({shard.key for shard in moved}) == len(moved)
     for shard, move in zip(moved, decision.moves, strict=True):
@@ -275,8 +234,7 @@ def test_moves_keep_every_bound(facts: RoutingFacts, hold: int) -> None:
         assert facts.servers[move.target].allowed
     for index, server in enumerate(facts.servers):
         arrived = [shard for shard, move in zip(moved, decision.moves, strict=True) if move.target == index]
-        if server.memory_bytes:
-            assert sum(shard.num_bytes for shard in arrived) * HELD_COPIES <= server.memory_bytes
+        assert sum(shard.num_bytes for shard in arrived) * HELD_COPIES <= server.memory_bytes
     drained = {s.key for s in facts.shards if not facts.servers[s.server].allowed and not s.pinned}
     if drained:
         assert {shard.key for shard in moved} | set(decision.stuck) == drained
@@ -294,7 +252,7 @@ def _check_relief(facts: RoutingFacts, decision: RebalanceDecision, config: Rout
     before_s, costs = max(times), []
     for move in decision.moves:
         shard = facts.shards[move.key]
-        assert shard.samples_since_move > config.hold_intervals
+        assert -shard.moved_at > config.hold_intervals
         ends = facts.servers[move.source].byte_s, facts.servers[move.target].byte_s
         assert times[move.source] > times[move.target] or not loads[move.target]
         loads[move.source] -= shard.load

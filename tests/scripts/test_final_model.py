@@ -502,6 +502,21 @@ def test_edits_at_the_top_of_an_epoch_apply_once(tmp_path: Path, uses_epochs: bo
     assert_equal(run(tmp_path, body, has_table=True), whole)
 
 
+@pytest.mark.parametrize("num_workers", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_the_top_of_an_epoch_sees_the_rows_that_it_loads(tmp_path: Path, num_workers: int) -> None:
+    def body(script: Script) -> Any:
+        table = script.model[0]
+        script.job.checkpoint()
+        for epoch in script.job.epochs(2):
+            table.load_state_dict({"weight": torch.full((48, 16), epoch / 8)})
+            assert table.rows(torch.arange(48)).unique().tolist() == [epoch / 8]
+            script.epoch()
+        return script.state()
+
+    whole = interrupt(tmp_path, body, has_table=True, num_workers=num_workers)
+    assert_equal(run(tmp_path, body, has_table=True, num_workers=num_workers), whole)
+
+
 def test_a_script_with_its_own_prefetcher_is_saved_between_epochs_only(tmp_path: Path) -> None:
     def prefetched(loader: Any) -> Any:
         batches = iter(loader)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 
 import pytest
 import torch
@@ -80,19 +81,25 @@ def test_weights_that_are_swapped_in_for_an_evaluation_stay(mode):
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_all_workers_evaluate_the_same_rows_of_a_table(mode):
+@pytest.mark.parametrize("place", [0, 3])
+def test_all_workers_evaluate_and_save_the_same_rows_of_a_table(mode, place):
     def worker(job):
         model = nn.Sequential(ht.ServerEmbedding(3, 6), nn.Linear(6, 3))
         optimizer = ht.DistributedOptimizer(sgd(model.parameters()), model, job)
         train, test = (ht.DistributedLoader(DATA, BATCH, job, train=each) for each in (True, False))
-        outputs = []
-        for _ in job.epochs(2):
-            for _, y in train:
+        found = []
+        for epoch in job.epochs(2):
+            for index, (_, y) in enumerate(train):
+                if epoch and index == place:
+                    with torch.no_grad():
+                        for _ in test:
+                            time.sleep(0.02 * job.is_first)  # a straggler
+                            found.append(model(torch.arange(3)))
+                    job.sum(0) if place else None
+                    time.sleep(0.1 * job.is_first)
+                    found.append(model.state_dict())
                 step(model, optimizer, y, y)
-            with torch.no_grad():
-                outputs += [model(torch.arange(3)) for _ in test]
-            job.sum(0)  # or a worker that trains on would change the rows
-        return outputs
+        return found
 
     first, *others = run_ranks(worker, num_workers=4, config=MODES[mode]).results
     torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)

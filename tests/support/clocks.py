@@ -25,7 +25,7 @@ MEASURING = (
     "hpcps.torch.",
     "hpcps.worker.",
     "hpcps.worker.encoders",
-    "hpcps.embedding.load_monitor",
+    "hpcps.embedding.client",
     "hpcps.embedding.lookups",
 )
 """Prefixes of the worker-side modules that get the simulated clock in place of the module ``time``."""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import random
 
-from hpcps.core.config import RoutingConfig
-from hpcps.policy.rebalance import RebalanceDecision, RoutingFacts, ShardMove
+from hpcps.policy.rebalance import Rebalance, RebalanceDecision, ShardMove
 
 __all__ = ["WHERE", "RandomRebalance"]
 
@@ -13,19 +12,19 @@ WHERE = "hpcps.coordinator.router.Rebalance"
 """The name to patch."""
 
 
-class RandomRebalance:
+class RandomRebalance(Rebalance):
     """Moves up to two shards at each decision, and again when they have arrived."""
 
     seed = 0
 
-    def __init__(self, config: RoutingConfig) -> None:
+    def __init__(self, *args) -> None:
+        super().__init__(*args)
         self._rng = random.Random(self.seed)
-        self._num_moving = 2 if config.migrate else 0
 
-    def decide(self, facts: RoutingFacts) -> RebalanceDecision:
+    def decide(self, *, only_drains: bool = False) -> RebalanceDecision:
         moves = []
-        for shard in self._rng.sample(facts.shards, min(self._num_moving, len(facts.shards))):
-            targets = [index for index in range(len(facts.servers)) if index != shard.server]
+        for shard in self._rng.sample(self.shards, min(2 * self._config.migrate, len(self.shards))):
+            targets = [index for index in range(len(self.servers)) if index != shard.server]
             if targets:
-                moves.append(ShardMove(key=shard.key, source=shard.server, target=self._rng.choice(targets)))
-        return RebalanceDecision(moves=tuple(moves), reason="for a change")
+                moves.append(ShardMove(shard.key, shard.server, self._rng.choice(targets)))
+        return RebalanceDecision("for a change", tuple(moves))

@@ -26,11 +26,6 @@ class _Converted(ServerTable):
 
     _original: type
 
-    def reset_parameters(self) -> None:
-        """Do nothing if the servers generate the rows; otherwise this is refused like any call of ``nn.init``."""
-        if self.std is None:
-            nn.init.normal_(self.weight)
-
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         return _new_table, (self._original,), self.__getstate__()
 

@@ -82,6 +82,7 @@ def convert_embeddings(
     Each becomes a `ServerEmbedding` or `ServerEmbeddingBag` in place, with its values, options, hooks and
     ``state_dict`` key. A layer that a table cannot replace, such as one with a tied weight, is kept, and a warning says
     why. Call this after the model is initialized, and before the ``DistributedOptimizer`` is created.
+    The rows of a 16-bit layer are stored and trained in float32.
 
     A large layer on the meta device is never allocated: the servers generate its rows, at the scale of its TorchRec
     config or of ``std``. Unconverted meta layers are allocated on the CPU if a config or ``std`` gives their scale.

@@ -8,7 +8,7 @@ from __future__ import annotations
 from hpcps.kernels.reference.checksum import checksum, checksum_terms
 from hpcps.kernels.reference.codecs import decode, decode_accumulate, encode, num_threads, set_num_threads
 from hpcps.kernels.reference.lookups import find_in_tables, pool_rows, unpool_rows
-from hpcps.kernels.reference.rows import RowMemory, RowTable, find_ids, sum_rows, unique_ids
+from hpcps.kernels.reference.rows import RowMemory, RowTable, unique_ids
 
 __all__ = [
     "RowMemory",
@@ -18,14 +18,12 @@ __all__ = [
     "decode",
     "decode_accumulate",
     "encode",
-    "find_ids",
     "find_in_tables",
     "isa",
     "pool_rows",
     "unpool_rows",
     "num_threads",
     "set_num_threads",
-    "sum_rows",
     "unique_ids",
 ]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcps.kernels.reference.arrays import Floats
-from hpcps.kernels.reference.rows import Ids, find_ids
+from hpcps.kernels.reference.rows import Ids
 
 __all__ = ["find_in_tables", "pool_rows", "unpool_rows"]
 
@@ -60,9 +60,8 @@ def find_in_tables(known: Ids, known_offsets: Ids, ids: Ids, offsets: Ids, place
     if places.size != ids.size:
         raise ValueError("cannot find places: their number differs from that of the ids; pass one per id")
     for first, last, begin, end in zip(known_offsets, known_offsets[1:], offsets, offsets[1:], strict=False):
-        found = places[begin:end]
-        find_ids(known[first:last], ids[begin:end], found)
-        found[found >= 0] += first
+        found = first + np.searchsorted(known[first:last], ids[begin:end])
+        places[begin:end] = np.where(np.isin(ids[begin:end], known[first:last]), found, -1)
 
 
 def _members(places: Ids, offsets: Ids, *, num_rows: int, num_bags: int, padding: int) -> tuple[Ids, Ids, Floats]:

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from hpcps.kernels.reference.arrays import Floats, check_no_overlap, check_typed, check_writable
 
-__all__ = ["Ids", "RowMemory", "RowTable", "find_ids", "mix_bits", "state_dim_of", "sum_rows", "unique_ids"]
+__all__ = ["Ids", "RowMemory", "RowTable", "mix_bits", "state_dim_of", "unique_ids"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
 
@@ -274,65 +274,6 @@ def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
     found, places[:] = np.unique(ids, return_inverse=True)
     unique[: found.size] = found
     return found.size
-
-
-def find_ids(known: Ids, ids: Ids, places: Ids) -> None:
-    """Look up ids in a sorted array.
-
-    Args:
-        known: the ids to search, in ascending order.
-        ids: the ids to find, in any order; ascending is fastest.
-        places: receives the index of each id in ``known``, or -1.
-
-    Raises:
-        TypeError: wrong array type.
-        ValueError: the sizes differ, or memory overlaps.
-    """
-    for name, array in (("known", known), ("ids", ids), ("places", places)):
-        check_typed(array, f"find_ids {name}", np.int64)
-    if places.size != ids.size:
-        raise ValueError(f"cannot find_ids: {places.size} indices for {ids.size} ids; pass one per id")
-    check_writable(places, "find_ids places")
-    check_no_overlap(places, "find_ids places", known, "known")
-    check_no_overlap(places, "find_ids places", ids, "ids")
-    found = np.searchsorted(known, ids)
-    places[:] = np.where(known.take(found, mode="clip") == ids, found, -1) if known.size else -1
-
-
-def sum_rows(places: Ids, gradients: Floats, out: Floats, dim: int) -> None:
-    """Sum the gradients of each row of a batch, in the given order.
-
-    Args:
-        places: the row of ``out`` for each id of the batch.
-        gradients: float32, ``dim`` per row; each row belongs to an equally long run of consecutive places.
-        out: float32, ``dim`` per row; receives the sums.
-        dim: elements per row.
-
-    Raises:
-        TypeError: wrong array type.
-        ValueError: mismatched sizes, a place out of range, or overlapping memory.
-    """
-    check_typed(places, "sum_rows places", np.int64)
-    check_typed(gradients, "sum_rows gradients", np.float32)
-    check_typed(out, "sum_rows out", np.float32)
-    num_gradients, num_rows = (array.size // dim if dim > 0 else 0 for array in (gradients, out))
-    wrong = places.size % num_gradients if num_gradients > 0 else places.size
-    if num_gradients * dim != gradients.size or num_rows * dim != out.size or wrong:
-        raise ValueError(
-            f"cannot sum_rows: {places.size} indices, {gradients.size} gradients and {out.size} sums for rows of {dim};"
-            " pass whole rows, and the same number of indices for each"
-        )
-    outside = np.flatnonzero((places < 0) | (places >= num_rows))
-    if outside.size:
-        at = outside[0]
-        raise ValueError(f"cannot sum_rows places[{at}]: row {places[at]}, need 0 to {num_rows - 1}")
-    check_writable(out, "sum_rows out")
-    check_no_overlap(out, "sum_rows out", places, "places")
-    check_no_overlap(out, "sum_rows out", gradients, "gradients")
-    out[:] = 0
-    if num_gradients:
-        terms = np.repeat(gradients.reshape(-1, dim), places.size // num_gradients, axis=0)
-        np.add.at(out.reshape(-1, dim), places, terms)
 
 
 def _part_of(ids: Ids) -> npt.NDArray[np.uint64]:

@@ -128,8 +128,12 @@ class StepHooks:
     def check_load(self, module: torch.nn.Module, state: Mapping[torch.Tensor, Mapping[str, Any]]) -> None:
         """Run before the optimizer of a module loads this state."""
 
-    def before_state_dict(self, optimizer_index: int) -> None:
-        """Run before the script reads an optimizer's state."""
+    def add_optimizer_state(self, optimizer_index: int, state_dict: dict[str, Any]) -> None:
+        """Add the feature's part to the ``state_dict`` of an optimizer."""
+
+    def take_optimizer_state(self, optimizer_index: int, state_dict: dict[str, Any]) -> Callable[[], None]:
+        """Remove that part from a ``state_dict``, and return a collective function that loads it."""
+        return lambda: None
 
     def check_new_group(self, params: Sequence[torch.Tensor]) -> None:
         """Run before the script adds a parameter group."""
@@ -156,6 +160,9 @@ class StepHooks:
     def end_step(self, fields: dict[str, float]) -> float:
         """Add the feature's fields of the `StepEvent`, and return the seconds that it waited for other ranks."""
         return 0.0
+
+    def before_evaluation(self) -> None:
+        """Run when several groups merge for an evaluation. Collective over the workers."""
 
     def settle(self) -> None:
         """Wait until the servers have applied all that the feature pushed."""

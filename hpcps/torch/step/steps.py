@@ -165,9 +165,10 @@ class Steps:
     def state_dict(self, model: TrainedModel) -> dict[str, Any]:
         """Return the ``state_dict`` of a model's optimizer, wherever it runs."""
         self.check_state_available()
+        state_dict = self.site.update.state_dict(model)
         for hook in self.hooks:
-            hook.before_state_dict(self.models.index(model))
-        return self.site.update.state_dict(model)
+            hook.add_optimizer_state(self.models.index(model), state_dict)
+        return state_dict
 
     def check_state_available(self) -> None:
         """Raise `ConfigError` if the optimizer state was on servers that have shut down."""
@@ -326,6 +327,8 @@ class Steps:
             norms = torch.nn.ModuleList(each for each in layers if isinstance(each, _NormBase))
             with torch.inference_mode(False):
                 self._merge(BufferSync(norms, (), self.worker))
+        for hook in self.hooks:
+            hook.before_evaluation()
 
     def _merge(self, buffers: BufferSync | None) -> None:
         if self.site.may_push_gradients:  # a merge waits for its responses, once no window waits for this group

@@ -202,13 +202,12 @@ def test_a_change_within_an_interval_is_not_mistaken_for_a_lesser_one() -> None:
 
 def test_the_finding_that_a_server_is_slow_expires() -> None:
     cluster = Cluster(make_route(2, 64))
-    for _ in range(2):
-        cluster.finish_all(cluster.report_loads(1, 4))
-    seen = []
-    for _ in range(5):
-        seen.append(cluster.router._facts().unequal)
-        cluster.report_loads(1, 4)
-    assert seen == [((1, 0),)] * 4 + [()]
+    for _ in range(4):
+        cluster.report_loads(1, 1)
+    for _ in range(6):
+        cluster.finish_all(cluster.report_loads(1, 2.5))
+    assert cluster.counts() == [46, 18]
+    assert [cluster.report_loads(1, 3.2) for _ in range(2)] == [[], []]
 
 
 def test_draining_needs_no_load_sample() -> None:
@@ -260,16 +259,16 @@ def test_a_shard_that_arrived_mid_interval_is_not_taken_for_rarely_pushed() -> N
     cluster.finish_all(cluster.report_loads(1, 4))
     partial = [STEPS if shard.epoch == 0 else 3 for shard in cluster.router.route.shards_of(0)]
     cluster.load(0, 1, pushes=partial)
-    assert all(state.pushes_per_step == 1.0 for state in cluster.router._facts().shards)
+    assert all(shard.load == SHARD_BYTES for shard in cluster.router._policy.shards)
     cluster.load(0, 1, pushes=[STEPS // 2, *[STEPS] * 6])
-    assert cluster.router._facts().shards[0].pushes_per_step == 0.5
+    assert cluster.router._policy.shards[0].load == SHARD_BYTES / 2
 
 
 def test_an_unused_server_gets_the_rate_correction_of_the_others() -> None:
     cluster = Cluster(make_route(3, 12, servers=(0, 1)), rates=(1e9, 1e9, 2e9))
     for _ in range(2):
         cluster.report_loads(3, 3)
-    rate = cluster.router._facts().servers[2]
+    rate = cluster.router._policy.servers[2]
     assert rate.byte_s == pytest.approx(1.5e-9)
 
 
@@ -280,7 +279,7 @@ def test_memory_follows_the_latest_report() -> None:
     messages = cluster.load(1, 4)
     assert cluster.finish_all(messages) == 1
     cluster.load(0, 1, memory_bytes=77)
-    assert cluster.router._facts().servers[0].memory_bytes == 77
+    assert cluster.router._policy.servers[0].memory_bytes == 77
 
 
 # facts of servers, their rate, error

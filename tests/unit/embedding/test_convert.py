@@ -226,9 +226,9 @@ def test_a_model_on_the_meta_device(warned):
             ht.DistributedOptimizer(adagrad(model), model, job)
         model.to_empty(device=job.device)
         model.apply(lambda module: getattr(module, "reset_parameters", int)())
-        nn.init.normal_(model.history.weight, std=0.02)
+        nn.init.normal_(model.history.weight, std=0.02).data[model.history.padding_idx].zero_()
         with pytest.raises(ConfigError, match="in nn.init.*set them with std="):
-            nn.init.normal_(model.history.weight, std=5)
+            nn.init.normal_(model.history.weight, mean=5)
         optimizer = ht.DistributedOptimizer(adagrad(model), model, job)
         rows = model.items.rows(torch.arange(5000))
         model(torch.tensor([[3, 4], [5, 6]])).mean().backward()

@@ -6,15 +6,9 @@ import numpy as np
 import pytest
 
 from hpcps.core.codecs import Codec
-from hpcps.embedding.row_codec import (
-    decode_ids,
-    decode_rows,
-    encode_ids,
-    encode_rows,
-    gradient_codec,
-    ids_bytes,
-    rows_bytes,
-)
+from hpcps.embedding.banks import make_banks, read_ids
+from hpcps.embedding.row_codec import decode_rows, encode_rows, gradient_codec, rows_bytes
+from hpcps.protocol.table_spec import TableSpec
 
 ERRORS = {Codec.NONE: 0.0, Codec.FP16: 2**-11, Codec.BF16: 2**-8, Codec.INT8: 0.51 / 127}
 
@@ -43,9 +37,10 @@ def test_zeros_and_non_finite_values_are_preserved() -> None:
 @pytest.mark.parametrize(("num_rows", "size"), [(1, 4), (1 << 32, 4), (1 + (1 << 32), 8), (1 << 40, 8)])
 def test_ids_take_the_bytes_that_they_need(num_rows: int, size: int) -> None:
     ids = np.array([0, num_rows // 3, num_rows - 1])
-    payload = encode_ids(ids, num_rows)
-    assert payload.size == ids_bytes(3, num_rows) == 3 * size
-    assert decode_ids(payload, num_rows).tolist() == ids.tolist()
+    banks = make_banks([TableSpec(name="", num_rows=num_rows, dim=2, seed=0, scale=1.0, rule="sgd")])
+    payload = banks[0].concat({0: [ids]}).encode()
+    assert payload.size == 3 * size
+    assert read_ids(banks, [3], payload)[0][0].ids.tolist() == ids.tolist()
 
 
 def test_gradients_of_a_large_batch_are_not_lost() -> None:

@@ -5,18 +5,17 @@ from __future__ import annotations
 import pytest
 
 from hpcps.embedding.protocol import (
-    Repartition,
     RowGradients,
     RowProtocol,
     RowRequest,
     RowResponse,
-    RowValues,
-    is_row_message,
+    TableCall,
     pack_rows,
     unpack_rows,
 )
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import BulkKind
+from hpcps.protocol.table_spec import RowInit
 
 
 def part(clock: int, *, generation: int = 0, group: int = 0, num_members: int = 2) -> RowGradients:
@@ -73,14 +72,13 @@ def test_a_lookup_sees_its_workers_own_steps() -> None:
     [
         request(3),
         part(3),
-        RowValues(counts=[4]),
         RowResponse(number=7, changed=[1, 2]),
-        Repartition(number=1, ends=[9], parts=[0]),
+        TableCall(action="begin_load", number=1, table=2, initial=RowInit(-(2**63), 0.5)),
     ],
     ids=lambda header: type(header).__name__,
 )
 def test_messages_round_trip(
-    header: RowRequest | RowGradients | RowValues | RowResponse | Repartition,
+    header: RowRequest | RowGradients | RowResponse | TableCall,
 ) -> None:
     assert unpack_rows(pack_rows(header)) == header
 
@@ -89,12 +87,3 @@ def test_messages_round_trip(
 def test_malformed_messages_are_refused(head: bytes) -> None:
     with pytest.raises(ProtocolError, match="^cannot decode an embedding message: "):
         unpack_rows(head)
-
-
-def test_servers_know_which_bulk_messages_are_for_their_rows() -> None:
-    assert [kind.name for kind in BulkKind if is_row_message(kind)] == [
-        "ROW_REQUEST",
-        "ROW_GRADIENTS",
-        "ROW_VALUES",
-        "ROW_CUT",
-    ]

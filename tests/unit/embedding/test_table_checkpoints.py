@@ -15,7 +15,7 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
-from hpcps.embedding import snapshot
+from hpcps.embedding import store
 from hpcps.errors import ConfigError
 from hpcps.runtime.job import Job
 
@@ -38,7 +38,7 @@ def resume_from(job: Job, *, num_epochs: int = 2, dies_at: int = -1) -> list[tor
 @pytest.mark.slow
 def test_a_job_resumes_with_its_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With too little memory, on another number of servers, to the bit. Steps continue between two rows of a copy."""
-    monkeypatch.setattr(snapshot, "_CHUNK_BYTES", 80)
+    monkeypatch.setattr(store, "_CHUNK_BYTES", 80)
     config = RunConfig(checkpoint=CheckpointConfig(dir=str(tmp_path), every="4", keep=100))
     whole = run_ranks(resume_from, num_workers=2, num_servers=2, config=config).results[0]
     for path in sorted(tmp_path.iterdir())[1:]:

@@ -6,6 +6,7 @@ import copy
 import pickle
 import textwrap
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from torch import nn
 
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
-from hpcps.embedding import contents, state, tables
+from hpcps.embedding import contents, state
 from hpcps.embedding import weight as table_weight
 from hpcps.errors import ConfigError, HpcpsError
 from hpcps.runtime.job import Job
@@ -29,7 +30,7 @@ BATCHES = torch.randint(NUM_ROWS, (6, 12), generator=torch.Generator().manual_se
 @pytest.fixture
 def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     reported: list[str] = []
-    for module in (contents, state, tables):
+    for module in (contents, state):
         monkeypatch.setattr(module.logger, "warning", lambda text, *values: reported.append(text % values))
     return reported
 
@@ -133,8 +134,8 @@ def test_other_loads_of_one_worker_are_refused(index: int, then: Callable[[Job],
 @pytest.mark.parametrize(
     ("habit", "message"),
     [
-        (lambda model: nn.init.normal_(model.table.weight, std=0.1), "set them with std="),
-        (lambda model: nn.init.xavier_uniform_(model.table.weight.data), "set them with std="),
+        (lambda model: nn.init.normal_(model.table.weight, mean=0.1), "set them with std="),
+        (lambda model: nn.init.uniform_(model.table.weight.data), "set them with std="),
         (lambda model: setattr(model.table.weight, "data", torch.zeros_like(model.table.weight)), "in data"),
         (lambda model: setattr(model.table.weight, "data", torch.randn_like(model.table.weight)), "in randn_like"),
         (lambda model: (GIVES["data"](model), model.table.weight.register_hook(torch.neg)), "cannot call the hooks"),
@@ -151,25 +152,74 @@ def test_changes_that_would_have_no_effect_are_refused(habit: Callable[[Any], ob
         optimizer_of(model, job)
 
 
+def as_in_bert(module: nn.Module) -> None:
+    if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+        module.weight.data.normal_(mean=0.0, std=0.02)
+        module.weight.data[module.padding_idx].zero_()
+
+
+def with_zero_padding(init: Callable[[Any], object], zero: Callable[[Any], object]) -> Callable[[nn.Module], None]:
+    def initialize(module: nn.Module) -> None:
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+            with torch.no_grad():
+                init(module.weight)
+                zero(module.weight)
+
+    return initialize
+
+
+INITS = [
+    as_in_bert,
+    with_zero_padding(nn.init.zeros_, id),
+    with_zero_padding(nn.init.xavier_normal_, lambda weight: weight[3].fill_(0)),
+    with_zero_padding(nn.init.kaiming_uniform_, lambda weight: nn.init.constant_(weight[3], 0)),
+    with_zero_padding(lambda weight: nn.init.uniform_(weight, -0.1, 0.1), lambda weight: weight.data.__setitem__(3, 0)),
+    with_zero_padding(lambda weight: weight.detach().normal_(0, 3), lambda weight: nn.init.zeros_(weight[3].data)),
+]
+
+
+@pytest.mark.parametrize("init", INITS)
 @pytest.mark.parametrize(
-    ("std", "init"),
+    "make",
     [
-        (0.0, nn.init.zeros_),
-        (None, nn.init.normal_),
-        (0.1, lambda weight: weight.data.normal_(mean=0.0, std=0.1)),
-        ((2 / (NUM_ROWS + DIM)) ** 0.5, nn.init.xavier_normal_),
+        ht.ServerEmbedding,
+        ht.ServerEmbeddingBag,
+        lambda *args, **options: ht.convert_embeddings(nn.Embedding(*args, **options, device="meta"), 1, std=0.5),
     ],
 )
-def test_an_init_is_accepted_only_if_the_servers_generate_such_rows(std: float | None, init: Any) -> None:
-    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, std=std, seed=0))
-    init(model.table.weight)
+def test_an_initializer_sets_the_scale_of_the_rows(make: Any, init: Callable[[nn.Module], None]) -> None:
+    table = make(1000, DIM, padding_idx=3)
+    model = nn.ModuleList([table, copy.deepcopy(table)]).apply(init)
+    std = nn.Embedding(1000, DIM, padding_idx=3).apply(init).weight.std().item()
     with ht.init() as job:
         optimizer_of(model, job)
-        assert model.state_dict()["table.weight"].std() == pytest.approx(1 if std is None else std, rel=0.2)
-        others = ht.ServerEmbedding(NUM_ROWS, DIM, std=0.5), ht.ServerEmbedding.from_pretrained(FIRST, std=std)
-        for table in (model.table, *others):
-            with pytest.raises(ConfigError, match="set them with std="):
-                init(table.weight)
+        first, second = model.state_dict().values()
+        assert first.std() == pytest.approx(std, rel=0.1) and not first[3].any()
+        assert torch.equal(first, second) == (std == 0)
+        for late in (table, ht.convert_embeddings(nn.Embedding(NUM_ROWS, DIM, padding_idx=3), 1)):
+            for change in (init, type(late).reset_parameters):
+                with pytest.raises(ConfigError, match="An initializer must"):
+                    change(late)
+
+
+@pytest.mark.parametrize(
+    ("init", "message"),
+    [
+        (nn.init.normal_, r"add weight.data\[padding_idx\].zero_\(\)"),
+        (lambda weight: weight.data[3].fill_(1), "in fill_"),
+        (lambda weight: weight.data[3].normal_(), "in normal_"),
+        (lambda weight: weight.data[3].clone().zero_(), "in clone"),
+        (lambda weight: weight.data[4].zero_(), "in __getitem__"),
+        (lambda weight: weight.detach().clone().zero_(), "in zero_"),
+        (lambda weight: weight.data.normal_().mul_(0.1), "in mul_"),
+        (lambda weight: nn.init.trunc_normal_(weight, std=0.1), "An initializer must"),
+    ],
+)
+def test_an_initializer_that_the_servers_cannot_follow_is_refused(init: Any, message: str) -> None:
+    model = model_of(ht.ServerEmbedding(NUM_ROWS, DIM, padding_idx=3))
+    with ht.init() as job, pytest.raises(ConfigError, match=message):
+        init(model.table.weight)
+        optimizer_of(model, job)
 
 
 def test_a_penalty_on_the_weight_is_refused() -> None:
@@ -192,7 +242,7 @@ def test_only_a_large_state_logs_its_size(monkeypatch: pytest.MonkeyPatch) -> No
     run_ranks(worker, num_workers=1)
 
 
-def test_only_the_optimizer_has_an_incomplete_state(warnings: list[str]) -> None:
+def test_every_kind_of_table_has_a_complete_state(warnings: list[str]) -> None:
     def worker(job: Job) -> None:
         model = nn.ModuleList(ht.ServerEmbedding(size, DIM) for size in (NUM_ROWS, NUM_ROWS + 1, None))
         model.append(ht.ServerEmbedding(3, DIM, expire_after=9))
@@ -208,7 +258,58 @@ def test_only_the_optimizer_has_an_incomplete_state(warnings: list[str]) -> None
         model.load_state_dict(copy.deepcopy(model).state_dict())
 
     run_ranks(worker, num_workers=1, config=RunConfig(tables=TablesConfig(state_dict_bytes=4 * NUM_ROWS * DIM)))
-    assert ["lacks the state of embedding tables" in each for each in warnings] == [True]
+    assert not warnings
+
+
+@pytest.mark.parametrize("optimizer_first", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "num_rows", "optimizer_on"),
+    [
+        ("Adagrad", NUM_ROWS, "workers"),
+        ("Adam", None, "servers"),
+        pytest.param("Adam", NUM_ROWS, "workers", marks=pytest.mark.slow),
+    ],
+)
+def test_a_script_resumes_from_its_own_file(
+    tmp_path: Path, kind: str, num_rows: int | None, optimizer_on: str, optimizer_first: bool
+) -> None:
+    def worker(job: Job, *, saves: bool) -> list[torch.Tensor]:
+        model = nn.ModuleDict({"table": ht.ServerEmbedding(num_rows, DIM), "unused": nn.Linear(1, 1)})
+        inner = getattr(torch.optim, kind)([{"params": model.parameters(), "lazy_rows": True}], lr=0.1)
+        optimizer = ht.DistributedOptimizer(inner, model, job)
+        parts = [optimizer, model] if optimizer_first else [model, optimizer]
+        found = []
+        if saves:
+            train(model, optimizer, job)
+            if job.is_first:
+                torch.save([each.state_dict() for each in parts], tmp_path / "saved")
+            train(model, optimizer, job)
+            found.append(model.table.rows(BATCHES))
+            model.table(torch.arange(NUM_ROWS)).mean().backward()  # rows that the file lacks
+            optimizer.step()
+        for part, saved in zip(parts, torch.load(tmp_path / "saved", weights_only=True), strict=True):
+            part.load_state_dict(saved)
+        if not saves:
+            optimizer_of(nn.Linear(1, 1), job)  # it resets the servers
+        train(model, optimizer, job)
+        return [*found, model.table.rows(BATCHES)]
+
+    config = RunConfig(optimizer_on=optimizer_on)
+    whole, rewound = run_ranks(partial(worker, saves=True), num_workers=2, num_servers=2, config=config).results[1]
+    (resumed,) = run_ranks(partial(worker, saves=False), num_workers=2, config=config).results[1]
+    torch.testing.assert_close([rewound, resumed], [whole, whole], rtol=0, atol=0)
+
+
+def test_optimizer_state_that_the_servers_would_miss_is_refused() -> None:
+    model, other = (model_of(ht.ServerEmbedding(NUM_ROWS, DIM)) for _ in range(2))
+    with ht.init() as job:
+        train(model, optimizer := optimizer_of(model, job), job)
+        saved = optimizer.state_dict()
+    with pytest.raises(ConfigError, match=r"call optimizer.state_dict\(\) inside"):
+        optimizer.state_dict()
+    (inner := optimizer_of(other, None)).load_state_dict(saved)
+    with ht.init() as job, pytest.raises(ConfigError, match="call load_state_dict on the DistributedOptimizer"):
+        ht.DistributedOptimizer(inner, other, job)
 
 
 def test_a_checkpoint_with_a_kept_copy_resumes_silently(tmp_path: Path, warnings: list[str]) -> None:
@@ -359,8 +460,13 @@ def test_changing_the_weight_in_a_job_is_refused(way: str) -> None:
         assert torch.equal(model.state_dict()["table.weight"], FIRST)
 
 
-@pytest.mark.parametrize("num_rows", [NUM_ROWS, None])
-@pytest.mark.parametrize("init", [nn.init.orthogonal_, nn.init.kaiming_uniform_, nn.init.kaiming_normal_])
+@pytest.mark.parametrize(
+    ("init", "num_rows"),
+    [
+        (nn.init.orthogonal_, NUM_ROWS),
+        *((each, None) for each in (nn.init.orthogonal_, nn.init.kaiming_uniform_, nn.init.kaiming_normal_)),
+    ],
+)
 def test_an_init_that_skips_empty_tensors_is_refused_too(init: Callable[[Any], object], num_rows: int | None) -> None:
     with pytest.raises(ConfigError, match="set them with std="):
         init(ht.ServerEmbedding(num_rows, DIM).weight)

@@ -10,11 +10,19 @@ import pytest
 
 from hpcps.core.config import RoutingConfig
 from hpcps.core.units import MiB
-from hpcps.policy.rebalance import SIGMAS, Rebalance, RebalanceDecision, RoutingFacts, ServerSpeed, ShardLoad, ShardMove
+from hpcps.policy.rebalance import SIGMAS, Rebalance, RebalanceDecision, ShardLoad, ShardMove
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import EstimateRate, LoadSample, RateAtHigherLoad
+from hpcps.policy.server_rate import ServerSpeed
 
 NS = 1e-9
+
+
+def measured(samples: list[tuple[float, float]]) -> ServerSpeed:
+    """A server with these loads and times per byte."""
+    speed = ServerSpeed(byte_s=1.0)
+    for load, byte_s in samples:
+        speed.add_sample(busy_s=byte_s * load, load=load, step_s=1.0)
+    return speed
 
 
 # load samples in ns per byte, the newest last; estimate; standard error; the newest two
@@ -34,7 +42,7 @@ LOAD_SAMPLES = [
 
 @pytest.mark.parametrize(("load_samples", "byte_s", "error", "low_s", "high_s"), LOAD_SAMPLES)
 def test_estimates(load_samples: list[float], byte_s: float, error: float, low_s: float, high_s: float) -> None:
-    rate = EstimateRate().decide([load_sample * NS for load_sample in load_samples])
+    rate = measured([(1, load_sample * NS) for load_sample in load_samples])
     assert rate.byte_s == pytest.approx(byte_s * NS, rel=1e-3)
     assert (rate.low_s, rate.high_s) == (pytest.approx(low_s * NS), pytest.approx(high_s * NS))
     assert rate.error_frac == pytest.approx(error, rel=0.02)
@@ -64,8 +72,7 @@ WITH_MORE = [
 
 @pytest.mark.parametrize(("load_samples", "byte_s"), WITH_MORE)
 def test_rates_under_higher_load(load_samples: list[tuple[float, float]], byte_s: float) -> None:
-    seen = [LoadSample(byte_s=ns * NS, load=load) for load, ns in load_samples]
-    assert RateAtHigherLoad().decide(seen) == pytest.approx(byte_s * NS)
+    assert measured([(load, ns * NS) for load, ns in load_samples]).more_byte_s == pytest.approx(byte_s * NS)
 
 
 def test_a_server_that_was_slower_under_load_is_assigned_by_that_rate() -> None:
@@ -82,7 +89,7 @@ def test_the_error_is_not_understated(noise: float) -> None:
     rng = random.Random(f"error {noise}")
     outside = 0
     for _ in range(300):
-        rate = EstimateRate().decide([math.exp(rng.gauss(0, noise)) for _ in range(rng.randint(2, 16))])
+        rate = measured([(1, math.exp(rng.gauss(0, noise))) for _ in range(rng.randint(2, 16))])
         outside += abs(math.log(rate.byte_s)) > SIGMAS * rate.error_frac
     assert outside <= (1 if noise <= 0.1 else 9)  # more noise than is assumed before there are load samples
 
@@ -101,7 +108,7 @@ def server(
         error_frac=error,
         low_s=(low or byte_ns) * NS,
         high_s=(high or byte_ns) * NS,
-        memory_bytes=memory,
+        memory_bytes=memory or math.inf,
         allowed=allowed,
     )
 
@@ -110,23 +117,23 @@ def shards(*held: int, size: int = MiB, pushes: float = 1.0, load_samples: int =
     """So many equal shards on each server, keys in order."""
     servers = [index for index, count in enumerate(held) for _ in range(count)]
     return [
-        ShardLoad(
-            key=key, num_bytes=size, pushes_per_step=pushes, server=at, pinned=False, samples_since_move=load_samples
-        )
+        ShardLoad(key=key, num_bytes=size, load=size * pushes, server=at, moved_at=-load_samples)
         for key, at in enumerate(servers)
     ]
 
 
-def with_fields(shard: ShardLoad, **fields: object) -> ShardLoad:
-    names = ("key", "num_bytes", "pushes_per_step", "server", "pinned", "samples_since_move")
-    return ShardLoad(**{**{name: getattr(shard, name) for name in names}, **fields})  # type: ignore[arg-type]
+def with_fields(shard: ShardLoad, **fields: float) -> ShardLoad:
+    return replace(shard, **{"load": fields.get("num_bytes", shard.load)} | fields)
 
 
-def decide(
+def policy_of(
     servers: list[ServerSpeed], held: list[ShardLoad], *, step_s: float = 0.1, config: RoutingConfig | None = None
-) -> RebalanceDecision:
-    facts = RoutingFacts(servers=tuple(servers), shards=tuple(held), step_s=step_s)
-    return Rebalance(config or RoutingConfig()).decide(facts)
+) -> Rebalance:
+    return Rebalance(config or RoutingConfig(), [replace(each, step_s=step_s) for each in servers], held)
+
+
+def decide(servers: list[ServerSpeed], held: list[ShardLoad], **options) -> RebalanceDecision:
+    return policy_of(servers, held, **options).decide()
 
 
 def ends(decision: RebalanceDecision) -> list[tuple[int, int, int]]:
@@ -184,9 +191,9 @@ def test_the_shard_that_balances_best_is_moved() -> None:
 
 
 def test_a_shard_that_is_pushed_often_counts_more() -> None:
-    held = [with_fields(shard, pushes_per_step=9.0 if shard.key == 1 else 3.0) for shard in shards(4, 0)]
+    held = [with_fields(shard, load=MiB * (9.0 if shard.key == 1 else 3.0)) for shard in shards(4, 0)]
     assert ends(decide([server(), server()], held, step_s=0.05)) == [(1, 0, 1)]
-    held = [with_fields(shard, pushes_per_step=0.0 if shard.key else 9.0) for shard in shards(4, 0)]
+    held = [with_fields(shard, load=0.0 if shard.key else 9.0 * MiB) for shard in shards(4, 0)]
     assert ends(decide([server(), server()], held, step_s=0.05)) == []
 
 
@@ -195,17 +202,16 @@ def test_noise_moves_nothing() -> None:
     for error, other, moves in ((0.08, 0.08, True), (0.08, 0.09, False), (0.0, 0.12, False), (0.11, 0.0, True)):
         decision = decide([server(1, error=error), server(2, error=other)], held)
         assert bool(decision.moves) is moves, (error, other)
-    facts = RoutingFacts(
-        servers=(server(1, error=0.1), server(2, error=0.2)), shards=tuple(held), step_s=0.1, unequal=((1, 0),)
-    )
-    assert Rebalance(RoutingConfig()).decide(facts).moves  # it is known that they differ
-    assert not Rebalance(RoutingConfig()).decide(replace(facts, unequal=((0, 1),))).moves
+    for earlier, moves in ((ShardMove(20, 1, 0), True), (ShardMove(0, 0, 1), False)):
+        policy = policy_of([server(1, error=0.1), server(2, error=0.2)], shards(20, 20))
+        policy.arrive(earlier)  # it is known that they differ
+        assert bool(policy.decide().moves) is moves
     # the newest load samples show at least a factor of 1.42, the root of 2: one server alone may have been frozen
     assert decide([server(1, high=1.05), server(2, low=1.5)], held).moves
     decision = decide([server(1, high=1.06), server(2, low=1.49)], held)
     assert (decision.moves, decision.reason) == ((), "moving a shard off server 1 would gain nothing")
     # an empty server is faster beyond doubt, whatever its rate
-    unknown = ServerSpeed(byte_s=NS, error_frac=1.0, low_s=0.0, high_s=math.inf, memory_bytes=0)
+    unknown = ServerSpeed(byte_s=NS)
     assert len(decide([server(2, error=1.0), unknown], shards(20, 0)).moves) == 13
     assert decide([server(2), unknown], shards(20, 1)).moves == ()
 
@@ -230,9 +236,9 @@ def test_a_move_must_gain_enough() -> None:
 def test_moved_shards_stay_for_a_while_and_pinned_ones_always() -> None:
     config = RoutingConfig(hold_intervals=3)
     held = shards(20, 20)
-    fresh = [with_fields(shard, samples_since_move=3) for shard in held]
+    fresh = [with_fields(shard, moved_at=-3) for shard in held]
     assert decide([server(1), server(2)], fresh, config=config).moves == ()
-    ripe = [with_fields(shard, samples_since_move=4) for shard in held]
+    ripe = [with_fields(shard, moved_at=-4) for shard in held]
     assert len(decide([server(1), server(2)], ripe, config=config).moves) == 7
     pinned = [with_fields(shard, pinned=shard.key % 4 != 0) for shard in held]
     assert {move.key for move in decide([server(1), server(2)], pinned).moves} == {20, 24, 28, 32, 36}
