@@ -1,7 +1,7 @@
 // The Python module hpcps._native. It checks the kernels' preconditions, then releases the GIL. Arrays must be
 // one-dimensional, contiguous, aligned, in native byte order and on the CPU, and must not overlap if one is written.
 // They are never converted or copied. codec_module.cpp binds the codecs, rows_module.cpp the embedding rows, and
-// lookups_module.cpp the pooling of rows, which takes matrices. engine_module.cpp binds the progress engine.
+// lookups_module.cpp the pooling of rows, which takes matrices.
 #include <nanobind/nanobind.h>
 #include <nanobind/ndarray.h>
 #include <nanobind/stl/string.h>
@@ -13,7 +13,6 @@
 #if HPCPS_WITH_CUDA
 #include "cuda_module.h"
 #endif
-#include "engine_module.h"
 #include "isa.h"
 #include "lookups_module.h"
 #include "rows_module.h"
@@ -47,7 +46,6 @@ NB_MODULE(_native, module) {
     add_row_table(module);
     add_lookups(module);
     add_columns(module);
-    add_engine(module);
 #if HPCPS_WITH_CUDA
     bind_cuda(module);
 #endif

@@ -17,7 +17,7 @@ from hpcps import kernels
 from hpcps.core.codecs import CODECS, Codec
 from hpcps.kernels import Bytes, RealArray
 
-__all__ = ["decode", "decode_accumulate", "encode", "is_builtin", "to_builtin"]
+__all__ = ["decode", "decode_accumulate", "encode", "to_builtin"]
 
 _NUM_BUILTIN = len(Codec)
 _FINITE = 0

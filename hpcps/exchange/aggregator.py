@@ -17,12 +17,10 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.compression.device import DEVICE_CODECS
-from hpcps.core.codecs import CodecSpec
 from hpcps.exchange.devices import PendingResponse, ResponseEncoder, ResponseShape
 from hpcps.exchange.payload import AGGREGATOR_HOP, Format, Traffic, push_format, response_format
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Transport
-from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream
 from hpcps.transport.timeline import Timeline
@@ -94,7 +92,6 @@ class Aggregator:
 
     Attributes:
         device: may sum and encode the compressed chunks of later plans.
-        engine: the progress engine, if it carries this rank's chunks of the current plan.
     """
 
     hop = AGGREGATOR_HOP
@@ -108,7 +105,6 @@ class Aggregator:
         self._on_response = on_response
         self._responses = InOrder(transport)
         self.device: ResponseEncoder | None = None
-        self.engine: Engine | None = None
         self._slots: dict[int, Slot] = {}
         self._slot_cycle: Iterator[Slot] = iter(())
         self._next: Slot | None = None
@@ -118,8 +114,6 @@ class Aggregator:
 
     def configure(self, plan: ExchangePlan) -> None:
         """Switch to a new plan and reset the residuals. No gradient may be in flight."""
-        if self.engine is not None:
-            self.engine.set_slots([], reads_ahead=0, is_sharded=False)
         for stream in (self.hop.push, self.hop.put):
             self._transport.cancel_reads(stream)
         self._plan = plan
@@ -130,25 +124,12 @@ class Aggregator:
             for slot in encoded:
                 slot.device = self.device
         self._free = []
-        self.engine = None if any(slot.device for slot in slots) else self._engine_for(plan)
-        if self.engine is None:
-            self._start_reads(plan, slots)
-            return
-        self.engine.set_slots(slots, reads_ahead=_READS_AHEAD, is_sharded=plan.is_sharded)
-        for slot in slots:
-            self._set_residual(slot, None)
+        self._start_reads(plan, slots)
 
     def add_own(self, number: int, payload: Bytes) -> None:
         """Add the part of this rank's node. The payload must not change until the response."""
         slot = self._slots[number]
         self._add(slot, slot.sources.index(self._transport.rank), payload)
-
-    def on_engine_report(self, report: EngineReport) -> None:
-        """Record the engine's sums."""
-        spans = report.summing
-        self._traffic.note_sum(report.summed_bytes, sum(ended_s - began_s for began_s, ended_s in spans))
-        for began_s, ended_s in spans if self._timeline.is_on else ():
-            self._timeline.add("apply", began_s, what=_SUM, ended_s=ended_s)
 
     def residuals(self, segment: int) -> Bytes:
         """Return the concatenated residuals of this rank's chunks of a segment; empty if there are none."""
@@ -162,28 +143,8 @@ class Aggregator:
         at = 0
         for slot in self._slots_of(segment):
             own = values[at : at + slot.raw_bytes]
-            self._set_residual(slot, own.copy().view(slot.dtype) if own.any() else None)
+            slot.residual = own.copy().view(slot.dtype) if own.any() else None
             at += own.size
-
-    def _engine_for(self, plan: ExchangePlan) -> Engine | None:
-        """The engine has only two-sided messages between hosts, with built-in codecs and no checksum."""
-        transport = self._transport
-        if transport.engine is None or plan.is_collective or plan.racks or plan.checksum or len(plan.nodes) == 1:
-            return None
-        aggregators = {chunk.aggregator for chunk in plan.chunks}
-        has_puts = any(plan.is_put(plan.nodes[0][0], rank) for rank in aggregators)
-        hosts = {transport.memory_of(node[0]) for node in plan.nodes}
-        servers = aggregators.difference(*plan.nodes)
-        shares_host = len(hosts) < len(plan.nodes) or any(transport.memory_of(rank) in hosts for rank in servers)
-        codecs = {CodecSpec.parse(name).codec for each in plan.segments for name in {*each.push, each.response}}
-        return None if has_puts or shares_host or not all(map(dispatch.is_builtin, codecs)) else transport.engine
-
-    def _set_residual(self, slot: Slot, residual: Array | None) -> None:
-        slot.residual = residual
-        if self.engine is not None:
-            if slot.response.is_lossy and self._plan.error_feedback:
-                slot.residual = slot.host_residual()
-            self.engine.set_residual(slot.number, slot.residual)
 
     def _start_reads(self, plan: ExchangePlan, slots: list[Slot]) -> None:
         self._slot_cycle = itertools.cycle(slots)

@@ -24,7 +24,6 @@ from hpcps.exchange.payload import Traffic
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.exchange.relay import Relay
 from hpcps.transport.base import NO_BYTES, Bytes, Message, Transport
-from hpcps.transport.engine import EngineReport
 from hpcps.transport.probe import Bandwidth, LinkProbe, flood
 from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.timeline import Timeline
@@ -90,7 +89,6 @@ class Endpoint:
         self._summed = 0, 0.0
         """The summing counters at the last measurement."""
         transport.handlers[Tag.REQUEST] = self._on_incoming
-        transport.on_engine_report = self._on_engine_report
 
     def use_device(self, device: ResponseEncoder | None) -> None:
         """Offer the device the chunks that this rank sums, starting with the next plan. Thread-safe."""
@@ -110,12 +108,6 @@ class Endpoint:
 
     def _on_response(self, number: int, payload: Bytes) -> None:
         (self._relay if self._has_racks else self.member).on_response(number, payload)
-
-    def _on_engine_report(self, report: EngineReport) -> None:
-        self.traffic.note_sent(report.sent_bytes, raw_bytes=report.raw_bytes)
-        self.traffic.received_bytes += report.received_bytes
-        self._sums.on_engine_report(report)
-        self.member.on_engine_report(report)
 
     def _send(self, rank: int, number: int, message: Request | _Flood | _Response, body: Bytes = NO_BYTES) -> None:
         self._transport.send(rank, Tag.REQUEST, msgspec.msgpack.encode((number, message)), body)
@@ -148,7 +140,6 @@ class Endpoint:
                 self._has_racks = bool(plan.racks)
                 self._sums.configure(plan)
                 self._relay.configure(plan)
-                self.member.engine = self._sums.engine
                 if self._transport.rank in plan.in_flight_bytes:
                     self._transport.limit_writes(plan.in_flight_bytes[self._transport.rank])
                 respond(NO_BYTES)

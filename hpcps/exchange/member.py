@@ -5,10 +5,7 @@
     response    the delegate decodes it and copies it into every gradient of the node, or passes it to its device
 
 With one node there is only the intra-node sum. In a collective plan MPI sums each chunk in place. Runs on the
-progress thread only, except for `Member.post`.
-
-Where the progress engine carries the chunks, this module only sums the node and deals with the device. A worker that
-needs neither leaves the whole gradient to the engine.
+progress thread only.
 """
 
 from __future__ import annotations
@@ -28,7 +25,6 @@ from hpcps.exchange.devices import ResponseTarget
 from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, Traffic, push_format, response_format
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
-from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Stream, Tag
 
@@ -72,19 +68,17 @@ class Round:
 
     Args:
         finish: called when this worker's gradient holds the sum.
-        is_host_only: no part of the gradient is on a device.
         is_node_sum: the devices have already summed the node's gradients, and each delegate holds its chunks.
         target: receives this delegate's sums, which the node's devices then share; None to deliver them on the host.
-        ready: the time and ``stop`` of each batch.
+        ready_s: the time of each batch.
         ended_s: end time.
         num_not_finite: by segment, the non-finite elements that this delegate's codec found.
     """
 
     finish: Callable[[], None]
-    is_host_only: bool = False
     is_node_sum: bool = False
     target: ResponseTarget | None = None
-    ready: list[tuple[float, int]] = field(default_factory=list)
+    ready_s: list[float] = field(default_factory=list)
     ended_s: float = 0.0
     num_not_finite: Counter[int] = field(default_factory=Counter)
 
@@ -109,8 +103,6 @@ class Task:
     response: Format
     outgoing: Bytes
     incoming: Bytes
-    pushed: Bytes | None = None
-    """Keeps alive the last payload that the engine was given."""
 
 
 class Member:
@@ -120,16 +112,12 @@ class Member:
         transport: this rank's transport.
         traffic: byte counters.
         add_own: passes a chunk's number and payload to the aggregator on this rank.
-
-    Attributes:
-        engine: that of the aggregator on this rank; set before `configure`.
     """
 
     def __init__(self, transport: Transport, *, traffic: Traffic, add_own: Callable[[int, Bytes], None]) -> None:
         self._transport = transport
         self._traffic = traffic
         self._add_own = add_own
-        self.engine: Engine | None = None
         self._tasks: dict[int, Task] = {}
         self._num_chunks = self._local_index = 0
         self._is_only_node = True
@@ -163,23 +151,6 @@ class Member:
         self._num_ready = self._num_finished = self._num_rounds = 0
         numbers = [number for number in range(self._num_chunks) if plan.delegate(node, number) == rank]
         self._tasks = {number: _make_task(plan, number, node, memory) for number in numbers}
-        if self.engine is not None:
-            self.engine.set_tasks(list(self._tasks.values()))
-
-    def post(self, round_: Round, batch: Batch, *, is_first: bool) -> None:
-        """From the script's thread: `submit` a batch, and `begin` the round with its first one."""
-        if self.engine is None or self._peers or not (round_.is_host_only and self._tasks):
-            if is_first:
-                self._transport.call(partial(self.begin, round_))
-            self._transport.call(partial(self.submit, batch))
-            return
-        if is_first:
-            self._round = round_
-        elif batch.stop <= round_.ready[-1][1]:
-            return
-        round_.ready.append((time.monotonic(), batch.stop))
-        if not self.engine.submit(batch.stop):
-            self._transport.call(lambda: None)
 
     def begin(self, round_: Round) -> None:
         """Start the exchange of the next gradient."""
@@ -200,18 +171,6 @@ class Member:
             dispatch.decode(task.response.codec, payload, task.gradients[self._holder])
             self._distribute(task)
 
-    def on_engine_report(self, report: EngineReport) -> None:
-        """Receive what the engine has finished."""
-        round_ = self._round
-        if round_ is None:
-            return
-        for number, size in report.responses:
-            self._use_response(self._tasks[number], size)
-        for number, count in report.not_finite:
-            round_.num_not_finite[self._tasks[number].segment] += count
-        if report.is_complete:
-            self._end(round_)
-
     @property
     def _target(self) -> ResponseTarget | None:
         return None if self._round is None else self._round.target
@@ -225,7 +184,7 @@ class Member:
         assert self._round is not None  # set by `begin`
         self._payloads.update(batch.payloads)
         self._on_device.update(batch.on_device)
-        self._round.ready.append((time.monotonic(), batch.stop))
+        self._round.ready_s.append(time.monotonic())
         self._num_ready = self._num_rounds * self._num_chunks + batch.stop
         self._send_progress()
         self._advance()
@@ -264,10 +223,6 @@ class Member:
         raw = task.raw[self._holder]
         # The response cannot arrive before the aggregator has the whole push, so both can use the gradient's memory.
         into = raw if task.response.is_plain else task.incoming
-        if self.engine is not None:
-            task.pushed = payload
-            self.engine.push(task.number, payload, into)
-            return
         if task.aggregator == self._transport.rank:
             self._add_own(task.number, task.push.open(payload, task.aggregator))
             return
@@ -302,9 +257,6 @@ class Member:
 
     def _on_received(self, task: Task, size: int) -> None:
         self._traffic.received_bytes += size
-        self._use_response(task, size)
-
-    def _use_response(self, task: Task, size: int) -> None:
         if task.response.is_plain:
             self._distribute(task)
         else:
@@ -338,14 +290,11 @@ class Member:
             self._num_finished = following
             self._send_progress()
         if all(finished >= following for _, finished in self._peers.values()):
-            self._end(round_)
-
-    def _end(self, round_: Round) -> None:
-        self._round = None
-        self._num_rounds += 1
-        round_.ended_s = time.monotonic()
-        round_.target = None  # the round is kept for its timings and must not keep device buffers alive
-        round_.finish()
+            self._round = None
+            self._num_rounds += 1
+            round_.ended_s = time.monotonic()
+            round_.target = None  # the round is kept for its timings and must not keep device buffers alive
+            round_.finish()
 
 
 def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[NodeMemory]) -> Task:

@@ -52,9 +52,6 @@ class Relay(Aggregator):
         pending.buffer[: payload.size] = payload
         self._forward(pending, payload.size)
 
-    def _engine_for(self, plan: ExchangePlan) -> None:
-        """The engine holds one set of slots. Even an idle relay must not replace those of this rank's aggregator."""
-
     def _numbers(self, plan: ExchangePlan) -> list[int]:
         return [number for number, chunk in enumerate(plan.chunks) if self._transport.rank in chunk.relays]
 

@@ -20,7 +20,6 @@ from hpcps.kernels.reference.checksum import BLOCK_BYTES, finish_checksum
 
 __all__ = [
     "Bytes",
-    "Engine",
     "RealArray",
     "RowMemory",
     "RowTable",
@@ -53,8 +52,6 @@ decode_accumulate = _kernels.decode_accumulate
 set_num_threads = _kernels.set_num_threads
 num_threads = _kernels.num_threads
 unique_ids = _kernels.unique_ids
-Engine = getattr(_kernels, "Engine", None)
-"""The class that `hpcps.transport.engine` describes. The numpy fallback has none."""
 RowMemory = _kernels.RowMemory
 RowTable = _kernels.RowTable
 find_in_tables = _kernels.find_in_tables

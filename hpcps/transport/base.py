@@ -16,7 +16,6 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.transport.engine import Engine, EngineReport
 from hpcps.transport.link import Link
 from hpcps.transport.tags import Stream, Tag
 
@@ -88,19 +87,15 @@ class Transport(abc.ABC):
         is_single_process: this rank is the whole job, and passes pushes and pull responses by reference.
         may_reduce_on_device: `reduce` accepts device memory wherever `reads_devices` holds.
         wake_interval_s: while the script computes, arrivals of streams may be handled in batches this far apart.
-        engine: can take over the two-sided streams of the exchange with other hosts; None if there is none.
-        on_engine_report: receives its reports.
     """
 
     is_single_process = False
     may_reduce_on_device = False
     wake_interval_s = 0.0
-    engine: Engine | None = None
 
     def __init__(self, rank: int) -> None:
         self.rank = rank
         self.link = Link()
-        self.on_engine_report: Callable[[EngineReport], None] = lambda _: None
         self.kinds: dict[Tag, type[Message]] = {}
         self.max_inflight: dict[Tag, int] = {}
         self.handlers: dict[Tag, Callable[[Message], None]] = {}

@@ -15,10 +15,9 @@ from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
 from hpcps.transport.chunking import pieces
 from hpcps.transport.collectives import Collectives, WorkerComms
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
-from hpcps.transport.engine_requests import EngineRequests, NoEngine, open_engine
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
-from hpcps.transport.progress_thread import Backoff, Operation, ProgressThread, wakeup_timeout_s
+from hpcps.transport.progress_thread import Backoff, Operation, ProgressThread
 from hpcps.transport.requests import Requests
 from hpcps.transport.script_world import all_ranks
 from hpcps.transport.shared_memory import SharedMemory
@@ -78,16 +77,7 @@ class MpiTransport(Transport):
         self._is_throttled = link_bytes_per_s > 0 and world.rank in workers
         # Open MPI accepts device memory only in blocking reductions
         self.may_reduce_on_device = not world.library.startswith("Open MPI")
-        # An emulated link delays the streams in Python.
-        wants_engine = len(set(memory_ids)) > 1 and not link_bytes_per_s
-        self.engine = open_engine(world.data, wakeup) if wants_engine else None
         self.requests = Requests()
-        self._engine: Any = NoEngine()
-        engine_sleep = None
-        if self.engine is not None:
-            self._engine = self.engine
-            engine_sleep = self._sleep_in_engine if backoff.has_wakeups else None
-            self.requests = EngineRequests(self.engine, lambda report: self.on_engine_report(report))
         self.collectives = Collectives(self.requests)
         self._has_local_peers = bool(local_peers.ranks)
         self.progress = ProgressThread(
@@ -98,7 +88,6 @@ class MpiTransport(Transport):
             # within a host, each poll advances a collective by only a few small fragments
             is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and self._is_awaited(),
             wake_interval_s=lambda: self.wake_interval_s if backoff.has_wakeups and self._is_behind_script() else 0.0,
-            engine_sleep=engine_sleep,
             wakeup=wakeup,
             backoff=backoff,
             on_error=lambda error: self._on_error(error),
@@ -171,7 +160,6 @@ class MpiTransport(Transport):
 
     def limit_writes(self, num_bytes: int) -> None:
         self.streams.limit_bytes = num_bytes
-        self._engine.limit_writes(num_bytes)
 
     def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
         self.collectives.reduce(buffer, done, root=root)
@@ -216,7 +204,6 @@ class MpiTransport(Transport):
         control = self._world.control
         yield from self._completion(control.Ibarrier())
         self.streams.close()
-        self._engine.stop_writes()
         discard_messages()
         if self.windows is not None:
             self.windows.drain()
@@ -231,7 +218,6 @@ class MpiTransport(Transport):
         while (self.messenger.received < expected).any():
             yield False
         self.requests.cancel()
-        self._engine.cancel_reads()
         if self.windows is not None:
             self.windows.free()
         done()
@@ -247,7 +233,6 @@ class MpiTransport(Transport):
             raise ChannelError(
                 f"cannot shut down rank {self.rank}: the progress thread hangs; see its stack", rank=self.rank
             )
-        self._engine.close()
         self._wakeup.close()
         self._local_peers.close()
         self.collectives.leave()
@@ -261,14 +246,7 @@ class MpiTransport(Transport):
             all_ranks().Abort(code)
         os._exit(code)
 
-    def _sleep_in_engine(self) -> bool:
-        has_inflight = self.messenger.has_inflight or self.collectives.has_inflight or self._is_streaming()
-        return bool(self._engine.sleep(wakeup_timeout_s(has_inflight=has_inflight)))
-
     def _is_writing(self) -> bool:
-        return self._is_streaming() or self._engine.is_sending()
-
-    def _is_streaming(self) -> bool:
         return self.streams.has_inflight or (self.windows is not None and self.windows.has_inflight)
 
     def _is_behind_script(self) -> bool:

@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 from hpcps.transport.wakeup import WakeupPipe
 
-__all__ = ["Backoff", "Operation", "ProgressThread", "wakeup_timeout_s"]
+__all__ = ["Backoff", "Operation", "ProgressThread"]
 
 Operation: TypeAlias = Generator[bool, None, None]
 """Yields True after progress, False while it waits."""
@@ -55,7 +55,6 @@ class ProgressThread:
         is_polled: returns whether an operation is in flight whose completion triggers no wakeup.
         is_urgent: returns whether to only yield the CPU between polls instead of sleeping.
         wake_interval_s: returns the least time between two wakeups by the network.
-        engine_sleep: if every arrival triggers a wakeup, sleeps in the progress engine until there is work for Python.
         wakeup: wakes the thread.
         backoff: its sleep schedule.
         on_error: called once with the exception of an operation or a poll; the thread then exits.
@@ -68,7 +67,6 @@ class ProgressThread:
     is_polled: Callable[[], bool] = lambda: False
     is_urgent: Callable[[], bool] = lambda: False
     wake_interval_s: Callable[[], float] = lambda: 0.0
-    engine_sleep: Callable[[], bool] | None = None
     wakeup: WakeupPipe
     backoff: Backoff
     on_error: Callable[[BaseException], None]
@@ -119,9 +117,6 @@ class ProgressThread:
                     continue
                 needs_polling = bool(active) or self.is_polled()
                 interval_s = 0.0 if needs_polling else self.wake_interval_s()
-                if self.engine_sleep is not None and not (needs_polling or interval_s):
-                    self.wakeup.wait_in(self.engine_sleep, unless=self._has_new)
-                    continue
                 sleep_s = self.backoff.next_s(needs_polling=needs_polling, has_inflight=self.has_inflight())
                 if sleep_s > 0 and self._sleep(sleep_s, interval_s):
                     self.backoff.on_wakeup()
@@ -162,11 +157,6 @@ def _advance(active: list[Operation]) -> bool:
     return progressed
 
 
-def wakeup_timeout_s(*, has_inflight: bool) -> float:
-    """Return the longest sleep of a rank that every arrival wakes."""
-    return _WAKEUP_INFLIGHT_S if has_inflight else _WAKEUP_LONGEST_S
-
-
 class Backoff:
     """Sleep schedule of an adaptive polling loop.
 
@@ -202,7 +192,7 @@ class Backoff:
         if self._polls <= self._free_polls:
             return 0.0
         if self.has_wakeups and not needs_polling:
-            longest_s = wakeup_timeout_s(has_inflight=has_inflight)
+            longest_s = _WAKEUP_INFLIGHT_S if has_inflight else _WAKEUP_LONGEST_S
             growth = 2.0 if has_inflight else _WAKEUP_GROWTH
             return min(_WAKEUP_FIRST_S * growth ** min(self._polls - self._free_polls - 1, 7), longest_s)
         if self._polls > _IDLE_AFTER and not has_inflight:

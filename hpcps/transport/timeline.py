@@ -25,10 +25,10 @@ class Timeline:
         self.is_on = False
         self.spans: list[Span] = []
 
-    def add(self, kind: str, began_s: float, *, what: str = "", num_bytes: int = 0, ended_s: float = 0.0) -> None:
-        """Record a span, which by default ends now."""
+    def add(self, kind: str, began_s: float, *, what: str = "", num_bytes: int = 0) -> None:
+        """Record a span that ends now."""
         if self.is_on and len(self.spans) < _MAX_SPANS:
-            self.spans.append(Span(kind, began_s, ended_s or time.monotonic(), what, num_bytes))
+            self.spans.append(Span(kind, began_s, time.monotonic(), what, num_bytes))
 
     def begin(self, kind: str, *, to: int, num_bytes: int) -> Callable[[], None]:
         """Start the span of a transfer to a rank (-1: the whole group), and return the function that ends it."""

@@ -9,7 +9,6 @@ import contextlib
 import os
 import select
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
 from pathlib import Path
 
 __all__ = ["PeerWakeups", "WakeupPipe", "find_event_loops"]
@@ -38,14 +37,12 @@ class WakeupPipe:
         """Any write to ``write_fd`` is a notification."""
         self._epoll = select.epoll()
         self._epoll.register(self.read_fd, select.EPOLLIN)
-        self.loop_fds: list[int] = []
         self._is_waiting = False
 
     def add(self, files: Iterable[int]) -> None:
         """Also wake up while one of these descriptors is readable."""
         for file in files:
             self._epoll.register(file, select.EPOLLIN)
-            self.loop_fds.append(file)
 
     def notify(self) -> None:
         """Wake the waiting thread, if there is one."""
@@ -61,12 +58,8 @@ class WakeupPipe:
             unless: returns whether work is pending, whose notification may have come before this call.
             hears_network: the descriptors of `add` end the sleep too.
         """
-        return self.wait_in(partial(self._sleep, longest_s, hears_network and longest_s >= _SHORT_S), unless=unless)
-
-    def wait_in(self, sleep: Callable[[], bool], *, unless: Callable[[], object]) -> bool:
-        """Like `wait`, in a function that watches and empties the pipe itself."""
         self._is_waiting = True
-        woken = unless() or sleep()
+        woken = unless() or self._sleep(longest_s, hears_network and longest_s >= _SHORT_S)
         self._is_waiting = False
         return bool(woken)
 

@@ -146,22 +146,15 @@ class GroupExchange:
 
     # --- one gradient ----------------------------------------------------------------------------------
 
-    def submit(
-        self,
-        batch: Batch,
-        *,
-        is_host_only: bool = False,
-        is_node_sum: bool = False,
-        target: ResponseTarget | None = None,
-    ) -> None:
+    def submit(self, batch: Batch, *, is_node_sum: bool = False, target: ResponseTarget | None = None) -> None:
         """Submit chunks that are ready. The first batch of a gradient begins its `Round`."""
-        is_first = self._round is None
         if self._round is None:
             num_bytes = sum(each.gradient.nbytes for each in self._segments)
             self.handle = RequestHandle(self._channel.timeline.begin("reduce", to=-1, num_bytes=num_bytes))
             finish = partial(self._channel.finish, self.handle)
-            self._round = Round(finish=finish, is_host_only=is_host_only, is_node_sum=is_node_sum, target=target)
-        self._member.post(self._round, batch, is_first=is_first)
+            self._round = Round(finish=finish, is_node_sum=is_node_sum, target=target)
+            self._transport.call(partial(self._member.begin, self._round))
+        self._transport.call(partial(self._member.submit, batch))
 
     def facts(self) -> list[float]:
         """Return the summary values: whether a new plan follows, and the last round's transfer and wait times."""
@@ -169,7 +162,7 @@ class GroupExchange:
         last = self._last
         if last is None:
             return [wants, 0.0, 0.0]
-        return [wants, last.ended_s - last.ready[0][0], last.ended_s - last.ready[-1][0]]
+        return [wants, last.ended_s - last.ready_s[0], last.ended_s - last.ready_s[-1]]
 
     def end_round(self, facts: Array) -> bool:
         """End the round, given every member's `facts`. Returns whether all workers must call `replan` now."""

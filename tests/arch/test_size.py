@@ -21,11 +21,11 @@ BUDGETS = {
     "ddp": 4620,
     "demo": 150,
     "embedding": 3110,
-    "exchange": 1140,
+    "exchange": 1060,
     "files": 110,
     "forecast": 580,
     "integrations": 170,
-    "kernels": 1400,
+    "kernels": 1390,
     "launch": 1540,
     "policy": 2000,
     "protocol": 820,
@@ -33,7 +33,7 @@ BUDGETS = {
     "server": 1470,
     "telemetry": 2090,
     "torch": 11960,
-    "transport": 2440,
+    "transport": 2300,
     "worker": 4050,
 }
 """By folder of hpcps/; "." stands for the files at its top."""

@@ -138,7 +138,7 @@ class ChunkReducer(Reducer):
         batch = Batch(stop=stop) if transfers is None else transfers.start_transfer(begin, stop, nccl)
         if not self._stays_on_devices:
             target = transfers if transfers is not None and transfers.has_node_sum else None
-            self._exchange.submit(batch, is_host_only=transfers is None, is_node_sum=nccl is not None, target=target)
+            self._exchange.submit(batch, is_node_sum=nccl is not None, target=target)
 
     def facts(self) -> Fields:
         return {"new_params": self._new_params_digest(), "exchange": self._exchange.facts()}
