@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -24,7 +24,7 @@ from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.world import World, gather_values
 
-__all__ = ["carrier", "measure_links", "probe_pairs", "receive_probe", "send_probe"]
+__all__ = ["carrier", "measure_links", "measure_pairs", "probe_pairs"]
 
 _PRECISE_S = 0.25
 """Duration of the probes of ``hpcps probe``."""
@@ -57,12 +57,9 @@ def measure_links(world: World, server: int, *, shares_memory: bool, is_precise:
     own = list[HostLink]()
     if host == server_host and world.rank == leaders[host]:
         own.append(HostLink(host=host, way="shared memory" if shares_memory else "messages"))
-    for sender, receiver in probe_pairs([rank for name, rank in leaders.items() if name != server_host], server):
-        if world.rank == receiver:
-            receive_probe(world, sender)
-        elif world.rank == sender:
-            interface, found = send_probe(world, receiver, seconds=_PRECISE_S if is_precise else PROBE_S)
-            own.append(HostLink(host=host, way="messages", interface=interface, **found._asdict()))
+    pairs = probe_pairs([rank for name, rank in leaders.items() if name != server_host], server)
+    for _, interface, found in measure_pairs(world, pairs, seconds=_PRECISE_S if is_precise else PROBE_S):
+        own.append(HostLink(host=host, way="messages", interface=interface, **found._asdict()))
     return tuple(link for links in gather_values(world.control, own, list[HostLink]) for link in links)
 
 
@@ -79,17 +76,25 @@ def probe_pairs(senders: Sequence[int], server: int) -> list[tuple[int, int]]:
     return [*((rank, server) for rank in direct), *neighbors]
 
 
-def send_probe(world: World, receiver: int, *, seconds: float = PROBE_S) -> tuple[str, Bandwidth]:
-    """Measure the link to a rank that is in `receive_probe`, on the calling thread.
+def measure_pairs(
+    world: World, pairs: Sequence[tuple[int, int]], *, seconds: float = PROBE_S
+) -> Iterator[tuple[int, str, Bandwidth]]:
+    """Measure from each sender to its receiver, on the calling thread. Collective over the ranks of the pairs.
 
-    Returns: the interface that carried the bytes (empty if none of this host's did), and the bandwidth.
+    Yields: for each probe that this rank has sent, the receiver, the interface that carried the bytes (empty if none of
+        this host's did), and the bandwidth.
     """
-    world.data.Recv([np.zeros(1), MPI.DOUBLE], source=receiver, tag=Tag.PROBE)
-    before = _sent_bytes()
-    found = _flood(world, receiver, _choose_piece_bytes(world, receiver), seconds)
-    world.data.Send([np.zeros(2), MPI.DOUBLE], dest=receiver, tag=Tag.PROBE)
-    counted = {name: sent - before.get(name, 0) for name, sent in _sent_bytes().items()}
-    return carrier(counted, _MIN_CARRIED_FRAC * found.bytes_per_s * seconds, read_kernel_file(_ROUTES)), found
+    for sender, receiver in pairs:
+        if world.rank == receiver:
+            _receive(world, sender)
+        elif world.rank == sender:
+            world.data.Recv([np.zeros(1), MPI.DOUBLE], source=receiver, tag=Tag.PROBE)
+            before = _sent_bytes()
+            found = _flood(world, receiver, _choose_piece_bytes(world, receiver), seconds)
+            world.data.Send([np.zeros(2), MPI.DOUBLE], dest=receiver, tag=Tag.PROBE)
+            counted = {name: sent - before.get(name, 0) for name, sent in _sent_bytes().items()}
+            min_bytes = _MIN_CARRIED_FRAC * found.bytes_per_s * seconds
+            yield receiver, carrier(counted, min_bytes, read_kernel_file(_ROUTES)), found
 
 
 def carrier(counted: Mapping[str, int], min_bytes: float, routes: str) -> str:
@@ -102,8 +107,8 @@ def carrier(counted: Mapping[str, int], min_bytes: float, routes: str) -> str:
     return max(names, key=lambda name: (name in routed, counted[name]), default="")
 
 
-def receive_probe(world: World, sender: int) -> None:
-    """Time what another rank sends with `send_probe`, and tell it the results."""
+def _receive(world: World, sender: int) -> None:
+    """Time what another rank sends, and tell it the results."""
     world.data.Send([np.zeros(1), MPI.DOUBLE], dest=sender, tag=Tag.PROBE)
     asked = np.zeros(2)
     while True:

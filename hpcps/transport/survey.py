@@ -6,23 +6,25 @@ measured in parallel and no two share an interface.
 
 from __future__ import annotations
 
+import itertools
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 from mpi4py import MPI
 
-from hpcps.transport.network import receive_probe, send_probe
+from hpcps.transport.network import measure_pairs
 from hpcps.transport.tags import Tag
 from hpcps.transport.world import World
 
-__all__ = ["HostSurvey", "partner", "survey_hosts"]
+__all__ = ["HostSurvey", "survey_hosts"]
 
-_MIN_S, _MAX_S = 1.0, 5.0
-"""Bounds of the measuring time. Small jobs repeat the rounds; large jobs skip some pairs."""
-_FEW_HOSTS = 8
+_FEW_HOSTS = 6
 """Up to this many hosts are measured one pair at a time, because they may share a physical machine."""
+_MAX_ROUNDS = 32
+"""A round takes about 0.15 s. Larger jobs skip some pairs."""
 _NUM_PINGS = 8
 _SLEEP_S = 0.002
 
@@ -50,15 +52,24 @@ def survey_hosts(world: World) -> HostSurvey:
     found = HostSurvey()
     if leads and len(hosts) > 1:
         found.clock_ahead_s = _compare_clocks(leaders)
-        _measure(world, leaders, hosts, found)
+        for pairs in _rounds(list(hosts.values())):
+            for receiver, interface, link in measure_pairs(world, pairs):
+                found.interface = interface
+                found.rates[world.ranks[receiver].host] = link.bytes_per_s
+            _wait_for_all(leaders)
     _wait_for_all(world.control)
     return found
 
 
-def partner(index: int, turn: int, number: int) -> int | None:
-    """Return a host's partner in round ``turn``. In ``number`` consecutive rounds it meets every other host once."""
-    other = (turn - index) % number
-    return None if other == index else other
+def _rounds(ranks: Sequence[int]) -> list[list[tuple[int, int]]]:
+    """Return the senders and receivers of each round. In as many rounds as there are hosts, every two meet once."""
+    if len(ranks) <= _FEW_HOSTS:
+        return [[pair] for pair in itertools.permutations(ranks, 2)]
+    rounds = []
+    for turn in range(min(len(ranks), _MAX_ROUNDS)):
+        pairs = [(rank, ranks[(turn - index) % len(ranks)]) for index, rank in enumerate(ranks)]
+        rounds.append([(a, b) for a, b in pairs if a != b and (a < b) == (turn % 2 == 0)])
+    return rounds
 
 
 def _compare_clocks(leaders: MPI.Comm) -> float:
@@ -81,34 +92,6 @@ def _compare_clocks(leaders: MPI.Comm) -> float:
                     fastest_s = took_s
                     ahead_s = sent_s + took_s / 2 - float(clock[0])
     return ahead_s
-
-
-def _measure(world: World, leaders: MPI.Comm, hosts: dict[str, int], found: HostSurvey) -> None:
-    """Measure each link by its fastest probe; slower ones were delayed by CPU scheduling."""
-    names = list(hosts)
-    began_s = time.monotonic()
-    turn = 0
-    one_by_one = len(names) <= _FEW_HOSTS
-    is_over = np.zeros(1, np.int8)
-    while not is_over[0]:
-        other = partner(leaders.rank, turn, len(names))
-        for first in range(len(names) if one_by_one else 1):
-            if other is not None and (not one_by_one or first == min(leaders.rank, other)):
-                sends = (leaders.rank < other) == ((leaders.rank + other + turn // len(names)) % 2 == 0)
-                _measure_link(world, hosts[names[other]], names[other], found, sends=sends)
-            _wait_for_all(leaders)
-        turn += 1
-        spent_s = time.monotonic() - began_s
-        is_over[0] = spent_s > _MAX_S or (spent_s > _MIN_S and turn >= len(names))
-        leaders.Bcast([is_over, MPI.INT8_T], root=0)
-
-
-def _measure_link(world: World, rank: int, name: str, found: HostSurvey, *, sends: bool) -> None:
-    if sends:
-        found.interface, link = send_probe(world, rank)
-        found.rates[name] = max(link.bytes_per_s, found.rates.get(name, 0.0))
-    else:
-        receive_probe(world, rank)
 
 
 def _wait_for_all(comm: MPI.Comm) -> None:

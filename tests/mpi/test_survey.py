@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from dataclasses import replace
 
@@ -9,7 +10,7 @@ import pytest
 from mpi_ranks import Ranks, free_world
 
 from hpcps.transport.network import carrier, probe_pairs
-from hpcps.transport.survey import HostSurvey, survey_hosts
+from hpcps.transport.survey import HostSurvey, _rounds, survey_hosts
 from hpcps.transport.world import open_world
 
 
@@ -50,3 +51,14 @@ def test_the_interface_of_a_link_is_one_with_an_address() -> None:
     assert carrier({"eth0": 1010, "bond0": 1005, "bond0.7": 1000, "eth9": 3}, 250, routes) == "bond0.7"
     assert carrier({"ib0": 1000, "eth9": 3}, 250, routes) == "ib0"
     assert carrier({"eth9": 3}, 250, routes) == ""
+
+
+@pytest.mark.mpi(min_size=1)
+@pytest.mark.parametrize("num_hosts", [2, 6, 7, 32])
+def test_all_hosts_meet_and_send_and_none_has_two_partners_at_once(num_hosts: int) -> None:
+    ranks = range(0, 2 * num_hosts, 2)
+    rounds = _rounds(ranks)
+    pairs = [pair for each in rounds for pair in each]
+    assert {tuple(sorted(pair)) for pair in pairs} == set(itertools.combinations(ranks, 2))
+    assert {sender for sender, _ in pairs} == set(ranks)
+    assert all(len(set(itertools.chain(*each))) == 2 * len(each) for each in rounds)
