@@ -24,7 +24,6 @@ from hpcps.core.cluster import HostLink
 from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
-from hpcps.exchange.small_sums import MAX_BYTES, MAX_MEMBERS, SmallSums
 from hpcps.transport.base import Array, Bytes, Message, Transport
 from hpcps.transport.link import LinkMeter, LinkUse
 from hpcps.transport.tags import Tag
@@ -96,11 +95,6 @@ class Channel(Inbox):
         self._reads_device: bool | None = None
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
-        self._small_sums: dict[bool, SmallSums] = {}
-        """By ``everyone``."""
-        if 1 < len(workers) <= MAX_MEMBERS and all(map(self._is_local, workers)):
-            self._small_sums[False] = SmallSums(transport, workers, tag=Tag.GROUP_SUM)
-            self._small_sums[True] = SmallSums(transport, workers, tag=Tag.WORKERS_SUM)
         if self.rank in workers:
             self._join(workers)
         transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._on_message)
@@ -175,8 +169,6 @@ class Channel(Inbox):
         Bytes are combined by bitwise OR instead. Collective: all members start their reductions in the same order.
         """
         size = len(self._workers) if everyone else len(self._group)
-        if self._small_sums and size == len(self._workers) and buffer.nbytes <= MAX_BYTES:
-            return self._collective(buffer, self._small_sums[everyone].begin, size=size)
         return self._collective(buffer, partial(self.transport.allreduce, everyone=everyone), size=size)
 
     def broadcast(self, buffer: Array, root: int) -> RequestHandle:

@@ -22,10 +22,6 @@ class Tag(enum.IntEnum):
     """A request to the two-hop exchange of a rank, or its response."""
     PROGRESS = 19
     """A local rank's progress through its gradient."""
-    GROUP_SUM = 20
-    """A worker's part of a small sum over its group."""
-    WORKERS_SUM = 21
-    """The same over all workers."""
 
 
 NUM_BODIES = 32_000

@@ -21,7 +21,7 @@ BUDGETS = {
     "ddp": 4620,
     "demo": 150,
     "embedding": 3110,
-    "exchange": 1060,
+    "exchange": 1020,
     "files": 110,
     "forecast": 580,
     "integrations": 170,
@@ -33,7 +33,7 @@ BUDGETS = {
     "server": 1470,
     "telemetry": 2090,
     "torch": 11960,
-    "transport": 2300,
+    "transport": 2290,
     "worker": 4050,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
