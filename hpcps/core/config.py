@@ -230,8 +230,8 @@ class CompressionConfig(Section, frozen=True, kw_only=True):
     error_feedback: Annotated[bool, "add the compression error of each step to the next step's gradient"] = True
     where: Annotated[
         Literal["auto", "device", "host"],
-        "where GPU gradients are encoded: device, host, or auto (whichever is faster at startup); also applies to"
-        " responses, and to the sums and optimizer steps of a server with a dedicated GPU",
+        "where GPU gradients are encoded: device, host, or auto (the device if its kernels work); also applies to"
+        " responses, and to the sums and optimizer steps of a server with a dedicated GPU, where auto takes the faster",
     ] = "auto"
     responses: Annotated[
         Literal["auto", "on", "off"],

@@ -229,7 +229,6 @@ class Aggregator:
         payload = self._sum(slot, buffer) if pending is None else NO_BYTES
         self._free += slot.borrowed
         slot.borrowed, slot.num_missing = [], len(slot.parts)
-        self._traffic.note_sum(len(slot.parts) * slot.raw_bytes, time.monotonic() - began_s)
         self._timeline.add("apply", began_s, what=_SUM)
         if pending is None:
             self._responses.call(partial(self._on_sum, slot, payload, buffer))

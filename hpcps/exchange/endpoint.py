@@ -6,7 +6,6 @@ Servers need nothing else: their progress thread serves requests and sums chunks
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
@@ -14,8 +13,6 @@ from typing import TypeAlias
 import msgspec
 import numpy as np
 
-from hpcps.compression import dispatch
-from hpcps.core.units import MiB
 from hpcps.errors import version_error
 from hpcps.exchange.aggregator import Aggregator
 from hpcps.exchange.devices import ResponseEncoder
@@ -38,7 +35,7 @@ class Install(msgspec.Struct, frozen=True, tag=True):
 
 
 class Measure(msgspec.Struct, frozen=True, tag=True):
-    """Request two float64 rates in bytes per second: receive bandwidth from these senders, and summing throughput."""
+    """Request the bytes per second, as a float64, that the rank receives from these senders at once."""
 
     senders: tuple[int, ...]
     piece_bytes: int
@@ -86,8 +83,6 @@ class Endpoint:
         self._has_racks = False
         self._numbers = itertools.count()
         self._waiting: dict[int, _Respond] = {}
-        self._summed = 0, 0.0
-        """The summing counters at the last measurement."""
         transport.handlers[Tag.REQUEST] = self._on_incoming
 
     def use_device(self, device: ResponseEncoder | None) -> None:
@@ -153,31 +148,12 @@ class Endpoint:
 
     def _measure(self, request: Measure, respond: _Respond) -> None:
         def done(link: Bandwidth) -> None:
-            respond(np.array([link.bytes_per_s, self._summing_rate()], np.float64).view(np.uint8))
+            respond(np.array([link.bytes_per_s], np.float64).view(np.uint8))
 
         if stated := self._transport.declared_bytes_per_s(request.senders):
-            respond(np.array([stated, np.inf], np.float64).view(np.uint8))
+            done(Bandwidth(stated))
             return
         size = request.piece_bytes
         LinkProbe(self._transport, request.senders, Stream.PROBE, piece_bytes=size, seconds=request.seconds, done=done)
         for sender in request.senders:
             self._send(sender, 0, _Flood(size, request.seconds))
-
-    def _summing_rate(self) -> float:
-        """Return the throughput of real sums since the last call, which reflects CPU contention; else benchmark it."""
-        (num_bytes, seconds) = self._summed
-        self._summed = (self.traffic.summed_bytes, self.traffic.summing_s)
-        seconds = self._summed[1] - seconds
-        return (self._summed[0] - num_bytes) / seconds if seconds > 0 else measure_sum_throughput()
-
-
-def measure_sum_throughput() -> float:
-    """Return this rank's summation throughput in input bytes per second, the best of a few trials."""
-    parts = [np.ones(MiB // 4, np.float32).view(np.uint8) for _ in range(2)]
-    total = np.empty(MiB // 4, np.float32)
-    best_s = np.inf
-    for _ in range(3):
-        began_s = time.perf_counter()
-        dispatch.decode_accumulate(total, parts, [0, 0], [1.0, 1.0], assign=True)
-        best_s = min(best_s, time.perf_counter() - began_s)
-    return 2 * MiB / max(best_s, 1e-9)

@@ -122,22 +122,13 @@ class Traffic:
         sent_bytes: payloads written to other ranks, on both hops.
         raw_bytes: their uncompressed size.
         received_bytes: payloads read from other ranks.
-        summed_bytes: uncompressed size of the parts that this rank summed.
-        summing_s: time spent summing them.
     """
 
     sent_bytes: int = 0
     raw_bytes: int = 0
     received_bytes: int = 0
-    summed_bytes: int = 0
-    summing_s: float = 0.0
 
     def note_sent(self, num_bytes: int, *, raw_bytes: int) -> None:
         """Count written payloads."""
         self.sent_bytes += num_bytes
         self.raw_bytes += raw_bytes
-
-    def note_sum(self, num_bytes: int, seconds: float) -> None:
-        """Count a summed chunk."""
-        self.summed_bytes += num_bytes
-        self.summing_s += seconds

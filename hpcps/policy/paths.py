@@ -6,8 +6,6 @@ cluster therefore takes the same path, unless its gain is as close to the margin
 
 from __future__ import annotations
 
-import dataclasses
-import math
 from collections.abc import Sequence
 
 from hpcps.policy.chunk_placement import HostRates, Volume
@@ -31,9 +29,8 @@ def two_hop_speedup(hosts: Sequence[HostRates], node_sizes: Sequence[int], *, wi
         widening: against NCCL, the bytes that two hops copy to the host per byte that NCCL sums; 0 against MPI or gloo.
     """
     num_nodes = len(node_sizes)
-    links = [dataclasses.replace(host, sum_bytes_per_s=math.inf) for host in hosts]  # that rate varies with the load
-    ring_s = ring_seconds(links[:num_nodes], 1.0)
-    hops_s = place_in_racks(links, Volume(raw_bytes=1.0, push_bytes=(1.0,) * num_nodes, response_bytes=1.0)).seconds
+    ring_s = ring_seconds(hosts[:num_nodes], 1.0)
+    hops_s = place_in_racks(hosts, Volume(raw_bytes=1.0, push_bytes=(1.0,) * num_nodes, response_bytes=1.0)).seconds
     if widening:
         return ring_s / (widening * (hops_s + _STAGING_S_PER_BYTE))
     # Unlike NCCL, a plain ring does not sum within a node first.

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcps.comm.channel import Array, Channel
-from hpcps.compression.device import Device
+from hpcps.compression.device import DEVICE_CODECS, Device
 from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits
 from hpcps.compression.rules import AUTO
 from hpcps.core.codecs import NONE, CodecSpec
@@ -105,7 +105,7 @@ class Compression:
 
     def fits_device(self, shard: Shard) -> bool:
         """Return whether the device encodes the shard in this step, so that the host does not need its gradient."""
-        return self.device is not None and self._state_of(shard).encoder.fits_device
+        return self.device is not None and self._state_of(shard).encoder.spec.codec in DEVICE_CODECS
 
     def encode_on_device(self, gradients: Mapping[int, Any]) -> dict[int, Encoded]:
         """Like `encode`, for device arrays by shard key. `fits_device` must be True for each shard."""
@@ -164,7 +164,7 @@ class Compression:
     def take_residual(self, shard: Shard) -> Array:
         """Remove and return the group's residual of a shard, scaled by the group's fraction of the batch."""
         state = self._states.get(shard.key)
-        residual = state.encoder.feedback.take() if state is not None else None
+        residual = state.encoder.take_residual() if state is not None else None
         if residual is None:
             return np.zeros(shard.numel, shard.dtype)
         residual *= residual.dtype.type(self.batch_frac)
@@ -173,10 +173,10 @@ class Compression:
     def peek_residual(self, shard: Shard) -> Array | None:
         """Like `take_residual`, but keep the residual, and return None if there is none."""
         state = self._states.get(shard.key)
-        residual = state.encoder.feedback.take() if state is not None else None
+        residual = state.encoder.take_residual() if state is not None else None
         if state is None or residual is None:
             return None
-        state.encoder.feedback.put(residual)
+        state.encoder.put_residual(residual)
         scaled: Array = residual * residual.dtype.type(self.batch_frac)
         return scaled
 
@@ -201,7 +201,7 @@ class Compression:
     def set_residual(self, shard: Shard, residual: Array) -> None:
         """Replace the residual of a shard, taking ownership of the array."""
         state = self._state_of(shard)
-        state.encoder.feedback.put(residual)
+        state.encoder.put_residual(residual)
 
     # --- internals ---------------------------------------------------------------------------------
 
@@ -210,15 +210,14 @@ class Compression:
         state = self._states.get(shard.key) or self._open(shard)
         spec = self.auto_codecs.get((shard.server, shard.dtype), NONE)
         if shard.codec == AUTO and spec != state.encoder.spec:
-            state.encoder.use(spec if fits(spec, numel=shard.numel, dtype=shard.dtype) else NONE)
+            state.encoder.use(spec)
         return state
 
     def _open(self, shard: Shard) -> _ShardState:
         encoder = ShardEncoder(shard.numel, shard.dtype, feedback=self._config.error_feedback)
         spec = NONE if shard.codec == AUTO else CodecSpec.parse(shard.codec)
-        if fits(spec, numel=shard.numel, dtype=shard.dtype):
-            encoder.use(spec)
-        else:
+        encoder.use(spec)
+        if not fits(spec, numel=shard.numel, dtype=shard.dtype):
             logger.info("shard %d is sent uncompressed: %s would be larger than %d B", shard.key, spec, shard.num_bytes)
         state = _ShardState(shard, encoder)
         self._states[shard.key] = state

@@ -26,7 +26,6 @@ from hpcps.policy.racks import RACK_FACTOR, Rack, find_racks
 from hpcps.policy.routing import even_rates
 from hpcps.transport.base import NO_BYTES
 from hpcps.transport.probe import PROBE_S
-from hpcps.worker.columns import RowFormat, Rows
 from hpcps.worker.control_client import ControlClient
 
 __all__ = ["LinkSurvey"]
@@ -34,7 +33,8 @@ __all__ = ["LinkSurvey"]
 PROBE_SENDERS = 4
 _MIN_PIECE_BYTES = 8 * KiB
 _UNKNOWN_BYTES_PER_S = 1e9
-_RATES = RowFormat("link", "sum")
+_SUM_BYTES_PER_S = 4e9
+"""What one progress thread decodes and adds, at about a nanosecond per element."""
 
 
 class LinkSurvey:
@@ -112,11 +112,6 @@ class LinkSurvey:
             )
         return self._known[topology]
 
-    def receive_rate(self, rank: int, senders: Sequence[int], piece_bytes: int) -> float:
-        """Measure the bytes per second that a rank receives from several concurrent senders."""
-        (body,) = self.ask([(rank, Measure(tuple(senders), piece_bytes, PROBE_S), NO_BYTES)])
-        return float(body.view(np.float64)[0])
-
     def ask(self, requests: Sequence[tuple[int, Request, Bytes]]) -> list[Bytes]:
         """Send requests to the exchange endpoints of some ranks, and return the response bodies."""
         handles = [RequestHandle() for _ in requests]
@@ -138,15 +133,15 @@ class LinkSurvey:
         expected = self._link.effective_rate(self._channel.slowest_link_bytes_per_s)
         slowest = min(known, default=expected or _UNKNOWN_BYTES_PER_S)
         found = self._probe(hosts, slowest)
-        if found["link"].min() < slowest / 3 and not is_stated:  # too few pieces for a good fit
-            slowest = found["link"].min()
+        if found.min() < slowest / 3 and not is_stated:  # too few pieces for a good fit
+            slowest = found.min()
             found = self._probe(hosts, slowest)
-        racks = self._find_racks(topology, found["link"].tolist(), _piece(slowest))
+        racks = self._find_racks(topology, found.tolist(), _piece(slowest))
         for rack in racks:  # senders from another rack measured the uplink instead
             if len(members := list(rack.hosts)) > 1:
-                found[members] = self._probe([hosts[each] for each in members], found["link"][members].max())
-        links, sums = (even_rates(found[name].tolist()) for name in ("link", "sum"))
-        rates = [HostRates(link_bytes_per_s=a, sum_bytes_per_s=b) for a, b in zip(links, sums, strict=True)]
+                found[members] = self._probe([hosts[each] for each in members], found[members].max())
+        links = even_rates(found.tolist())
+        rates = [HostRates(link_bytes_per_s=each, sum_bytes_per_s=_SUM_BYTES_PER_S) for each in links]
         for number, rack in enumerate(racks):
             for host in rack.hosts:
                 rates[host] = dataclasses.replace(rates[host], rack=number, uplink_bytes_per_s=rack.uplink_bytes_per_s)
@@ -157,7 +152,7 @@ class LinkSurvey:
         name = self._name(topology)
 
         def measure(host: int, senders: Sequence[int]) -> float:
-            return self.receive_rate(hosts[host], [hosts[each] for each in senders][:PROBE_SENDERS], piece_bytes)
+            return self._receive_rates({hosts[host]: [hosts[each] for each in senders]}, piece_bytes)[hosts[host]]
 
         if name in self._racks:  # only the uplink rates may have changed
             known = self._racks[name]
@@ -173,20 +168,20 @@ class LinkSurvey:
         self._racks[name] = [list(rack.hosts) for rack in racks]
         return racks
 
-    def _probe(self, hosts: Sequence[int], slowest: float) -> Rows:
-        """Measure link and sum rates, one row per host. Hosts take turns within parallel blocks of five to nine."""
+    def _probe(self, hosts: Sequence[int], slowest: float) -> Array:
+        """Measure the link of each host. Hosts take turns within parallel blocks of five to nine."""
         blocks = [each.tolist() for each in np.array_split(hosts, max(1, len(hosts) // (PROBE_SENDERS + 1)))]
-        rates: dict[int, Array] = {}
+        rates: dict[int, float] = {}
         for turn in range(len(blocks[0])):
             rotations = [block[turn:] + block[:turn] for block in blocks if turn < len(block)]
-            asked = [
-                (rank, Measure(tuple(rest[:PROBE_SENDERS]), _piece(slowest), PROBE_S), NO_BYTES)
-                for rank, *rest in rotations
-            ]
-            rates |= {
-                rotation[0]: body.view(np.float64) for rotation, body in zip(rotations, self.ask(asked), strict=True)
-            }
-        return _RATES.unpack(np.array([rates[host] for host in hosts]))
+            rates |= self._receive_rates({rank: rest for rank, *rest in rotations}, _piece(slowest))
+        return np.array([rates[host] for host in hosts])
+
+    def _receive_rates(self, senders: Mapping[int, Sequence[int]], piece_bytes: int) -> dict[int, float]:
+        """Measure, all at once, the bytes per second that each rank receives from its concurrent senders."""
+        probes = [Measure(tuple(each[:PROBE_SENDERS]), piece_bytes, PROBE_S) for each in senders.values()]
+        bodies = self.ask([(rank, probe, NO_BYTES) for rank, probe in zip(senders, probes, strict=True)])
+        return {rank: float(body.view(np.float64)[0]) for rank, body in zip(senders, bodies, strict=True)}
 
 
 def _piece(link_bytes_per_s: float) -> int:

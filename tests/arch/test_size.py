@@ -15,13 +15,13 @@ BUDGETS = {
     "checkpoint": 4030,
     "cli": 2980,
     "comm": 530,
-    "compression": 420,
+    "compression": 390,
     "coordinator": 2440,
     "core": 2140,
     "ddp": 4620,
     "demo": 150,
     "embedding": 3110,
-    "exchange": 1020,
+    "exchange": 1000,
     "files": 110,
     "forecast": 580,
     "integrations": 170,
@@ -32,9 +32,9 @@ BUDGETS = {
     "runtime": 2050,
     "server": 1470,
     "telemetry": 2090,
-    "torch": 11960,
+    "torch": 11950,
     "transport": 2290,
-    "worker": 4050,
+    "worker": 4040,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

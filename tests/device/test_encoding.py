@@ -189,7 +189,7 @@ def test_a_payload_on_the_device_outlives_the_next_one() -> None:
 def test_use_of_the_wrong_device_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accelerator(), "device", lambda _: contextlib.nullcontext())
     with pytest.raises(ConfigError, match="current is device 0, not 1"):
-        encoding.choose_encoder(torch.device("standin", 1), where="device", numel=100)
+        encoding.choose_encoder(torch.device("standin", 1), where="device")
 
 
 def test_the_host_encodes_where_there_are_no_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,13 +198,13 @@ def test_the_host_encodes_where_there_are_no_kernels(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(encoding, "find_module", find)
     device = torch.device(KIND, 0)
-    assert encoding.choose_encoder(device, where="auto", numel=100) is None
-    assert encoding.choose_encoder(torch.device("cpu"), where="device", numel=100) is None
+    assert encoding.choose_encoder(device, where="auto") is None
+    assert encoding.choose_encoder(torch.device("cpu"), where="device") is None
     with pytest.raises(ConfigError, match=r"^cannot encode gradients on \w+:0: no kernels here; or set compression"):
-        encoding.choose_encoder(device, where="device", numel=100)
+        encoding.choose_encoder(device, where="device")
 
 
 def test_the_host_encodes_where_kernels_are_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DeviceEncoder, "encode", lambda self, tasks: {key: (np.zeros(3, np.uint8), 0) for key in tasks})
     with pytest.raises(ConfigError, match="payloads differ from the host's"):
-        encoding.choose_encoder(torch.device(KIND, 0), where="device", numel=100)
+        encoding.choose_encoder(torch.device(KIND, 0), where="device")

@@ -9,7 +9,6 @@ Torch owns all memory and chooses the stream; CuPy or the extension launches the
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -33,10 +32,9 @@ logger = logging.getLogger(__name__)
 
 _HEAD_BYTES = 16
 """Size of the header before each payload: the payload size and the non-finite count."""
-_TRIAL_ELEMS = 1 << 20
-_TRIAL_ROUNDS = 3
-_TRIAL_KEEP_FRAC = 0.01
-"""The top-k fraction in the startup benchmark."""
+_CHECK_ELEMS = 1 << 14
+_CHECK_KEEP_FRAC = 0.01
+"""The top-k fraction in the check of the kernels."""
 
 
 class DeviceMemory:
@@ -147,13 +145,12 @@ def is_encoded(codec: str) -> bool:
     return codec == "auto" or CodecSpec.parse(codec).codec in DEVICE_CODECS
 
 
-def choose_encoder(device: torch.device, *, where: str, numel: int) -> DeviceEncoder | None:
+def choose_encoder(device: torch.device, *, where: str) -> DeviceEncoder | None:
     """Return the encoder for gradients on a device, or None to encode on the host.
 
     Args:
         device: the gradients' device.
-        where: host, device, or auto for the faster one.
-        numel: elements of the largest shard.
+        where: host, device, or auto for the device if its kernels work.
 
     Raises:
         ConfigError: ``where`` is device, but the device cannot encode.
@@ -162,17 +159,14 @@ def choose_encoder(device: torch.device, *, where: str, numel: int) -> DeviceEnc
         return None
     try:
         encoder = DeviceEncoder(device, kernels_of(device))
-        host_s, device_s = _benchmark(encoder, device, min(numel, _TRIAL_ELEMS))
+        _check(encoder)
     except Exception as error:  # the driver, the compiler and CuPy raise arbitrary types
         if where == "device":
             raise ConfigError(f"cannot encode gradients on {device}: {error}; or set compression.where auto") from error
         logger.info("the host encodes gradients: %s", error)
         return None
-    is_faster = device_s < host_s
-    if where == "auto":
-        who = f"{device} encodes gradients" if is_faster else "the host encodes gradients"
-        logger.info("%s: all codecs take %.2f ms on the GPU, %.2f ms on the host", who, 1e3 * device_s, 1e3 * host_s)
-    return encoder if is_faster or where == "device" else None
+    logger.info("%s encodes gradients", device)
+    return encoder
 
 
 def kernels_of(device: torch.device) -> KernelModule:
@@ -184,30 +178,15 @@ def kernels_of(device: torch.device) -> KernelModule:
     return find_module(device.index, lambda: int(accelerator(device).current_stream(device).cuda_stream))
 
 
-def _benchmark(encoder: DeviceEncoder, device: torch.device, numel: int) -> tuple[float, float]:
-    """Return the time to get the payloads of all codecs into host memory: from the host, and from the device.
-
-    Raises:
-        RuntimeError: the payloads differ.
-    """
-    values = np.random.default_rng(0).standard_normal(numel, np.float32)
-    gradient = TensorArray(torch.from_numpy(values).to(device))
-    host_s = 0.0
-    device_s = 0.0
+def _check(encoder: DeviceEncoder) -> None:
+    """Raise RuntimeError unless every codec gives the host's payloads, without a residual and with one."""
+    values = np.random.default_rng(0).standard_normal(_CHECK_ELEMS, np.float32)
     for codec in sorted(DEVICE_CODECS):
-        spec = CodecSpec(codec=codec, keep_frac=_TRIAL_KEEP_FRAC if codec is Codec.TOPK else 0.0)
-        out = np.empty(spec.wire_bytes(numel), np.uint8)
+        spec = CodecSpec(codec=codec, keep_frac=_CHECK_KEEP_FRAC if codec is Codec.TOPK else 0.0)
+        out = np.empty(spec.wire_bytes(values.size), np.uint8)
         residual = np.zeros_like(values)
-        task = Task(spec, gradient, encoder.put(residual))
-        times_s = []
-        for _ in range(_TRIAL_ROUNDS):
-            began_s = time.perf_counter()
-            num_bytes, _ = dispatch.encode(codec, values, out, residual=residual, keep=spec.keep(numel))
-            between_s = time.perf_counter()
-            payload, _ = encoder.encode({-1: task})[-1]
-            times_s.append((between_s - began_s, time.perf_counter() - between_s))
-            if not np.array_equal(payload, out[:num_bytes]):
+        task = Task(spec, encoder.put(values), encoder.put(residual))
+        for _ in range(2):
+            num_bytes, _ = dispatch.encode(codec, values, out, residual=residual, keep=spec.keep(values.size))
+            if not np.array_equal(encoder.encode({-1: task})[-1][0], out[:num_bytes]):
                 raise RuntimeError(f"its {codec.name.lower()} payloads differ from the host's")
-        host_s += min(on_host_s for on_host_s, _ in times_s)
-        device_s += min(on_device_s for _, on_device_s in times_s)
-    return host_s, device_s

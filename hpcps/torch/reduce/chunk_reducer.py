@@ -34,8 +34,6 @@ from hpcps.worker.step_state import GroupSum
 
 __all__ = ["ChunkReducer", "Residuals"]
 
-_TRIAL_ELEMS = 1 << 20
-
 
 @dataclass(frozen=True, slots=True)
 class Residuals:
@@ -279,7 +277,7 @@ class ChunkReducer(Reducer):
         may_encode = len(self._exchange.nodes) > 1 or client.spans_hosts(client.roles.workers)
         if transfers.encoder is None and is_encoded(rule.codec) and may_encode:
             where = client.config.compression.where
-            transfers.encoder = choose_encoder(transfers.device, where=where, numel=min(rule.numel, _TRIAL_ELEMS))
+            transfers.encoder = choose_encoder(transfers.device, where=where)
             if transfers.encoder is not None:
                 self._responses = choose_response_encoder(transfers.device, where=where)
             client.channel.exchange.use_device(self._responses)

@@ -69,12 +69,8 @@ class ServerUpdate:
         stepped_like = self.reducer.shards if worker.roles.is_single_process else ()
         self._values = ShardValues(self._params, client.route.shards, stepped_like=stepped_like)
         self._replicas = Replicas(client, (), self._params)
-        encoded = [shard.numel for shard in client.route.shards if is_encoded(shard.codec)]
-        device = self.reducer.device
-        where = worker.config.compression.where
-        client.compression.use_device(
-            choose_encoder(device, where=where, numel=max(encoded)) if encoded and device is not None else None
-        )
+        if (device := self.reducer.device) is not None and any(is_encoded(each.codec) for each in client.route.shards):
+            client.compression.use_device(choose_encoder(device, where=worker.config.compression.where))
         self._has_found_edits = False
         """The script has changed weights during training, so the replicas are compared in every step."""
         self._last = GroupSum()

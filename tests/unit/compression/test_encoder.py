@@ -1,4 +1,4 @@
-"""`ShardEncoder`, `ErrorFeedback`, `fits` and `try_codec`: payloads, residuals, and codecs that do not fit."""
+"""`ShardEncoder` and `fits`: payloads, residuals, and codecs that do not fit."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ import numpy as np
 import pytest
 
 from hpcps import kernels
-from hpcps.compression.encoder import Encoded, ErrorFeedback, ShardEncoder, empty_payload, fits, plain
+from hpcps.compression.encoder import Encoded, ShardEncoder, empty_payload, fits, plain
 from hpcps.core.codecs import Codec, CodecSpec
-from hpcps.errors import ConfigError
 
 NUMEL = 1000
 LOSSY = ("fp16", "bf16", "int8", "onebit", "topk:0.05")
@@ -57,11 +56,8 @@ def test_a_codec_fits_where_no_payload_is_longer_than_the_shard(text: str) -> No
 
 
 @pytest.mark.parametrize(("text", "dtype"), [("fp16", "float64"), ("int8", "float64")])
-def test_a_codec_that_does_not_fit_is_refused_and_the_one_in_use_stays(text: str, dtype: str) -> None:
-    made = encoder("none", dtype=dtype)
-    with pytest.raises(ConfigError, match=f"^cannot encode 1000 elements of {dtype} as {text}: it would take up to"):
-        made.use(CodecSpec.parse(text))
-    assert str(made.spec) == "none"
+def test_a_codec_that_does_not_fit_gives_way_to_none(text: str, dtype: str) -> None:
+    assert str(encoder(text, dtype=dtype).spec) == "none"
 
 
 @pytest.mark.parametrize("text", ["none", "fp32"])
@@ -77,10 +73,10 @@ def test_uncompressed_values_are_not_copied(text: str) -> None:
 def test_unsent_values_stay_in_the_residual_until_a_step_without_a_codec(text: str) -> None:
     made, xs = encoder(text), [dense(seed) for seed in range(4)]
     arrived = [decoded(made.encode(x)) for x in xs[:3]]
-    assert made.feedback.has_residual
+    assert np.abs(np.sum(arrived, axis=0) - np.sum(xs[:3], axis=0)).max() > 1e-5
     made.use(CodecSpec(codec=Codec.NONE))
     arrived.append(decoded(made.encode(xs[3])))
-    assert not made.feedback.has_residual
+    assert made.take_residual() is None
     assert np.abs(np.sum(arrived, axis=0) - np.sum(xs, axis=0)).max() < 1e-5
 
 
@@ -89,7 +85,7 @@ def test_without_feedback_there_is_no_residual(text: str) -> None:
     made = encoder(text, feedback=False)
     first, second = (made.encode(dense()).payload.tobytes() for _ in range(2))
     assert first == second
-    assert not made.feedback.has_residual
+    assert made.take_residual() is None
 
 
 def test_a_switch_to_another_codec_keeps_the_residual() -> None:
@@ -100,13 +96,13 @@ def test_a_switch_to_another_codec_keeps_the_residual() -> None:
         total += dense(seed)
         arrived += decoded(made.encode(dense(seed)))
     assert np.abs(arrived - total).max() < 1e-5
-    assert not made.feedback.has_residual
+    assert made.take_residual() is None
 
 
 def test_fp32_of_float64_keeps_the_dropped_digits_in_the_residual() -> None:
     made, x = encoder("fp32", dtype="float64"), dense(dtype="float64")
     arrived = decoded(made.encode(x), "float64")
-    residual = made.feedback.take()
+    residual = made.take_residual()
     assert residual is not None and residual.any()
     assert np.array_equal(arrived + residual, x)
 
@@ -115,26 +111,21 @@ def test_fp32_of_float64_keeps_the_dropped_digits_in_the_residual() -> None:
 
 
 def test_the_residual_can_be_handed_over() -> None:
-    feedback, out = ErrorFeedback(NUMEL, "float32"), np.zeros(4 * NUMEL, np.uint8)
-    assert feedback.take() is None
-    feedback.encode(CodecSpec.parse("onebit"), dense(), out)
-    taken = feedback.take()
+    made, other = encoder("onebit"), encoder("none")
+    assert made.take_residual() is None
+    made.encode(dense())
+    taken = made.take_residual()
     assert taken is not None and taken.any()
-    assert not feedback.has_residual
-    feedback.put(taken.copy())
-    assert feedback.has_residual
-    num_bytes, _ = feedback.encode(CodecSpec.parse("none"), dense(1), out)
-    assert np.array_equal(out[:num_bytes].view(np.float32), dense(1) + taken)
-    assert not feedback.has_residual
+    assert made.take_residual() is None
+    other.put_residual(taken.copy())
+    assert np.array_equal(decoded(other.encode(dense(1))), dense(1) + taken)
+    assert other.take_residual() is None
 
 
 def test_a_zero_residual_counts_as_none() -> None:
-    feedback = ErrorFeedback(NUMEL, "float32")
-    feedback.put(np.zeros(NUMEL, np.float32))
-    assert not feedback.has_residual
-
-
-# --- costs ------------------------------------------------------------------------------------------------------------
+    made = encoder("int8")
+    made.put_residual(np.zeros(NUMEL, np.float32))
+    assert made.take_residual() is None
 
 
 def test_values_that_do_not_count_become_a_payload_of_no_elements() -> None:

@@ -8,7 +8,7 @@ from hpcps.policy.chunk_placement import HostRates
 from hpcps.policy.paths import two_hop_speedup
 
 
-def links(*gbit: float, sum_bytes_per_s: float = 1e9) -> list[HostRates]:
+def links(*gbit: float, sum_bytes_per_s: float = 4e9) -> list[HostRates]:
     return [HostRates(link_bytes_per_s=each * 1e9 / 8, sum_bytes_per_s=sum_bytes_per_s) for each in gbit]
 
 
@@ -27,8 +27,8 @@ def test_the_gain_over_a_ring(gbit, node_sizes, speedup) -> None:
     assert two_hop_speedup(links(*gbit), node_sizes) == pytest.approx(speedup)
 
 
-def test_the_measured_rate_of_sums_does_not_change_the_path() -> None:
-    assert two_hop_speedup(links(1, 1, 1, 1, sum_bytes_per_s=1.0), (1, 1, 1)) == pytest.approx(10 / 9)
+def test_on_fast_links_the_cpus_that_sum_are_the_limit() -> None:
+    assert two_hop_speedup(links(*[200] * 8), (1,) * 6) < 1
 
 
 @pytest.mark.parametrize(("gbit", "widening", "wins"), [(1, 1, True), (100, 1, False), (1, 2, False)])
