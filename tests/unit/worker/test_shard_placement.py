@@ -71,8 +71,8 @@ def test_a_worker_has_memory_for_its_gradients_and_the_one_just_made() -> None:
 def test_one_process_keeps_each_dtype_in_one_shard_as_it_is() -> None:
     config = CONFIG.replace(compression=CompressionConfig(rules=("*=fp16",)))
     assert len(place_shards(TENSORS, config=config, roles=ALONE, facts={}, num_moments=2).shards) == 1
-    assert {spec.codec for spec in with_rules(TENSORS, (), config=config, roles=ALONE)} == {"none"}
-    assert {spec.codec for spec in with_rules(TENSORS, (), config=config, roles=ROLES)} == {"fp16"}
+    assert {spec.codec for spec in with_rules(TENSORS, (), config=config, roles=ALONE, link_bytes_per_s=0)} == {"none"}
+    assert {spec.codec for spec in with_rules(TENSORS, (), config=config, roles=ROLES, link_bytes_per_s=0)} == {"fp16"}
 
 
 def test_a_route_change_says_where_shards_are() -> None:
