@@ -147,10 +147,7 @@ class Channel(Inbox):
     # --- control and collectives -----------------------------------------------------------------------
 
     def send(self, rank: int, data: bytes) -> None:
-        """Send a control message; messages of one pair of ranks arrive in order.
-
-        Workers send to servers, servers to workers and to other servers.
-        """
+        """Send a control message; messages of one pair of ranks arrive in order."""
         self._check_receiver(rank, "control")
         self.transport.call(partial(self.transport.send, rank, Tag.CONTROL, data))
 
@@ -235,8 +232,7 @@ class Channel(Inbox):
 
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
-        if rank == self.rank:
-            self._check_receiver(rank, "bulk")
+        self._check_receiver(rank, "bulk")
         done = None if then is None else lambda _: then()
         self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
 
@@ -275,11 +271,9 @@ class Channel(Inbox):
         return self._reads_device
 
     def _check_receiver(self, rank: int, op: str) -> None:
-        has_server = rank in self.servers or self.rank in self.servers
-        if not has_server or (rank == self.rank and not self.shares_memory):
+        if rank == self.rank and not self.shares_memory:
             raise ChannelError(
-                f"cannot send a {op} message from rank {self.rank} to rank {rank}: both are workers, or the same rank;"
-                " send it through a server",
+                f"cannot send a {op} message from rank {self.rank} to itself",
                 rank=self.rank,
                 op=op,
             )

@@ -227,6 +227,7 @@ class Job:
     def sum(self, value: object) -> float:
         """Return the sum of a number over all workers; the sum of ints is an int. Collective."""
         total = float(self.loop.gather([_number(value)]).sum())
+        self.loop.batch.has_summed = True
         item = getattr(value, "item", None)
         return int(total) if isinstance(item() if item is not None else value, int) else total
 
@@ -238,8 +239,9 @@ class Job:
     def gather(self, values: object) -> torch.Tensor:
         """Return the values of all workers, concatenated along the first dimension in worker order. Collective.
 
-        The result has the dtype and the device of the values, and no gradient. Equally long inputs, such as scores and
-        labels, stay aligned.
+        The result has the dtype and the device of the values. Equally long inputs, such as scores and labels, stay
+        aligned. It is differentiable, so a loss can compare the samples of the whole global batch; all workers must
+        then run backward through it.
 
         Args:
             values: a tensor, an array or a number; or a list of those, such as one tensor per batch. Lengths may differ
@@ -254,7 +256,7 @@ class Job:
 
     def any(self, flag: object) -> bool:
         """Return True if the flag is true on any worker, e.g. to leave a loop at the same batch. Collective."""
-        return self.sum(bool(flag)) > 0
+        return bool(self.loop.gather([bool(flag)]).any())
 
     def _sync_metrics(self) -> None:
         """Let this thread's torchmetrics objects use the job while it is open."""

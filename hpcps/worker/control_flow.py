@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import ControlFlowCheck, LongWait
 from hpcps.worker.client import WorkerClient
+from hpcps.worker.count_exchange import CountExchange
 from hpcps.worker.current_batch import CurrentBatch
 from hpcps.worker.step_metrics import StepMetrics
 
@@ -27,10 +28,12 @@ class ControlFlow:
 
     Attributes:
         on_no_loader: hooks that run if the script's first step uses no ``DistributedLoader``.
+        counts: follows the same flow, to exchange the counts of a loss.
     """
 
     def __init__(self, client: WorkerClient, batch: CurrentBatch, metrics: StepMetrics) -> None:
         self.on_no_loader: list[Callable[[], None]] = []
+        self.counts = CountExchange(client)
         self._client = client
         self._batch = batch
         self._metrics = metrics
@@ -45,12 +48,14 @@ class ControlFlow:
 
     def begin_collective(self, what: str) -> None:
         """Send the waypoint of a call that waits for all workers."""
+        self.counts.advance(waits=True)
         self._num_collectives += 1
         self._collective = what
         self.send_waypoint(what)
 
     def begin_sum(self) -> None:
         """Record that this worker is about to wait for the gradients of its group."""
+        self.counts.advance(waits=True)
         self._num_sums[self._client.grouping.generation] += 1
 
     def leave(self) -> None:

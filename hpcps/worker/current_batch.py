@@ -19,6 +19,8 @@ class CurrentBatch:
         weight: the weight of logged values: the local batch size, also that of an evaluation batch.
         micro: the micro-batch, while the script loops over those of the training batch.
         has_untracked: the script may hold micro-batches outside such a loop, where their weight is unknown.
+        num_gathered: the rows that ``job.gather`` has last returned with a gradient in this batch.
+        has_summed: the script has called ``job.sum`` in this batch.
         open_epochs: the loader epochs that have begun and not ended.
         num_unreduced: the samples of all groups since this one last reduced a gradient.
         left_after: the batches after which the script has left a training loop since then; 0 if it has left none.
@@ -29,7 +31,8 @@ class CurrentBatch:
         self.work: BatchWork | None = None
         self.weight = 1.0
         self.micro: MicroBatch | None = None
-        self.has_untracked = False
+        self.has_untracked = self.has_summed = False
+        self.num_gathered = 0
         self.open_epochs: list[Epoch] = []
         self.num_unreduced = 0
         self.left_after = 0
@@ -60,7 +63,8 @@ class CurrentBatch:
         self._outer = (self.assignment, self.work, self.weight, self.micro) if nested else None
         self.assignment = assignment
         self.work = work
-        self.has_untracked = False
+        self.has_untracked = self.has_summed = False
+        self.num_gathered = 0
         self.set_micro(None)
         self.num_unreduced += assignment.batch_count
 

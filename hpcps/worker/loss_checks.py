@@ -12,7 +12,7 @@ import operator
 from collections.abc import Sequence
 from typing import NamedTuple
 
-__all__ = ["MISFIT_FRAC", "REFUSALS", "WARNINGS", "Finding", "LossChecks", "LossReport"]
+__all__ = ["MISFIT_FRAC", "REFUSALS", "Finding", "LossChecks", "LossReport"]
 
 MISFIT_FRAC = 1e-4
 """Relative error of a weight below which it counts as right; counts are rounded to float32."""
@@ -21,7 +21,7 @@ _NUM_EQUAL_COUNTS = 3
 
 
 class Finding(enum.IntFlag):
-    """Something that the user must know about the weight of a loss."""
+    """A reason why the weight of a loss may be wrong."""
 
     OTHER_BATCH = enum.auto()
     UNKNOWN = enum.auto()
@@ -30,41 +30,34 @@ class Finding(enum.IntFlag):
     DISAGREEMENT = enum.auto()
     GLOBAL_COUNT = enum.auto()
     MISFIT = enum.auto()
-    ASSIGNED = enum.auto()
     ACCUMULATED = enum.auto()
-    LATE = enum.auto()
 
 
 _REMEDY = (
     'for a mean over the local samples, pass loss="mean" to DistributedOptimizer (or --loss mean); for a mean over'
-    " anything else, such as tokens, call optimizer.set_batch_weight(count). For a sum, or for terms of several kinds,"
-    ' pass loss="sum", write each mean as its sum over job.sum(count), divide penalties on parameters by'
-    " job.num_workers, and give the loader drop_last=True"
+    " anything else, such as tokens, call optimizer.set_batch_weight(count). For a sum, or a loss that has one,"
+    ' pass loss="sum", write each mean as its sum over job.sum(count), and divide penalties on parameters by'
+    " job.num_workers"
 )
 REFUSALS = {
     Finding.OTHER_BATCH: "local batch sizes differ, and the script may train on another batch than the loader's latest,"
     " as with a prefetcher or list(loader); fetch each batch after the previous optimizer.step(), or pass the"
     " prefetcher to BalancedBatchSampler.iterate. If every worker has samples in every batch,"
     " optimizer.set_batch_weight(len(x)) before backward works too",
-    Finding.UNKNOWN: f"the loss mixes sums and means, or its graph does not show how it is reduced; {_REMEDY}",
+    Finding.UNKNOWN: f"the graph of the loss does not show how it is reduced; {_REMEDY}",
     Finding.BY_SIZE: "the loss divides a sum by a number that fits the local batch of {samples:.0f}, and may be len(x)"
     ' or a constant; pass loss="mean" to DistributedOptimizer if it follows the batch, as in reduction="batchmean", or'
     ' loss="sum" if it is a constant',
     Finding.TIMES_SAMPLES: f"a factor of the loss equals the local batch size, and may make it a sum; {_REMEDY}",
-    Finding.DISAGREEMENT: f"the workers reduce the loss in different ways; {_REMEDY}",
+    Finding.DISAGREEMENT: "the workers' losses have different terms; compute each term on all of them, and one that"
+    f" may have no targets as a masked sum over count.clamp(min=1). Or declare the loss: {_REMEDY}",
     Finding.GLOBAL_COUNT: f"the loss is divided by a tensor that is equal on all workers, unlike a count; {_REMEDY}",
-    Finding.MISFIT: "the loss has terms that need different weights, a factor of the script's own, or a mean over a"
-    f" number of values that varies by worker; {_REMEDY}",
+    Finding.MISFIT: "the loss has a factor that differs between workers, a mean over a number of values that varies by"
+    f" worker, or micro-batches with terms that need different weights; {_REMEDY}",
+    Finding.ACCUMULATED: "several loops over micro-batches differ in their counted targets per sample, and add up;"
+    " raise global_batch instead, or call optimizer.set_batch_weight(count) and do not divide the loss",
 }
 """Why a step is refused. The first that applies is the most specific."""
-WARNINGS = {
-    Finding.ASSIGNED: f"the loss of an assigned gradient is unknown, so it is weighted as a mean; {_REMEDY}",
-    Finding.ACCUMULATED: "the batches of a step differ in their counted targets per sample, so the gradient is the mean"
-    " over all targets of the step, whereas one process takes the mean of the batches' means; call"
-    " optimizer.set_batch_weight(count) to choose the weights, and do not divide the loss",
-    Finding.LATE: "the loss has begun to ignore or weight targets, which the last step did not account for. From now on"
-    " each backward pass waits for the device to count them; optimizer.set_batch_weight(count) avoids that",
-}
 
 
 class LossReport(NamedTuple):
@@ -74,7 +67,7 @@ class LossReport(NamedTuple):
         kind: how its first loss is reduced; 0 if it has inspected none.
         is_weighted: its weight was not its number of samples.
         findings: the bits of its own `Finding`.
-        misfit: the logarithm of the weight that its last loss needs over the weight that it got; NaN if it has none.
+        misfit: the logarithm of the weights that its losses need over the weights that they got; NaN if one has none.
             The group's gradient is exact if this is the same on all members.
         count_value: the tensor by which the script divided a sum; 0 if there is none.
         num_elems: elements of that sum.

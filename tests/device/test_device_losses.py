@@ -1,4 +1,4 @@
-"""Loss weights and SyncBatchNorm on a device: the numbers of the CPU, and no wait for an ordinary loss."""
+"""Loss weights and SyncBatchNorm on a device: the numbers of the CPU, and no wait for a declared loss."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import hpcps.torch as ht
+from hpcps.core.config import RunConfig
 from hpcps.runtime.job import Job
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.loss import weights as loss_weights
-from hpcps.worker.loss_checks import WARNINGS, Finding
 
 KIND = "cuda" if torch.cuda.is_available() else "standin"
 BATCH = 8
@@ -55,14 +55,13 @@ def test_ignored_targets_give_the_same_result_as_on_the_cpu(model: nn.Module) ->
     torch.testing.assert_close(on_device, on_cpu, rtol=0, atol=1e-3 if KIND == "cuda" else 1e-6)
 
 
-def test_an_ordinary_loss_is_waited_for_in_the_first_step_only(reads: list[int]) -> None:
-    run_ranks(trainer(KIND, Y), num_workers=2)
-    assert len(reads) == 2
+def test_a_declared_loss_is_not_waited_for(reads: list[int]) -> None:
+    run_ranks(trainer(KIND, Y), num_workers=2, config=RunConfig(loss="mean"))
+    assert reads == []
 
 
-def test_targets_that_are_ignored_later_are_noticed(reads: list[int], caplog: pytest.LogCaptureFixture) -> None:
+def test_targets_that_are_ignored_only_later_give_the_same_result_as_on_the_cpu() -> None:
     targets = Y.clone()
     targets[2 * BATCH :: BATCH] = -100
-    run_ranks(trainer(KIND, targets), num_workers=2)
-    assert len(reads) == 2 + 2
-    assert caplog.messages.count(WARNINGS[Finding.LATE]) == 1
+    on_cpu, on_device = (run_ranks(trainer(kind, targets), num_workers=2).results for kind in ("cpu", KIND))
+    torch.testing.assert_close(on_device, on_cpu, rtol=0, atol=1e-3 if KIND == "cuda" else 1e-6)

@@ -339,18 +339,12 @@ def test_a_response_reaches_each_member_of_the_pushers_group_once(ranks: Ranks, 
 def test_misuse_is_refused_before_anything_happens(ranks: Ranks) -> None:
     def body(channel: Channel) -> None:
         if ranks.rank == 2:
-            with pytest.raises(
-                ChannelError, match="cannot send a bulk message from rank 2 to rank 2: both are workers"
-            ):
+            with pytest.raises(ChannelError, match="cannot send a bulk message from rank 2 to itself"):
                 channel.bulk(2, b"", np.zeros(0))
-            with pytest.raises(
-                ChannelError, match="cannot send a control message from rank 2 to rank 2: both are workers"
-            ):
+            with pytest.raises(ChannelError, match="cannot send a control message from rank 2 to itself"):
                 channel.send(2, b"")
         if ranks.rank == 0:
-            with pytest.raises(
-                ChannelError, match="cannot send a bulk message from rank 0 to rank 0: both are workers, or the same"
-            ):
+            with pytest.raises(ChannelError, match="cannot send a bulk message from rank 0 to itself"):
                 channel.bulk(0, b"", np.zeros(0))
 
     ranks.play("auto", 2, body)

@@ -20,7 +20,7 @@ def install(session: Session) -> None:
     """Report the script's models and passes to a session, for ``--ddp`` or an adapter. Call it once."""
     patches.watch_ddp(made=session.add_model, before_forward=session.begin_forward, after_forward=session.end_forward)
     patches.watch_backward(session.before_backward, all_threads=True)
-    patches.watch_grad(session.before_grad)
+    patches.watch_grad(session.before_grad, all_threads=True)
     patches.watch_loaders(session.note_loader)
     models = ShardedModels(session)
     watch_fsdp(models)

@@ -20,12 +20,14 @@ __all__ = ["watch_backward", "watch_ddp", "watch_exhaustion", "watch_grad", "wat
 
 BackwardWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor | None]], list[torch.Tensor] | None]
 """Gets the roots of a backward pass and their gradients. It may return further scalar roots."""
+GradWatcher: TypeAlias = Callable[[list[torch.Tensor], list[torch.Tensor]], None]
 
 
 class _Watchers(threading.local):
     """A thread's own watcher; the class attribute holds that of all other threads."""
 
     current: BackwardWatcher | None = None
+    on_grad: GradWatcher | None = None
     on_batch: Callable[[int], None] | None = None
     on_exhausted: Callable[[], None] | None = None
 
@@ -60,18 +62,25 @@ def watch_backward(watcher: BackwardWatcher | None, *, all_threads: bool = False
     patch(torch.autograd, "backward", lambda _: uncompiled(backward) if all_threads else backward)
 
 
-def watch_grad(watcher: Callable[[list[torch.Tensor], list[torch.Tensor]], None]) -> None:
-    """Call ``watcher(outputs, inputs)`` before each ``torch.autograd.grad``."""
+def watch_grad(watcher: GradWatcher | None, *, all_threads: bool = False) -> None:
+    """Call ``watcher(outputs, inputs)`` before each ``torch.autograd.grad`` of this thread; None ends that."""
+    if all_threads:
+        _Watchers.on_grad = None if watcher is None else staticmethod(uncompiled(watcher))
+    else:
+        _watchers.on_grad = None if watcher is None else uncompiled(watcher)
+    if watcher is None or is_patched(torch.autograd, "grad"):
+        return
     original = torch.autograd.grad
 
     @functools.wraps(original)
     def grad(outputs: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(inputs, Iterator):  # such as model.parameters()
             inputs = tuple(inputs)
-        watcher(list(tensors_in(outputs)), list(tensors_in(inputs)))
+        if _watchers.on_grad is not None:
+            _watchers.on_grad(list(tensors_in(outputs)), list(tensors_in(inputs)))
         return original(outputs, inputs, *args, **kwargs)
 
-    patch(torch.autograd, "grad", lambda _: uncompiled(grad))
+    patch(torch.autograd, "grad", lambda _: uncompiled(grad) if all_threads else grad)
 
 
 def watch_loaders(watcher: Callable[[int], None]) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import functools
 import itertools
 import math
 import operator
@@ -26,9 +27,9 @@ class LossKind(enum.IntEnum):
     """How a loss is reduced over the batch."""
 
     MEAN = 1
-    """Every term is a mean, and the batch is weighted by its samples."""
+    """The batch is weighted by its samples, and each term that needs another weight gets a factor."""
     COUNTED = 2
-    """Every term is a mean over a count that depends on the targets, and the batch is weighted by the first count."""
+    """Every term is a mean over a count that depends on the targets, so the first count may weight the whole batch."""
     SUM = 3
     UNKNOWN = 4
 
@@ -39,17 +40,26 @@ class BatchTerm:
 
     Args:
         term: its place in the graph.
+        parts: the terms of the graph that it consists of: with label smoothing, two.
         count: what its sum is divided by, if that is a tensor.
         num_elems: the value of ``count`` if nothing is ignored or weighted.
         divisor: the Python numbers by which the script may have normalized it.
         is_by_size: it is a mean only because a number of the script equals a size of the batch.
+        is_sum: it is a sum over the samples.
     """
 
     term: LossTerm
+    parts: Sequence[LossTerm] = ()
     count: torch.Tensor | None = None
     num_elems: int = 1
     divisor: float = 1.0
     is_by_size: bool = False
+    is_sum: bool = False
+
+    @property
+    def is_counted(self) -> bool:
+        """Whether it is a mean over targets, whose number may not follow that of the samples."""
+        return self.count is not None or self.term.is_selected
 
     @property
     def is_divided(self) -> bool:
@@ -80,8 +90,8 @@ class LossForm:
 
     @property
     def loss_scales(self) -> list[torch.Tensor]:
-        """The tensors that multiply its terms, such as the scale of a ``GradScaler``."""
-        return _tensors([constant for each in self.terms for constant in each.term.multipliers])
+        """The tensors that multiply its sums, such as the scale of a ``GradScaler``."""
+        return _tensors([constant for each in self.terms if each.is_sum for constant in each.term.multipliers])
 
 
 def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
@@ -92,22 +102,29 @@ def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
         samples: the local batch size; None if the script makes its own batches.
     """
     penalties = [term for term in terms if term.kind is TermKind.PARAMETERS]
-    data = [term for term in terms if term.kind is not TermKind.PARAMETERS]
-    own = [term for before, term in zip([None, *data], data, strict=False) if not _is_smoothing(term, before)]
+    parts: list[list[LossTerm]] = []
+    for term in terms:
+        if parts and _is_smoothing(term, parts[-1][-1]):
+            parts[-1].append(term)
+        elif term.kind is not TermKind.PARAMETERS:
+            parts.append([term])
+    own = [each[0] for each in parts]
     if not own:
         return LossForm(kind=LossKind.MEAN, penalties=penalties)
-    if all(map(_is_bare_sum, own)):
-        return LossForm(kind=LossKind.SUM, terms=[BatchTerm(term=term) for term in data], penalties=penalties)
     shared = [each for each in own[0].multipliers if all(any(each is c for c in term.multipliers) for term in own)]
     factors = _script_numbers(shared)
-    means = [mean for term in own if (mean := _as_mean(term, samples, factors)) is not None]
-    if len(means) < len(own):
-        return LossForm(kind=LossKind.UNKNOWN)
-    is_counted = not factors and all(mean.count is not None for mean in means)
+    described = []
+    for each in parts:
+        if (found := _describe_term(each, samples, factors)) is None:
+            return LossForm(kind=LossKind.UNKNOWN)
+        described.append(found)
+    if all(each.is_sum for each in described):
+        return LossForm(kind=LossKind.SUM, terms=described, penalties=penalties)
+    is_counted = not factors and all(each.is_counted for each in described)
     rows = samples or (own[0].shape or (0,))[0]
     return LossForm(
         kind=LossKind.COUNTED if is_counted else LossKind.MEAN,
-        terms=means,
+        terms=described,
         penalties=penalties,
         is_times_samples=rows > 1 and rows in factors and rows not in _numbers(own[0].divisors),
     )
@@ -125,38 +142,36 @@ def as_multiplier(gradient: torch.Tensor) -> torch.Tensor:
     return wrapped
 
 
-def _as_mean(term: LossTerm, samples: int | None, factors: Sequence[float]) -> BatchTerm | None:
-    """Describe a term as a mean, or return None if it may not be one. ``factors`` multiply the whole loss."""
+def _describe_term(parts: Sequence[LossTerm], samples: int | None, factors: Sequence[float]) -> BatchTerm | None:
+    """Describe a term as a mean or a sum, or return None if it may be neither. ``factors`` multiply the whole loss."""
+    term = parts[0]
+    described = functools.partial(BatchTerm, term=term, parts=parts)
     counts = _tensors(term.divisors)
     divisors = _numbers(term.divisors)
     if term.kind is TermKind.UNKNOWN or not all(divisors):
         return None
     divisor = math.prod(divisors) / (math.prod(factors) or 1.0)
     if term.is_mean:
-        mean = BatchTerm(term=term, count=term.total_weight, num_elems=term.num_elems, divisor=divisor)
-        return None if counts else mean
+        return None if counts else described(count=term.total_weight, num_elems=term.num_elems, divisor=divisor)
+    if term.kind is TermKind.LOSS and not (term.divisors or _script_numbers(term.multipliers)):
+        return described(is_sum=True)
     num_elems = math.prod(term.shape) // (max(1, term.shape[1]) if _is_nll(term) and len(term.shape) > 1 else 1)
     if counts:
         is_innermost = len(counts) == 1 and counts[0] is term.divisors[-1]
-        return BatchTerm(term=term, count=counts[0], num_elems=num_elems, divisor=divisor) if is_innermost else None
+        return described(count=counts[0], num_elems=num_elems, divisor=divisor) if is_innermost else None
     sizes = {samples or num_elems, num_elems, *itertools.accumulate(term.shape, operator.mul)}
     if not sizes.isdisjoint(divisors):
         is_by_torch = any(each in sizes for each in term.divisors if not isinstance(each, torch.Tensor))
-        return BatchTerm(term=term, divisor=divisor, is_by_size=not is_by_torch)
+        return described(divisor=divisor, is_by_size=not is_by_torch)
     for factor in _script_numbers(term.multipliers):
         if any(math.isclose(factor * size, 1.0) for size in sizes):
-            return BatchTerm(term=term, divisor=divisor if factor in factors else divisor / factor, is_by_size=True)
+            return described(divisor=divisor if factor in factors else divisor / factor, is_by_size=True)
     return None
 
 
-def _is_bare_sum(term: LossTerm) -> bool:
-    """Whether a term is a loss function with ``reduction="sum"``, at most multiplied by a loss scale."""
-    return term.kind is TermKind.LOSS and not (term.is_mean or term.divisors or _script_numbers(term.multipliers))
-
-
-def _is_smoothing(term: LossTerm, before: LossTerm | None) -> bool:
+def _is_smoothing(term: LossTerm, before: LossTerm) -> bool:
     """Whether a term is the second of the two that a cross entropy with label smoothing consists of."""
-    if before is None or not _is_nll(before) or term.kind is not TermKind.REDUCTION:
+    if not _is_nll(before) or term.kind is not TermKind.REDUCTION:
         return False
     return all(each.multipliers and isinstance(each.multipliers[-1], float) for each in (before, term))
 

@@ -44,8 +44,15 @@ _LINEAR = frozenset(
 _VIEWS = _LINEAR | {"T", "Transpose", "Permute"}
 _BY_ROW = frozenset(("NllLoss", "NllLoss2D", "MultiMarginLoss", "MultilabelMarginLoss"))
 """Loss functions that yield one value per row of class scores."""
-_MAX_PARAMETER_NODES = 16
-"""The largest subgraph that is searched to recognize a penalty on parameters."""
+_ARRANGING = _VIEWS - {"Expand"} | frozenset(
+    "Bmm Cat Diag Diagonal LinalgVectorNorm Max Mean Mm Norm ReshapeAlias Select Slice Stack Sum UnsafeView".split()  # noqa: SIM905
+)
+"""Operations that may change the shape of parameters, and have no other tensors as arguments."""
+_ELEMENTWISE = frozenset(
+    """Abs Add Clamp Div Exp Log Log1P LogSoftmax MseLoss Mul Pow Relu Rsub Sigmoid SmoothL1Loss Softmax Softplus Sqrt
+    Sub Tanh""".split()  # noqa: SIM905
+)
+"""Operations whose constants, such as a mask or the values that a penalty pulls toward, have the parameters' shape."""
 
 
 class TermKind(enum.Enum):
@@ -74,6 +81,7 @@ class LossTerm:
         is_mean: the reduction is a mean and not a sum.
         num_elems: values that the mean is over, including ignored ones; 1 for a sum.
         total_weight: for a mean cross entropy or NLL loss, the class weights of its targets that are not ignored.
+        is_selected: the mean is over the values that a mask has selected.
         multipliers: constants between the term and the loss.
         divisors: likewise.
     """
@@ -86,6 +94,7 @@ class LossTerm:
     is_mean: bool = False
     num_elems: int = 1
     total_weight: torch.Tensor | None = None
+    is_selected: bool = False
     multipliers: tuple[Constant, ...] = ()
     divisors: tuple[Constant, ...] = ()
 
@@ -195,7 +204,8 @@ def _read_reduction(path: LossTerm) -> LossTerm:
     if _is_of_parameters(node):
         return dataclasses.replace(path, kind=TermKind.PARAMETERS)
     if hasattr(node, "_saved_reduction"):
-        shape = _shape(next(input_edges(node))[1])
+        edge = next(input_edges(node))[1]
+        shape = _shape(edge)
         is_mean = node._saved_reduction == _MEAN
         num_classes = shape[min(1, len(shape) - 1)] if name in _BY_ROW else 1
         return dataclasses.replace(
@@ -205,6 +215,7 @@ def _read_reduction(path: LossTerm) -> LossTerm:
             is_mean=is_mean,
             num_elems=math.prod(shape) // max(1, num_classes) if is_mean else 1,
             total_weight=getattr(node, "_saved_total_weight", None) if is_mean else None,
+            is_selected=is_mean and name not in _BY_ROW and _is_selected(edge),
         )
     if name not in ("Mean", "Sum"):
         return path
@@ -223,6 +234,8 @@ def _read_reduction(path: LossTerm) -> LossTerm:
         if operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
             break
     path = dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
+    if is_mean and _is_selected(edge):
+        path = dataclasses.replace(path, is_selected=True)
     while (constant := _constant_of(node)) is not None:  # (x / n).sum() is x.sum() / n
         if torch.is_tensor(constant) and constant.dim():
             break
@@ -245,25 +258,34 @@ def _with_constant(path: LossTerm, node: Node, constant: Constant) -> LossTerm:
     return dataclasses.replace(path, divisors=(*path.divisors, constant))
 
 
-def _is_of_parameters(node: Node) -> bool:
-    """Whether a small subgraph only has scalars and tensors that are shaped like the parameters at its leaves."""
-    leaf_shapes: set[tuple[int, ...]] = {()}
-    shapes = set()
-    stack = [(node, 0)]
-    for _ in range(_MAX_PARAMETER_NODES):
-        edge = stack.pop()
-        name = operation(edge[0])
-        if hasattr(edge[0], "_saved_reduction") or name in ("Mm", "Addmm") or hasattr(edge[0], "_forward_cls"):
+def _is_selected(edge: Edge) -> bool:
+    """Whether a tensor is ``x[mask]``, or is computed from that row by row."""
+    rows = _shape(edge)[:1]
+    while (name := operation(edge[0])) in _ELEMENTWISE or name in ("Mean", "Sum", "Neg", "ToCopy", "Squeeze"):
+        edge = next(input_edges(edge[0]))[1]
+        if _shape(edge)[:1] != rows:
             return False
+    if name != "Index" or any(each.unpack_hook for each in edge[0]._raw_saved_indices):
+        return name == "MaskedSelect"
+    return getattr(edge[0]._saved_indices[0], "dtype", None) is torch.bool
+
+
+def _is_of_parameters(root: Node) -> bool:
+    """Whether known operations compute a value from parameters, and no constant adds a dimension, as a batch would."""
+    for node in graph_nodes([root]):
+        name = operation(node)
+        edges = [edge for _, edge in input_edges(node)]
         if name == "AccumulateGrad":
-            if not isinstance(edge[0].variable, torch.nn.Parameter):
-                return False
-            leaf_shapes.add(_shape(edge))
-        shapes.add(_shape(edge))
-        stack += [each for _, each in input_edges(edge[0])]
-        if not stack:
-            return shapes <= leaf_shapes
-    return False
+            is_known = isinstance(node.variable, torch.nn.Parameter)
+        elif len(edges) == len(node.next_functions) and name in _ARRANGING:
+            is_known = True
+        elif hasattr(node, "_saved_reduction"):  # a batch of one sample can have the shape of a parameter
+            is_known = name in _ELEMENTWISE and _shape(edges[0])[:1] != (1,)
+        else:
+            is_known = name in _ELEMENTWISE and _shape((node, 0)) in map(_shape, edges)
+        if not is_known:
+            return False
+    return True
 
 
 def _is_recomputed(node: Node) -> bool:

@@ -5,8 +5,10 @@
     summary           the members compare their results (``worker/loss_checks.py``)
     step              `LossWeights.check` refuses a gradient whose weight may be wrong
 
-The *density* of a batch is its count, such as its targets that are not ignored, per sample. No member waits for another
-here.
+The *density* of a batch is its count, such as its targets that are not ignored, per sample. A loss with one count is
+weighted by its density, and the reduction divides by the group's, so no member waits for another. Micro-batches are
+*pooled* in the same way. Any other loss with counts, and one that is accumulated, first gets the group's totals
+(``worker/count_exchange.py``), which give each term its own factor.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import dataclasses
 import itertools
 import logging
 import math
-from collections import deque
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -24,14 +26,13 @@ from torch.utils.hooks import RemovableHandle
 
 from hpcps.errors import DataError
 from hpcps.torch.device.arrays import read_together
-from hpcps.torch.device.devices import record_event
-from hpcps.torch.intercept.patches import watch_backward
+from hpcps.torch.intercept.patches import watch_backward, watch_grad
 from hpcps.torch.loss.counts import is_clamped
 from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, describe_loss
-from hpcps.torch.loss.graph import activation_shapes, reaches, read_terms
+from hpcps.torch.loss.graph import LossTerm, activation_shapes, reaches, read_terms
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.loss_checks import MISFIT_FRAC, REFUSALS, WARNINGS, Finding, LossChecks, LossReport
+from hpcps.worker.loss_checks import MISFIT_FRAC, REFUSALS, Finding, LossChecks, LossReport
 from hpcps.worker.step_state import EMPTY_DENSITY, Floats, LocalBatch, MicroBatch, Phase, StepState
 
 __all__ = ["LossWeights"]
@@ -51,6 +52,7 @@ class _Reading:
         batch_id: the id of its batch.
         signature: the signature of its loss.
         density: what the batch's samples are multiplied by.
+        is_pooled: that density is not normalized, so the later passes of the gradient must have it too.
         is_sum: its loss is a sum.
         is_rescaled: that sum's gradient has been scaled to that of a mean.
         micro: its micro-batch, if it had one.
@@ -60,6 +62,7 @@ class _Reading:
     batch_id: float
     signature: tuple[object, ...] = ()
     density: float = 1.0
+    is_pooled: bool = False
     is_sum: bool = False
     is_rescaled: bool = False
     micro: MicroBatch | None = None
@@ -82,10 +85,8 @@ class LossWeights:
         self._reducer = reducer
         self._is_started = self._only_micro = self._is_auto = False
         self._checks = LossChecks()
-        self._counts = _CountReader()
         self._refusal = ""
         """Why no step may apply the last reduced gradient."""
-        self._warned = Finding(0)
         self._first_samples = 0.0
         """The size of the first batch whose loss was read. A factor that equals only other sizes is a constant."""
         self._next_unproven: float | None = None
@@ -102,6 +103,8 @@ class LossWeights:
         """The reading of the last backward pass of ``_gradient`` before its current loop over micro-batches."""
         self._gradient: object = None
         self._has_large_scales: bool | None = None
+        self._accumulates = False
+        """A backward pass has followed the last reduction. All members know that, even if the script has cleared it."""
         self._has_summed = False
         self._has_passed_factor = False
         """The script has called ``backward`` with a scalar other than 1."""
@@ -116,11 +119,13 @@ class LossWeights:
         self._is_started = True
         self._only_micro = only_micro
         watch_backward(self.inspect)
+        watch_grad(self._inspect_grad)
 
     def close(self) -> None:
         """Stop inspecting."""
         if self._is_started:
             watch_backward(None)
+            watch_grad(None)
 
     @contextmanager
     def unscaled(self, loss: torch.Tensor) -> Iterator[None]:
@@ -168,8 +173,13 @@ class LossWeights:
 
     # --- a step ----------------------------------------------------------------------------------------
 
-    def inspect(self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = ()) -> None:
-        """Find the weight of a backward pass that is about to start. It may never reach a trained parameter."""
+    def inspect(
+        self, losses: Sequence[torch.Tensor], gradients: Sequence[torch.Tensor | None] = (), *, is_hooked: bool = True
+    ) -> None:
+        """Find the weight of a backward pass that is about to start. It may never reach a trained parameter.
+
+        Without ``is_hooked``, the script gets the gradients of the pass, so its terms get no factors.
+        """
         self._refresh()
         while self._handles:
             self._handles.pop().remove()
@@ -184,7 +194,9 @@ class LossWeights:
         except RuntimeError:  # the graph is freed or modified, which backward will report
             return
         form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
-        if form.kind is LossKind.SUM and not self._are_loss_scales(form.loss_scales):
+        # The script may divide a sum's gradient by its batch size, or sum the same gathered rows on all workers.
+        sums = [each for each in form.terms if each.is_sum and (self._is_gathered(each) or not is_hooked)]
+        if sums or not self._are_loss_scales(form.loss_scales):
             form = LossForm(kind=LossKind.UNKNOWN)
         earlier = self._last if self._gradient is self._state.gradient and self._state.phase is Phase.LOCAL else None
         if batch.micro is not None:  # each micro-batch continues what preceded their loop, not the one before it
@@ -192,14 +204,29 @@ class LossWeights:
                 self._before_loop = earlier
             elif earlier.micro != batch.micro:
                 earlier = self._before_loop
-        read = self._read_sum if form.kind is LossKind.SUM else self._read_mean
-        self._next = read(form, batch, earlier)
+        if form.kind is LossKind.SUM:
+            self._next = self._read_sum(form, batch, earlier)
+        else:
+            self._next = self._read_mean(form, batch, earlier, is_hooked=is_hooked)
+
+    def _inspect_grad(self, outputs: Sequence[torch.Tensor], inputs: Sequence[torch.Tensor]) -> None:
+        """Read the loss of a ``torch.autograd.grad`` of trained parameters, whose result the script may assign."""
+        is_nested = torch._C._current_graph_task_id() != -1
+        if not (is_nested or set(map(id, inputs)).isdisjoint(map(id, self._reducer.params))):
+            self.inspect(outputs, is_hooked=False)
 
     def begin_gradient(self, *, is_assigned: bool, is_scaled: bool, is_discarded: bool) -> None:
         """Call `StepState.begin_gradient` with the weight of the running backward pass."""
         batch = self._weighted_batch()
         reading = self._next
         self._next = None
+        self._worker.flow.counts.advance()
+        self._accumulates = True
+        if self._state.sums_loss and self._worker.batch.has_summed and not batch.samples:
+            raise DataError(
+                f"cannot weight this step at rank {self._worker.rank}: the batch has fewer samples than workers, and"
+                " job.sum has counted the samples of weight 0 that this worker got; pass drop_last=True to the loader"
+            )
         if self._gradient is not self._state.gradient:
             self._gradient = self._state.gradient
             self._last = None
@@ -209,10 +236,12 @@ class LossWeights:
             self._unproven += self._unproven_elems(None) if is_assigned or unproven is None else unproven
         if self._inspects(batch):
             if reading is None or reading.batch_id != batch.batch_id:
-                finding = Finding.ASSIGNED if is_assigned else Finding.UNKNOWN
+                finding = Finding(0) if is_assigned else Finding.UNKNOWN  # average_gradients asks for the mean
                 report = LossReport(kind=LossKind.UNKNOWN, findings=finding)
                 reading = _Reading(report=report, batch_id=batch.batch_id, micro=batch.micro)
             self._last = reading if self._last is None else _joined(self._last, reading)
+        elif self._last is not None and not batch.samples:  # it lacks a pass that the others have
+            self._last = dataclasses.replace(self._last, report=self._last.report._replace(misfit=math.nan))
         if batch.density > EMPTY_DENSITY and not 1 / _LARGE_DENSITY <= batch.density <= _LARGE_DENSITY:
             self._reducer.note_scaled()
         if batch.is_sum and not self._has_summed and self._worker.worker_index == 0:
@@ -231,7 +260,8 @@ class LossWeights:
         return [*report] if self._is_started else []
 
     def on_summary(self, rows: Floats) -> None:
-        """Compare the members' `facts`, and warn of what is new."""
+        """Compare the members' `facts`."""
+        self._accumulates = False
         if not self._state.gradient.kept_weight:
             self._refusal = ""
         reports = [LossReport(*row) for row in rows.tolist()]
@@ -240,10 +270,6 @@ class LossWeights:
         for finding, text in REFUSALS.items():
             if finding in found and not self._refusal:
                 self._refusal = text.format(samples=reports[0].samples)
-        for finding, text in WARNINGS.items():
-            if finding in found and finding not in self._warned and self._worker.worker_index == 0:
-                logger.warning(text)
-        self._warned |= found
 
     def check(self) -> None:
         """Raise `DataError` if the reduced gradient, or one that it adds to, may have wrong weights."""
@@ -282,104 +308,124 @@ class LossWeights:
         is_sum = earlier is None or earlier.is_sum
         is_held = any(param.numel() and param.grad is not None for param in self._reducer.params)
         is_rescaled = not is_sum or (is_held and self._state.phase is not Phase.LOCAL)
-        scaled = [each.term for each in form.terms] if is_rescaled else form.penalties
-        if factor != 1 and scaled and not reaches([each.term for each in form.terms], self._reducer.params):
-            factor = 1.0  # the script trains something of its own, such as a probe
-        if factor != 1 and is_rescaled:
-            self._handles += [each.term.scale_gradient(factor) for each in form.terms]
-        elif factor != 1:
-            self._handles += [each.scale_gradient(1 / factor) for each in form.penalties]
+        if is_rescaled:
+            self._scale_terms([(part, factor) for each in form.terms for part in each.parts])
+        elif form.penalties and self._trains(form):
+            self._scale_terms([(each, 1 / factor) for each in form.penalties])
         density = _inherited(earlier)
         return _Reading(
             report=LossReport(kind=form.kind, is_weighted=True, misfit=-math.log(density)),
             batch_id=batch.batch_id,
             signature=form.signature,
             density=density,
+            is_pooled=_is_pooled(batch, earlier),
             is_sum=is_sum,
             is_rescaled=is_rescaled,
             micro=batch.micro,
         )
 
-    def _read_mean(self, form: LossForm, batch: LocalBatch, earlier: _Reading | None) -> _Reading:
+    def _read_mean(self, form: LossForm, batch: LocalBatch, earlier: _Reading | None, *, is_hooked: bool) -> _Reading:
         """Weight any other loss. ``earlier`` is the previous backward pass of the same gradient."""
-        counts, is_late = self._counts.read(form.terms)
+        counts = self._read_counts(form.terms, batch)
         if not all(0 <= count < math.inf for count in counts):
             form = LossForm(kind=LossKind.UNKNOWN)
             counts = []
-        for at, each in enumerate(form.terms):
-            if each.is_divided and is_clamped(each.term, counts[at]):
-                counts[at] = 0.0
-        findings = Finding.LATE if is_late else Finding(0)
+        findings = self._ambiguities(form, batch)
+        is_pooled = _is_pooled(batch, earlier)
+        is_alone = form.kind is LossKind.COUNTED and len(counts) == 1 and self._state.syncs and not self._accumulates
+        exchanges = is_hooked and not (is_pooled or is_alone) and any(each.is_counted for each in form.terms)
+        exchanges = exchanges and self._trains(form)
+        factors = [1.0] * len(counts)
         density = 1.0
-        is_same_loss = earlier is not None and earlier.signature == form.signature
-        if earlier is not None and (not is_same_loss or earlier.batch_id == batch.batch_id != 0):
+        if exchanges and (factors := self._group_factors(form, counts, batch)) == []:
+            factors = [1.0] * len(counts)
+            findings |= Finding.DISAGREEMENT
+        elif exchanges and len(counts) == 1 and not form.penalties:  # gradients that are not the group's stay unscaled
+            density = factors.pop() or _density(form.terms[0], 0.0, batch)
+            factors = [1.0]
+        elif earlier is not None and (earlier.signature != form.signature or earlier.batch_id == batch.batch_id != 0):
             density = _inherited(earlier)  # the losses of a step add up, so they must keep their proportions
-        elif form.kind is LossKind.COUNTED:
+        elif form.kind is LossKind.COUNTED and not exchanges:
             density = _density(form.terms[0], counts[0], batch)
             if earlier is not None and not math.isclose(density, earlier.density):
                 findings |= Finding.ACCUMULATED
-        if form.kind is LossKind.UNKNOWN:
-            findings |= Finding.UNKNOWN
-        self._first_samples = self._first_samples or batch.samples
-        if form.is_times_samples and batch.samples == self._first_samples:
-            findings |= Finding.TIMES_SAMPLES
-        if batch.batch_id and not self._only_micro and any(each.is_by_size for each in form.terms):
-            findings |= Finding.BY_SIZE
-        if batch.num_members == 1 and any(  # there is no other member to compare with
-            count != term.num_elems and not math.isclose(_density(term, count, batch), density)
-            for term, count in zip(form.terms, counts, strict=True)
-        ):
-            findings |= Finding.MISFIT
+        misfit = _misfit(form.terms, counts, [batch.samples * density * each for each in factors])
+        for at, each in enumerate(form.terms):
+            if each.is_sum:
+                factors[at] = batch.sum_scale * batch.group_samples / batch.samples
+        self._scale_terms([(part, by) for each, by in zip(form.terms, factors, strict=True) for part in each.parts])
         is_divided = form.kind is LossKind.COUNTED and form.terms[0].is_divided
         report = LossReport(
             kind=form.kind,
-            is_weighted=density != 1,
+            is_weighted=density != 1 or any(each != 1 for each in factors),
             findings=findings,
-            misfit=_misfit(form.terms, counts, batch.samples * density),
+            misfit=misfit,
             count_value=counts[0] if is_divided else 0.0,
             num_elems=form.terms[0].num_elems if is_divided else 0.0,
             samples=batch.samples,
         )
         return _Reading(
-            report=report, batch_id=batch.batch_id, signature=form.signature, density=density, micro=batch.micro
+            report=report,
+            batch_id=batch.batch_id,
+            signature=form.signature,
+            density=density,
+            is_pooled=is_pooled,
+            micro=batch.micro,
         )
 
+    def _ambiguities(self, form: LossForm, batch: LocalBatch) -> Finding:
+        """Return why this member cannot tell what a loss is. The other members' reports may settle it."""
+        findings = Finding.UNKNOWN if form.kind is LossKind.UNKNOWN else Finding(0)
+        self._first_samples = self._first_samples or batch.samples
+        if form.is_times_samples and batch.samples == self._first_samples:
+            findings |= Finding.TIMES_SAMPLES
+        if batch.batch_id and not self._only_micro and any(each.is_by_size for each in form.terms):
+            findings |= Finding.BY_SIZE
+        return findings
 
-class _CountReader:
-    """Reads the counts of terms. It waits for a device only at first, and once a count has differed from its size."""
+    def _group_factors(self, form: LossForm, counts: Sequence[float], batch: LocalBatch) -> list[float]:
+        """Return each term's fraction of the group's count over the batch's fraction of its samples.
 
-    def __init__(self) -> None:
-        self._waits: bool | None = None
-        self._copies: deque[tuple[Callable[[], bool], torch.Tensor, int]] = deque()
-        """The counts on their way to the host: whether the copy is done, the copy, and the value that was assumed."""
+        The list is empty if the members' terms differ.
+        """
+        terms = float(zlib.crc32(repr(form.signature).encode()))
+        own = [terms, batch.samples, *counts, *(each.divisor for each in form.terms)]
+        with self._worker.metrics.waiting():
+            rows = self._worker.flow.counts.exchange(own)
+        if any(row[0] != terms for row in rows) or sum(row[1] for row in rows) != batch.group_samples:
+            return []
+        _, _, *columns = zip(*rows, strict=True)
+        factors = []
+        for term, count, every, divisors in zip(form.terms, counts, columns, columns[len(counts) :], strict=False):
+            # Numbers that differ between members are the script's own weights, which `LossChecks` then verifies.
+            is_weighted = term.is_counted and any(every) and len(set(divisors)) == 1
+            factors.append(count * batch.group_samples / (sum(every) * batch.samples) if is_weighted else 1.0)
+        return factors
 
-    def read(self, terms: Sequence[BatchTerm]) -> tuple[list[float], bool]:
-        """Return the count of each term, and whether an earlier call has turned out to be wrong."""
-        is_late = False
-        while self._copies and self._copies[0][0]():
-            _, copy, assumed = self._copies.popleft()
-            is_late |= _differs(copy.item(), assumed, copy.dtype)
-        if is_late:
-            self._waits = True
-            self._copies.clear()
-        counts = [float(term.num_elems) for term in terms]
-        given = {at: term.count.detach().reshape(()) for at, term in enumerate(terms) if term.count is not None}
-        for at in [at for at, count in given.items() if count.is_cpu or self._waits is False]:
-            count = given.pop(at)
-            if count.is_cpu:
-                counts[at] = float(count)
+    def _trains(self, form: LossForm) -> bool:
+        """Whether a loss reaches the job's parameters. The script may train something of its own, such as a probe."""
+        return reaches([each.term for each in form.terms], self._reducer.params)
+
+    def _scale_terms(self, factors: Sequence[tuple[LossTerm, float]]) -> None:
+        scaled = [(term, factor) for term, factor in factors if factor != 1]
+        if scaled and reaches([term for term, _ in factors], self._reducer.params):
+            self._handles += [term.scale_gradient(factor) for term, factor in scaled]
+
+    def _read_counts(self, terms: Sequence[BatchTerm], batch: LocalBatch) -> list[float]:
+        """Return what each term is a mean over, or the samples that stand for it. It waits for a count's device."""
+        given = iter(read_together([each.count.detach().reshape(()) for each in terms if each.count is not None]))
+        counts = []
+        for each in terms:
+            if each.count is not None:
+                count = float(next(given))
+                counts.append(0.0 if each.is_divided and is_clamped(each.term, count) else count)
             else:
-                copy = count.to("cpu", non_blocking=True)
-                self._copies.append((record_event(count.device), copy, terms[at].num_elems))
-        for (at, count), value in zip(given.items(), read_together(list(given.values())), strict=True):
-            counts[at] = float(value)
-            self._waits = self._waits or _differs(value, terms[at].num_elems, count.dtype)
-        return counts, is_late
+                counts.append(batch.samples if each.is_sum or self._is_gathered(each) else float(each.num_elems))
+        return counts
 
-
-def _differs(count: float, num_elems: int, dtype: torch.dtype) -> bool:
-    """Whether a count is not its term's size, rounded as a tensor of this dtype would round it."""
-    return count != num_elems and count != torch.tensor(float(num_elems), device="cpu").to(dtype).item()
+    def _is_gathered(self, each: BatchTerm) -> bool:
+        """Whether a term is over the rows of all workers."""
+        return each.term.shape[:1] == (self._worker.batch.num_gathered or -1,)
 
 
 def _density(term: BatchTerm, count: float, batch: LocalBatch) -> float:
@@ -389,20 +435,24 @@ def _density(term: BatchTerm, count: float, batch: LocalBatch) -> float:
     # If all targets are ignored, the gradient is zero and the optimizer steps. Any other division by 0 yields NaN.
     if not term.term.is_mean:
         return EMPTY_DENSITY if term.count is not None and bool(term.count) else 0.0  # the script has clamped it
-    is_finite = not term.term.multipliers and term.term.node._saved_weight is None
+    is_finite = not term.term.multipliers and (term.count is None or term.term.node._saved_weight is None)
     return EMPTY_DENSITY if is_finite else 0.0
 
 
 def _inherited(earlier: _Reading | None) -> float:
-    return earlier.density if earlier is not None and earlier.density > EMPTY_DENSITY else 1.0
+    return earlier.density if earlier is not None and earlier.is_pooled and earlier.density > EMPTY_DENSITY else 1.0
 
 
-def _misfit(terms: Sequence[BatchTerm], counts: Sequence[float], weight: float) -> float:
+def _is_pooled(batch: LocalBatch, earlier: _Reading | None) -> bool:
+    return batch.micro is not None or (earlier is not None and earlier.is_pooled)
+
+
+def _misfit(terms: Sequence[BatchTerm], counts: Sequence[float], weights: Sequence[float]) -> float:
     """Return `LossReport.misfit`. The terms get different coefficients, so that their errors do not cancel."""
     needed = [abs(count * term.divisor) for term, count in zip(terms, counts, strict=True)]
-    if not (needed and all(needed) and weight):
+    if not (needed and all(needed) and all(weights)):
         return math.nan
-    return sum(math.sqrt(place) * math.log(each / weight) for place, each in enumerate(needed, 1))
+    return sum(math.sqrt(at + 1) * math.log(each / weights[at]) for at, each in enumerate(needed))
 
 
 def _joined(earlier: _Reading, reading: _Reading) -> _Reading:
@@ -416,5 +466,6 @@ def _joined(earlier: _Reading, reading: _Reading) -> _Reading:
         kind=earlier.report.kind,
         is_weighted=earlier.report.is_weighted or reading.report.is_weighted,
         findings=findings,
+        misfit=reading.report.misfit + (earlier.report.misfit if reading.micro is None else 0.0),
     )
     return dataclasses.replace(reading, report=report)

@@ -1,11 +1,14 @@
 """Concatenates the workers' tensors, whose lengths may differ, and computes the exact AUC of the result.
 
-The tensors travel as bytes, so every dtype is exact.
+The tensors travel as bytes, so every dtype is exact. The job's objective is the weighted mean of the workers' losses,
+and each of them may depend on all gathered rows. So backward sums the workers' weighted gradients of the result. Each
+keeps its own rows, divided by its weight, by which the step multiplies them again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,15 +23,51 @@ __all__ = ["concatenate", "gather_tensors", "roc_auc"]
 def gather_tensors(loop: TrainingLoop, values: object, *, device: str) -> torch.Tensor:
     """Implement ``Job.gather``; ``device`` is the worker's own. Collective over the workers."""
     own = concatenate(values)
-    received = [unpack_tree(each) for each in loop.gather_bytes(pack_tree([own, own.is_cpu]), "gathers tensors")]
+    received = [
+        unpack_tree(each) for each in loop.gather_bytes(pack_tree([own.detach(), own.is_cpu]), "gathers tensors")
+    ]
     whole = _join([tensor for tensor, _ in received], "worker")
     # A worker without values cannot tell from its empty list where the script keeps them.
     follows_others = not len(own) and own.is_cpu and not all(is_cpu for _, is_cpu in received)
-    return whole.to(device if follows_others else own.device)
+    whole = whole.to(device if follows_others else own.device)
+    if not (own.requires_grad and torch.is_grad_enabled()):
+        return whole
+    loop.batch.num_gathered = len(whole)
+    start = sum(len(tensor) for tensor, _ in received[: loop.worker.worker_index])
+    gathered: torch.Tensor = _Gather.apply(own, [whole], loop, start)  # type: ignore[no-untyped-call]
+    return gathered
+
+
+class _Gather(torch.autograd.Function):
+    """Connects the gathered rows, which come in a list so that autograd takes them as new, to this worker's."""
+
+    @staticmethod
+    def forward(ctx: Any, own: torch.Tensor, whole: list[torch.Tensor], loop: TrainingLoop, start: int) -> torch.Tensor:
+        ctx.loop = loop
+        ctx.rows = slice(start, start + len(own))
+        return whole[0]
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        loop: TrainingLoop = ctx.loop
+        if loop.worker.num_workers == 1:
+            return gradient, None, None, None
+        weight = 1.0 if loop.stepper is None else loop.stepper.backward_weight()
+        if not weight:
+            raise DataError(
+                f"cannot differentiate job.gather at rank {loop.worker.rank}: its samples have weight 0, but count in"
+                " the other workers' losses; pass drop_last=True to the loader, and set no batch weight of 0"
+            )
+        total = gradient.to("cpu", torch.promote_types(gradient.dtype, torch.float32)).contiguous() * weight
+        loop.worker.flow.begin_collective("differentiates job.gather")
+        with loop.metrics.waiting():
+            loop.client.sum_(total.numpy().reshape(-1), "the gradients of gathered tensors", everyone=True)
+        return (total[ctx.rows] / weight).to(gradient), None, None, None
 
 
 def concatenate(values: object) -> torch.Tensor:
-    """Return a tensor, an array, a number, or a list of those as one detached tensor of at least one dimension.
+    """Return a tensor, an array, a number, or a list of those as one tensor of at least one dimension.
 
     Raises:
         DataError: the values are something else, or their shapes differ after the first dimension.
@@ -47,7 +86,7 @@ def _as_tensor(value: object) -> torch.Tensor:
     if isinstance(value, tuple):  # most likely scores and labels, which must not be joined
         raise DataError(f"cannot concatenate a tuple: {remedy}")
     try:
-        tensor = value.detach() if isinstance(value, torch.Tensor) else torch.from_numpy(np.array(value))
+        tensor = value if isinstance(value, torch.Tensor) else torch.from_numpy(np.array(value))
     except (TypeError, ValueError) as error:
         raise DataError(f"cannot concatenate this {type(value).__name__}: {remedy}") from error
     if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
@@ -85,8 +124,8 @@ def roc_auc(scores: object, labels: object) -> float:
     Example:
         auc = ht.roc_auc(torch.tensor([0.1, 0.4, 0.4, 0.8]), torch.tensor([0, 0, 1, 1]))  # 0.875
     """
-    given = concatenate(scores).cpu()
-    classes = concatenate(labels).cpu()
+    given = concatenate(scores).detach().cpu()
+    classes = concatenate(labels).detach().cpu()
     if not given.numel() == len(given) == classes.numel():
         raise DataError(
             f"cannot compute the AUC of scores of shape {tuple(given.shape)} and labels of shape"

@@ -227,6 +227,11 @@ class Steps:
         with self.gradients.scaled(), self.gradients.losses.unscaled(loss):
             (loss * self.precision.scale).backward(**options)  # type: ignore[no-untyped-call]
 
+    def backward_weight(self) -> float:
+        """Return the factor by which the gradients of the running backward pass count among those of all workers."""
+        scale, loss_scale = self.gradients.backward_factors()
+        return scale * self.worker.batch_frac / loss_scale
+
     @property
     def num_gradients(self) -> int:
         """Gradients that the script has computed. If the count stays the same, it has skipped a batch."""
@@ -241,6 +246,7 @@ class Steps:
         self.gradients.abort_failed_backward()
         self.gradients.notice_clearing()
         if self.num_gradients <= gradients_before or self.gradients.state.owes_reduction:
+            self.worker.flow.counts.advance()
             for hook in self.hooks:
                 hook.skip_batch()
             self._miss_batch()

@@ -184,7 +184,7 @@ def test_a_bulk_message_for_a_server_that_left_is_dropped_and_its_body_released(
 def test_servers_send_control_messages_to_each_other_and_to_workers(job: Job) -> None:
     job.servers[0].send(1, b"to a server")
     job.servers[1].send(2, b"to a worker")
-    with pytest.raises(ChannelError, match="from rank 0 to rank 0: both are workers, or the same rank"):
+    with pytest.raises(ChannelError, match="from rank 0 to itself"):
         job.servers[0].send(0, b"to itself")
     assert job.servers[1].take() == [Control(0, b"to a server")]
     assert job.workers[0].take() == [Control(1, b"to a worker")]

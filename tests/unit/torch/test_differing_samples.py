@@ -204,7 +204,7 @@ def train_without_loader(job: Job, batches: Iterable[torch.Tensor]) -> int:
 
 def test_equal_batches_without_a_loader_are_refused() -> None:
     with pytest.raises(DataError, match="ranks . and . give their models the same batches.* job.worker_index"):
-        run_ranks(lambda job: train_without_loader(job, torch.utils.data.DataLoader(POINTS, 30)), num_workers=2)
+        run_ranks(lambda job: train_without_loader(job, torch.utils.data.DataLoader(POINTS[:90], 30)), num_workers=2)
 
 
 @pytest.mark.parametrize("is_split", [True, False], ids=["own batches", "one constant batch"])

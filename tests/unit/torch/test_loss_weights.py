@@ -21,7 +21,7 @@ from hpcps.core.config import CapacityConfig, RunConfig, StalenessConfig, Window
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.torch.reduce.chunk_reducer import ChunkReducer
-from hpcps.worker.loss_checks import REFUSALS, WARNINGS, Finding
+from hpcps.worker.loss_checks import REFUSALS, Finding
 
 BATCH, LENGTH, CLASSES = 12, 10, 3
 UNEVEN = RunConfig(heterogeneous=True, capacity=CapacityConfig(prior=(3.0, 2.0, 1.0), warmup_steps=1000))
@@ -104,11 +104,6 @@ def assert_exact(loss: Loss, config: RunConfig = UNEVEN, **options: Any) -> None
     torch.testing.assert_close(distributed(loss, config, **options), train(None, loss, **options), rtol=0, atol=1e-10)
 
 
-def findings(caplog: pytest.LogCaptureFixture) -> list[Finding]:
-    by_text = {text: finding for finding, text in WARNINGS.items()}
-    return [by_text[each.getMessage()] for each in caplog.records if each.getMessage() in by_text]
-
-
 def refused(finding: Finding) -> Any:
     return pytest.raises(DataError, match=re.escape(REFUSALS[finding]))
 
@@ -136,15 +131,26 @@ EXACT: dict[str, Loss] = {
     "soft labels": lambda m, x, y: cross_entropy(m(x[:, 0]), x[:, 0, :3].softmax(1)),
     "factor that equals one batch size": lambda m, x, y: 6 * labels(m, x, y),
     "two means": lambda m, x, y: labels(m, x, y) + 6 * m(x).square().mean(),
+    "sum and mean": lambda m, x, y: summed(m, x, y) + labels(m, x, y) + penalty(m),
+    "constant factor": lambda m, x, y: tokens(m, x, y) * 0.5,
+    "constant factor and a penalty": lambda m, x, y: tokens(m, x, y) * 0.5 + penalty(m),
+    "tokens and samples": lambda m, x, y: tokens(m, x, y) + m(x).square().mean(),
+    "three counts": lambda m, x, y: (
+        tokens(m, x, y, label_smoothing=0.1) + 0.3 * labels(m, x, y, weight=WEIGHTS) + masked(m, x, y.flip(1) - 1)
+    ),
+    "selected values": lambda m, x, y: m(x)[y >= 0].square().mean(),
+    "selected errors": lambda m, x, y: labels(m, x, y) + mse_loss(m(x)[y == 1], x[y == 1][:, :3]).nan_to_num(),
+    "lasso": lambda m, x, y: tokens(m, x, y) + 0.01 * torch.cat([p.view(-1) for p in m.parameters()]).norm(1),
+    "orthogonality": lambda m, x, y: summed(m, x, y) + 0.01 * (m.weight @ m.weight.T - torch.eye(3)).square().sum(),
+    "pull to given weights": lambda m, x, y: labels(m, x, y) + mse_loss(m.weight, X[2, :3], reduction="sum"),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EXACT)
 @pytest.mark.usefixtures("both_places")
-def test_a_known_loss_is_exact_and_silent(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_known_loss_is_exact_and_silent(name: str) -> None:
     assert_exact(EXACT[name])
-    assert findings(caplog) == []
 
 
 @pytest.mark.slow
@@ -171,13 +177,10 @@ REFUSED: dict[str, tuple[Loss, Finding]] = {
     "generic sum": (lambda m, x, y: m(x).square().sum() / 1000, Finding.UNKNOWN),
     "sum over the global batch": (lambda m, x, y: summed(m, x, y) / BATCH, Finding.UNKNOWN),
     "sum times a small tensor": (lambda m, x, y: summed(m, x, y) * (1 / (y >= 0).sum()), Finding.UNKNOWN),
-    "sum and mean": (lambda m, x, y: summed(m, x, y) + labels(m, x, y), Finding.UNKNOWN),
     "root": (lambda m, x, y: mse_loss(m(x), x[..., :3]).sqrt(), Finding.UNKNOWN),
     "mean times samples": (lambda m, x, y: labels(m, x, y) * len(x), Finding.TIMES_SAMPLES),
     "mean times its fraction": (lambda m, x, y: labels(m, x, y) * (len(x) / BATCH), Finding.MISFIT),
-    "own factor": (lambda m, x, y: tokens(m, x, y) * 0.5, Finding.MISFIT),
-    "different weights": (lambda m, x, y: tokens(m, x, y) + m(x).square().mean(), Finding.MISFIT),
-    "selected values": (lambda m, x, y: m(x)[y >= 0].square().mean(), Finding.MISFIT),
+    "mean over ragged values": (lambda m, x, y: m(x.flatten(0, 1)[y.flatten() >= 0]).square().mean(), Finding.MISFIT),
 }
 
 
@@ -214,11 +217,8 @@ def test_a_factor_that_equals_only_the_last_batch_size_is_a_constant() -> None:
     ],
     ids=["in-batch negatives", "centered"],
 )
-def test_a_loss_that_compares_samples_is_a_mean_over_the_local_batch(
-    loss: Loss, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_loss_that_compares_samples_is_a_mean_over_the_local_batch(loss: Loss) -> None:
     assert torch.equal(distributed(loss), distributed(loss, options={"loss": "mean"}))
-    assert findings(caplog) == []
 
 
 @pytest.mark.slow
@@ -228,23 +228,21 @@ def test_auto_has_the_bits_of_the_right_declaration(loss: Loss, declared: str) -
 
 
 @pytest.mark.slow
-def test_the_setting_decides_unless_the_script_does(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_setting_decides_unless_the_script_does() -> None:
     config, loss = UNEVEN.replace(loss="sum"), REFUSED["sum over the global batch"][0]
     assert_exact(loss, config)
     assert_exact(labels, config, options={"loss": "mean"})
     declared = distributed(tokens, options={"loss": "mean"})
     assert torch.equal(distributed(tokens, UNEVEN.replace(loss="mean")), declared)
-    assert findings(caplog) == []
 
 
-def test_a_single_worker_is_plain_pytorch(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_single_worker_is_plain_pytorch() -> None:
     for loss in (tokens, REFUSED["root"][0]):
         (found,) = run_ranks(lambda job, loss=loss: train(job, loss), num_workers=1).results
         assert torch.equal(found, train(None, loss))
-    assert findings(caplog) == []
 
 
-def test_a_script_that_weights_its_loss_is_not_weighted_twice(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_script_that_weights_its_loss_is_not_weighted_twice() -> None:
     def worker(job: Job) -> torch.Tensor:
         def loss(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
             count = int((y >= 0).sum())
@@ -254,7 +252,6 @@ def test_a_script_that_weights_its_loss_is_not_weighted_twice(caplog: pytest.Log
 
     found = run_ranks(worker, num_workers=3, config=UNEVEN).results[0]
     torch.testing.assert_close(found, train(None, tokens, num_samples=4 * BATCH), rtol=0, atol=1e-10)
-    assert findings(caplog) == []
 
 
 def test_the_remedy_for_terms_of_several_kinds_is_exact() -> None:
@@ -287,11 +284,10 @@ def test_a_count_of_all_workers_is_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", [tokens, masked, EXACT["label smoothing"]])
 @pytest.mark.usefixtures("both_places")
-def test_a_worker_without_targets_does_not_count(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_worker_without_targets_does_not_count(loss: Loss) -> None:
     y = Y.clone()
     y[:6] = y[BATCH + 10 : 2 * BATCH] = -100
     assert_exact(loss, y=y)
-    assert findings(caplog) == []
 
 
 @pytest.mark.usefixtures("both_places")
@@ -306,20 +302,97 @@ def test_a_global_batch_without_targets_is_a_step_with_zero_gradient() -> None:
     ("loss", "no_sync"), [(tokens, False), (summed, False), (summed, True), (EXACT["sum with a penalty"], False)]
 )
 @pytest.mark.usefixtures("both_places")
-def test_accumulation_is_exact(loss: Loss, no_sync: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_accumulation_is_exact(loss: Loss, no_sync: bool) -> None:
     assert_exact(loss, every=2, no_sync=no_sync)
-    assert findings(caplog) == []
 
 
-def test_accumulation_in_no_sync_takes_the_mean_over_the_steps_targets(caplog: pytest.LogCaptureFixture) -> None:
-    found = distributed(lambda m, x, y: tokens(m, x, y) / 2, every=2, no_sync=True, num_samples=4 * BATCH)
-    torch.testing.assert_close(found, train(None, tokens, batch=2 * BATCH, num_samples=4 * BATCH), rtol=0, atol=1e-10)
-    assert findings(caplog) == [Finding.ACCUMULATED]
+@pytest.mark.parametrize("loss", [tokens, masked, EXACT["three counts"]])
+def test_accumulation_in_no_sync_adds_the_means_of_the_batches(loss: Loss) -> None:
+    y = Y.clone()
+    y[10:BATCH, 1:] = -100
+    assert_exact(lambda m, x, y: loss(m, x, y) / 2, every=2, no_sync=True, num_samples=3 * BATCH + 2, y=y)
+
+
+def test_a_term_that_only_some_workers_have_is_refused() -> None:
+    def loss(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
+        return labels(model, x, y) + tokens(model, x, y) if len(x) > 2 else labels(model, x, y)
+
+    with refused(Finding.DISAGREEMENT):
+        distributed(loss)
+
+
+def test_a_worker_that_skips_an_accumulated_batch_alone_holds_up_no_other() -> None:
+    def worker(job: Job) -> None:
+        skips = iter([job.worker_index == 1, False])
+        train(job, tokens, every=2, no_sync=True, backward=lambda job, value: next(skips) or value.backward())
+
+    with pytest.raises(DataError, match="job.any"):
+        run_ranks(worker, num_workers=3)
+
+
+def towers(gather: Callable, model: nn.Module, x: torch.Tensor, kind: str) -> torch.Tensor:
+    queries, keys = model(x[:, 0]), gather(model(x[:, 1]))
+    if kind == "own queries":
+        labels = (gather(x[:, 0, 0]) == x[:, :1, 0]).nonzero()[:, 1]
+        return cross_entropy(queries @ keys.T * model.bias[0], labels)
+    scores = gather(queries) @ keys.T * model.bias[0]
+    if kind == "all queries":
+        return sum(cross_entropy(each, torch.arange(len(keys))) for each in (scores, scores.T)) / 2
+    return mse_loss(scores, torch.eye(len(keys)).double(), reduction=kind) * 0.01 ** (kind == "mean")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["own queries", "all queries", "mean"])
+@pytest.mark.parametrize("config", [RunConfig(), UNEVEN], ids=["equal", "uneven"])
+def test_gathered_negatives_are_those_of_the_global_batch(kind: str, config: RunConfig) -> None:
+    def run(job: Job | None) -> torch.Tensor:
+        gather = job.gather if job else torch.clone
+        return train(job, lambda m, x, y: towers(gather, m, x, kind), num_samples=4 * BATCH, every=2, no_sync=True)
+
+    found = run_ranks(run, num_workers=3, config=config).results[0]
+    torch.testing.assert_close(found, run(None), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize(("kind", "remedy"), [("all queries", "drop_last=True"), ("sum", 'loss="mean"')])
+def test_gathered_fillers_and_a_sum_over_gathered_rows_are_refused(kind: str, remedy: str) -> None:
+    with pytest.raises(DataError, match=remedy):
+        run_ranks(lambda job: train(job, lambda m, x, y: towers(job.gather, m, x, kind)), num_workers=3)
+
+
+def test_a_count_that_includes_fillers_is_refused() -> None:
+    def worker(job: Job) -> torch.Tensor:
+        return train(job, lambda m, x, y: summed(m, x, y) / job.sum(len(x)), options={"loss": "sum"})
+
+    with pytest.raises(DataError, match="job.sum has counted.*drop_last=True"):
+        run_ranks(worker, num_workers=3)
+
+
+def assigning(loss: Loss) -> Callable[[Job | None], torch.Tensor]:
+    def run(job: Job | None) -> torch.Tensor:
+        model = nn.Linear(4, CLASSES, bias=False).double()
+        model.weight.data = X[0, :CLASSES].clone()
+        data = torch.utils.data.TensorDataset(X[:BATCH], Y[:BATCH])
+        optimizer = job and ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, job)
+        for x, y in ht.DistributedLoader(data, BATCH, job) if job else [data.tensors]:
+            (model.weight.grad,) = torch.autograd.grad(loss(model, x, y), model.parameters())
+            job and optimizer.average_gradients()
+            found = model.weight.grad.clone()
+            job and optimizer.step()
+        return found
+
+    return run
+
+
+def test_an_assigned_gradient_is_weighted_by_its_targets_and_that_of_a_sum_is_refused() -> None:
+    found = run_ranks(assigning(tokens), num_workers=3, config=UNEVEN).results[0]
+    torch.testing.assert_close(found, assigning(tokens)(None))
+    with refused(Finding.UNKNOWN):
+        run_ranks(assigning(summed), num_workers=3)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", list(itertools.permutations([tokens, labels, summed], 2)))
-def test_two_backward_passes_of_a_step_keep_their_proportions(order: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_two_backward_passes_of_a_step_keep_their_proportions(order: Any) -> None:
     def gradient(job: Job | None) -> torch.Tensor:
         model = nn.Linear(4, CLASSES, bias=False).double()
         model.weight.data = X[0, :CLASSES].clone()
@@ -334,7 +407,6 @@ def test_two_backward_passes_of_a_step_keep_their_proportions(order: Any, caplog
         return found
 
     torch.testing.assert_close(run_ranks(gradient, num_workers=3, config=UNEVEN).results[0], gradient(None))
-    assert findings(caplog) == []
 
 
 def test_workers_that_disagree_are_refused() -> None:
@@ -343,10 +415,9 @@ def test_workers_that_disagree_are_refused() -> None:
 
 
 @pytest.mark.parametrize("loss", [tokens, summed])
-def test_the_jobs_loss_scale_is_not_the_scripts_factor(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_jobs_loss_scale_is_not_the_scripts_factor(loss: Loss) -> None:
     config = UNEVEN.replace(precision=("fp16", "fp32", "bf16"))
     assert_exact(loss, config, backward=lambda job, value: job.backward(value))
-    assert findings(caplog) == []
 
 
 @pytest.mark.parametrize("loss", [tokens, summed])
@@ -355,34 +426,25 @@ def test_sharded_gradients(loss: Loss) -> None:
 
 
 @pytest.mark.parametrize("loss", [tokens, summed])
-def test_servers_weight_async_workers_by_their_counts(loss: Loss, caplog: pytest.LogCaptureFixture) -> None:
+def test_servers_weight_async_workers_by_their_counts(loss: Loss) -> None:
     """A single step, whose window waits for all groups, so that no gradient is stale."""
     window = WindowConfig(quorum_frac=1.0, deadline="fixed", fixed_s=30.0)
     config = UNEVEN.replace(sync_mode="async", window=window, staleness=StalenessConfig(decay="none"))
     outcome = run_ranks(lambda job: train(job, loss, num_samples=BATCH), num_workers=3, config=config)
     assert len(outcome.jobs[0].loop.client.grouping.groups) == 3
     torch.testing.assert_close(outcome.results[0], train(None, loss, num_samples=BATCH), rtol=0, atol=1e-6)
-    assert findings(caplog) == []
 
 
-def test_changing_groups_push_the_counts_of_all_targets(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_changing_groups_push_the_counts_of_all_targets(monkeypatch: pytest.MonkeyPatch) -> None:
     follow(monkeypatch, cycle([[[1, 2], [3]], [[1], [2, 3]]]), every=1)
     config = UNEVEN.replace(sync_mode="hybrid", staleness=StalenessConfig(decay="none"))
     outcome = run_ranks(lambda job: train(job, tokens, batch=5), num_workers=3, config=config)
     client = outcome.jobs[0].loop.client
     assert len(client.grouping.groups) == 2
     assert outcome.applied_weight == pytest.approx(len(client.route.shards) * int((Y >= 0).sum()))
-    assert findings(caplog) == []
 
 
-def test_a_group_of_one_refuses_a_wrong_weight() -> None:
-    with refused(Finding.MISFIT):
-        distributed(REFUSED["own factor"][0], UNEVEN.replace(sync_mode="async"))
-
-
-def test_own_batches_are_weighted_by_their_valid_fraction(caplog: pytest.LogCaptureFixture) -> None:
+def test_own_batches_are_weighted_by_their_valid_fraction() -> None:
     def gradient(job: Job | None) -> torch.Tensor:
         model = nn.Linear(4, CLASSES, bias=False).double()
         model.weight.data = X[0, :CLASSES].clone()
@@ -392,7 +454,6 @@ def test_own_batches_are_weighted_by_their_valid_fraction(caplog: pytest.LogCapt
         return model.weight.grad.clone()
 
     torch.testing.assert_close(run_ranks(gradient, num_workers=2).results[0], gradient(None))
-    assert findings(caplog) == []
 
 
 @pytest.mark.parametrize(("loss", "is_scaled"), [(labels, False), (tokens, True)])
@@ -428,15 +489,14 @@ def test_a_summed_loss_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("guard", [lambda count: count.clamp(min=1), lambda count: count.double() + 1e-12])
-def test_a_clamped_count_of_no_targets_is_zero(guard: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_clamped_count_of_no_targets_is_zero(guard: Any) -> None:
     y = Y.clone()
     y[:6] = y[BATCH + 10 : 3 * BATCH] = -100
     y[BATCH + 10, 0] = 1
     assert_exact(lambda m, x, y: (m(x).square().sum(2) * (y >= 0)).sum() / guard((y >= 0).sum()), y=y)
-    assert findings(caplog) == []
 
 
-def test_the_argument_of_backward_is_a_factor_of_the_loss(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_argument_of_backward_is_a_factor_of_the_loss() -> None:
     def worker(job: Job) -> torch.Tensor:
         sizes = []
         return train(
@@ -447,7 +507,6 @@ def test_the_argument_of_backward_is_a_factor_of_the_loss(caplog: pytest.LogCapt
 
     found = run_ranks(worker, num_workers=3, config=UNEVEN).results[0]
     torch.testing.assert_close(found, train(None, EXACT["sum over samples"]), rtol=0, atol=1e-6)
-    assert findings(caplog) == []
 
 
 def test_a_backward_pass_of_another_model_is_unchanged() -> None:

@@ -104,6 +104,8 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 LOSSES: dict[str, Callable[[nn.Module, torch.Tensor], torch.Tensor]] = {
     "mean": labels,
     "tokens": tokens,
+    "selected values": lambda model, ids: model(X[ids])[Y[ids] >= 0].square().mean(),
+    "sum and mean": lambda model, ids: tokens(model, ids, reduction="sum") + model(X[ids]).square().mean(),
     "sum": lambda model, ids: tokens(model, ids, reduction="sum"),
     "sum over samples": lambda model, ids: tokens(model, ids, reduction="sum") / len(ids),
     "tokens with a penalty": lambda model, ids: tokens(model, ids) + penalty(model),
@@ -121,7 +123,7 @@ def test_a_step_is_that_of_the_pooled_batch(name: str, num_workers: int, caplog:
 
 
 def test_a_mean_over_a_varying_number_of_values_is_refused() -> None:
-    body = plain(lambda model, ids: model(X[ids])[Y[ids] >= 0].square().mean())
+    body = plain(lambda model, ids: model(X[ids][Y[ids] >= 0]).square().mean())
     with pytest.raises(DataError, match="a mean over a number of values that varies"):
         run_ranks(lambda job: train(job, body), num_workers=1)
 
