@@ -1,6 +1,6 @@
-"""Finds the moments at which all workers of a DDP script stand still, so that their groups can merge.
+"""Finds the moments at which all workers stand still, so that their groups can merge.
 
-An unchanged script does not say when its training ends, and often only its first rank reads the model. Between two
+A script does not say when it will need the merged model, and often only its first rank reads the model. Between two
 steps a worker therefore *pauses* where it reads the model, calls a collective or ends. If all pause at one point and
 one of them reads the model, they merge. Once any worker has passed that point, readers continue without a merge.
 

@@ -293,7 +293,7 @@ class LocalStepsSupport(ControlMessage, frozen=True, kw_only=True):
 
 
 class Pause(ControlMessage, frozen=True, kw_only=True):
-    """A DDP script's worker to coordinator: it has reached a point between two steps; see ``coordinator/pauses.py``.
+    """Worker to coordinator: it has reached a point between two steps; see ``coordinator/pauses.py``.
 
     Args:
         rank: world rank of the worker.

@@ -151,6 +151,8 @@ class Job:
                 self.checkpoints.before_script_epoch(number)
                 yield number
                 metrics.epoch = number + 1
+                if self.loop.stepper is not None and metrics.epoch < self.loop.num_epochs:
+                    self.loop.stepper.meet("ends an epoch")
         except GeneratorExit:  # the script left the loop
             self.checkpoints.replay.leave_loop()
             raise

@@ -112,6 +112,7 @@ def _attach(job: Job, steps: Steps) -> None:
     """Attach to the script's losses and layers, once earlier `Steps` have released them."""
     if job.num_workers == 1:
         return
+    steps.reads.watch(is_split=len(job.loop.client.grouping.groups) > 1)
     steps.hooks.append(OwnBatches(job.loop.worker))
     steps.gradients.losses.start(is_auto=all(model.loss == "auto" for model in steps.models))
     modules = torch.nn.ModuleList([model.module for model in steps.models]).modules()

@@ -122,7 +122,8 @@ class TrainingLoop:
         self.leave_epochs(lambda each: each.exited and each.trains <= trains)
         if not trains and self.stepper is not None and self.stepper.groups_differ():
             with self._collective("begins an evaluation, for which the groups merge"):
-                self.stepper.merge_groups()
+                if self.stepper.groups_differ():  # unless they have just merged for a reader
+                    self.stepper.merge_groups()
         number = last.number + (not last.peeked) if last is not None else 0
         for hook in self.hooks:
             number = max(number, hook.begin_epoch(loader, trains=trains, is_first=last is None))
@@ -317,6 +318,8 @@ class TrainingLoop:
         if self.stepper is not None:
             self.stepper.before_barrier()
         self.worker.flow.begin_collective(what + self.location)
+        if self.stepper is not None:
+            self.stepper.meet(what)
 
     def gather(self, numbers: Sequence[float]) -> Array:
         """Return the numbers of all workers, one row per worker. Collective over the workers."""

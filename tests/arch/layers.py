@@ -34,7 +34,7 @@ MAY_IMPORT = {
     "torch.hdf5": "",
     "torch.files": "kernels",
     "torch.device": "kernels compression exchange worker",
-    "torch.state": "protocol worker torch.device",
+    "torch.state": "protocol worker torch.intercept torch.device",
     "torch.metrics": "worker torch.intercept torch.state",
     "torch.sharded": "torch.intercept torch.nested",
     "torch.server": "kernels compression protocol torch.device",

@@ -61,6 +61,76 @@ def test_validation_scores_the_model_that_is_saved(mode):
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("calls_eval", [True, False])
+def test_validation_without_a_loader_scores_the_model_that_is_saved(mode, calls_eval):
+    def worker(job):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        own = [tuple(each[job.worker_index :: 4] for each in DATA.tensors)]
+
+        def validate():
+            with torch.no_grad():
+                found.append(job.sum(score(model.eval() if calls_eval else model, own)))
+            if job.is_first:
+                saved.append(copy.deepcopy(model))
+            model.train()
+
+        found, saved = [], []
+        for _ in job.epochs(2):
+            for index, (x, y) in enumerate(train):
+                step(model, optimizer, x, y)
+                if index == 4:
+                    validate()
+            validate()
+        return found, saved
+
+    found, saved = run_ranks(worker, num_workers=4, config=MODES[mode]).results[0]
+    assert len(set(found)) == 4
+    assert found == pytest.approx([score(each, [DATA.tensors]) for each in saved])
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("place", ["end of an epoch", "before a barrier", "after a break"])
+def test_one_worker_saves_the_merged_model(mode, place):
+    def worker(job):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        saved, held = [], []
+        for _ in job.epochs(3):
+            held.append(flat(model))
+            for index, (x, y) in enumerate(train):
+                if place == "after a break" and index == 4:
+                    break
+                step(model, optimizer, x, y)
+            if job.is_first:
+                saved.append(torch.cat([each.flatten() for each in model.state_dict().values()]))
+            if place == "before a barrier":
+                job.barrier()
+        return saved, [*held[1:], flat(model)]
+
+    results = run_ranks(worker, num_workers=4, config=MODES[mode]).results
+    torch.testing.assert_close([held for _, held in results], [results[0][0]] * 4, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("readers", [(0,), (0, 1), (0, 2), (1, 2, 3)])
+def test_readers_do_not_wait_for_workers_that_train_on(mode, readers, caplog):
+    def worker(job):
+        model = make_model()
+        optimizer, train, _ = prepare(job, model)
+        for _ in job.epochs(2):
+            for x, y in train:
+                step(model, optimizer, x, y)
+                if job.worker_index in readers:
+                    model.state_dict()
+        return flat(model)
+
+    first, *others = run_ranks(worker, num_workers=4, config=MODES[mode]).results
+    torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
+    assert "neither trained nor ended" not in caplog.text
+
+
+@pytest.mark.parametrize("mode", MODES)
 def test_weights_that_are_swapped_in_for_an_evaluation_stay(mode):
     def worker(job):
         model = make_model()

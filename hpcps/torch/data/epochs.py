@@ -111,6 +111,8 @@ class EpochRunner:
             if epoch.peeked:  # another loop has restarted this epoch in the meantime, so restart here too
                 yield from restart()
         finally:
+            if isinstance(steps := self._loop.stepper, Steps):
+                steps.reads.end_pass()
             peeked = self._loop.only_peeked(epoch)
             if rng is not None:
                 rng.rewind() if peeked else rng.resync()
@@ -121,6 +123,8 @@ class EpochRunner:
         """Yield the training batches, and make sure that each one ends with a step."""
         while True:
             stepper = self._loop.stepper
+            if isinstance(stepper, Steps):
+                stepper.reads.begin_pass()
             for hook in self._hooks():
                 hook.before_fetch()
             began_s = time.monotonic()

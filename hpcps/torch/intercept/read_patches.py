@@ -5,11 +5,12 @@ Hooks on the model itself would go into its pickles and copies, and ``torch.jit.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
 
 import torch
@@ -19,7 +20,7 @@ from torch.utils.hooks import RemovableHandle
 from hpcps.core.patching import patch
 from hpcps.torch.intercept.autograd import uncompiled
 
-__all__ = ["allow_global_hooks", "note_reads", "watch_reads"]
+__all__ = ["allow_global_hooks", "note_reads", "unwatched", "watch_reads"]
 
 ReadWatcher: TypeAlias = Callable[[torch.nn.Module, str], None]
 
@@ -48,6 +49,16 @@ def watch_reads(watcher: ReadWatcher | None) -> None:
         _watchers.current = uncompiled(watcher)
         _watchers.hook = register_module_forward_pre_hook(_before_forward)
         _install()
+
+
+@contextlib.contextmanager
+def unwatched() -> Iterator[None]:
+    """Hide this thread's reads from the watcher, such as hpcps's own."""
+    watcher, _watchers.current = _watchers.current, None
+    try:
+        yield
+    finally:
+        _watchers.current = watcher
 
 
 def note_reads(note: Callable[[torch.nn.Module], None]) -> None:
@@ -89,10 +100,7 @@ def _watched(original: Callable[..., Any], name: str) -> Callable[..., Any]:
         if watcher is None or (name == "train" and (args[0] if args else kwargs.get("mode", True))):
             return original(module, *args, **kwargs)
         watcher(module, name)
-        _watchers.current = None  # the method calls itself for each submodule
-        try:
+        with unwatched():  # the method calls itself for each submodule
             return original(module, *args, **kwargs)
-        finally:
-            _watchers.current = watcher
 
     return method

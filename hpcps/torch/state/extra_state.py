@@ -11,12 +11,14 @@ from typing import Any
 import torch
 
 from hpcps.core.names import plain_name
+from hpcps.torch.intercept.read_patches import unwatched
 from hpcps.torch.state.stateful import on_devices_of
 from hpcps.torch.state.undo import Undo
 
 __all__ = ["read_extra_state", "write_extra_state"]
 
 
+@unwatched()
 def read_extra_state(model: torch.nn.Module) -> dict[str, Any]:
     """Return the extra entries by their plain names."""
     model = _uncompiled(model)

@@ -13,6 +13,7 @@ import torch
 from hpcps.core.names import plain_name
 from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
+from hpcps.torch.intercept.read_patches import unwatched
 from hpcps.torch.state.undo import Undo, assign_, walk
 
 __all__ = [
@@ -54,6 +55,7 @@ def is_generator(value: object) -> bool:
     return issubclass(type(value), _GENERATORS)  # `isinstance` would run the code of a proxy
 
 
+@unwatched()
 def read_state(source: Any) -> Any:
     """Return the state of an object. It may share memory with the object."""
     if isinstance(source, _MUTABLE):

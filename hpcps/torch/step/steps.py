@@ -26,6 +26,7 @@ from hpcps.torch.model.buffers import BufferSync
 from hpcps.torch.model.flat import describe_tensor
 from hpcps.torch.model.trained_model import TrainedModel
 from hpcps.torch.step.assigned_gradients import AssignedGradients
+from hpcps.torch.step.merged_reads import MergedReads
 from hpcps.torch.step.micro_loops import MicroLoops
 from hpcps.torch.update.site import UpdateSite
 from hpcps.worker.columns import Fields
@@ -49,6 +50,7 @@ class Steps:
 
     Attributes:
         buffers: the models' buffers, and their parameters that servers do not hold.
+        reads: merges the groups for the script's reads of its model.
         num_steps: calls of ``step``, over all optimizers.
         is_closed: the job is over.
     """
@@ -93,6 +95,7 @@ class Steps:
         )
         self.assigned = AssignedGradients(self.gradients, self.models, worker)
         self.micro_loops = MicroLoops(worker, self.gradients, is_auto=all(each.loss == "auto" for each in models))
+        self.reads = MergedReads(worker, self.models, merge=self._merge_for_reader, end_pushes=self._end_pushes)
         self._keep_sparse()
 
     # --- called by DistributedOptimizer ----------------------------------------------------------------
@@ -141,6 +144,8 @@ class Steps:
         if not gradients.state.gradient.computed:
             self._miss_batch()
         self.num_steps += 1
+        if len(gradients.state.gradient.applied) == len(self.models):
+            self.reads.after_step()
         self._metrics.resume()
 
     def evaluate(self, model: TrainedModel, closure: Callable[[], Any], *, max_grad_norm: float | None) -> Any:
@@ -212,6 +217,7 @@ class Steps:
 
     def begin_reduce(self) -> Fields:
         """Check the control flow, and return this member's numbers for the summary, among them the update's."""
+        self.reads.begin_pass()
         self.worker.flow.begin_step(self.num_steps, self._options)
         return {"num_steps": self.num_steps, **self.site.update.facts()}
 
@@ -252,6 +258,7 @@ class Steps:
             self._miss_batch()
             self.assigned.skip_batch()
             self._idle_step()
+        self.reads.end_batch()
 
     def leave_loop(self) -> None:
         """End the step of a loop that the script has left, unless its gradient is still being accumulated."""
@@ -267,6 +274,10 @@ class Steps:
         """Join a reduction in which the other members wait, or they would never reach the barrier."""
         self.site.before_collective()
         self.micro_loops.join_reduction()
+
+    def meet(self, what: str) -> None:
+        """Run at a place that all workers reach. They merge there if one of them waits to read the model."""
+        self.reads.meet(what)
 
     def leave_group(self, *, stays: bool, num_groups: int) -> None:
         """Prepare for a new generation of ``num_groups`` groups; ``stays`` means that the membership is unchanged.
@@ -306,6 +317,7 @@ class Steps:
     def enter_group(self) -> None:
         """Start stepping in the new groups. Collective over the workers."""
         self.site.enter_group()
+        self.reads.watch(is_split=len(self._client.grouping.groups) > 1)
 
     def flush(self) -> None:
         """Let the servers apply all that the group's local steps have changed. Collective over the workers."""
@@ -336,6 +348,17 @@ class Steps:
         for hook in self.hooks:
             hook.before_evaluation()
 
+    def _merge_for_reader(self) -> bool:
+        self.before_barrier()
+        self._client.end_of_data()
+        self.merge_groups()
+        return True
+
+    def _end_pushes(self) -> None:
+        self.site.leave_loop()
+        self.site.before_collective()
+        self._client.end_of_data()
+
     def _merge(self, buffers: BufferSync | None) -> None:
         if self.site.may_push_gradients:  # a merge waits for its responses, once no window waits for this group
             self._client.wait_responses()
@@ -347,10 +370,12 @@ class Steps:
             buffers.finish()
         self._client.barrier()
         self._num_merged = self.num_gradients
+        self.reads.note_merged()
 
     def close(self) -> None:
         """Detach from the models."""
         self.is_closed = True
+        self.reads.watch(is_split=False)
         self.site.close()
         self.gradients.detach()
         for hook in self.hooks:

@@ -1,0 +1,109 @@
+"""Merges the groups of a native script before it evaluates, saves or copies its model between two steps.
+
+Steps send nothing for that. A worker that pauses tells the next one, which reports when it has passed that place. If
+some workers pause and others train on, one of the latter follows one of the former.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from hpcps.protocol.batch_messages import Pause
+from hpcps.protocol.control_wire import encode_control
+from hpcps.torch.intercept.read_patches import watch_reads
+from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.torch.update.pauses import Pauses
+from hpcps.worker.context import WorkerContext
+from hpcps.worker.notices import Notices
+
+__all__ = ["MergedReads"]
+
+_METHODS = ("state_dict", "load_state_dict", "train", "forward", "__reduce_ex__")
+
+
+class MergedReads(Pauses):
+    """The pauses of one worker that trains some ``models``. It counts batches, because a group may skip a step."""
+
+    def __init__(
+        self,
+        worker: WorkerContext,
+        models: Sequence[TrainedModel],
+        *,
+        merge: Callable[[], bool],
+        end_pushes: Callable[[], None],
+    ) -> None:
+        super().__init__(worker, Notices(worker), merge=merge, end_pushes=end_pushes)
+        self._models = models
+        self._trained: set[torch.nn.Module] = set()
+        self._is_counted = False
+        """The current batch is among the steps."""
+        self._asked_step = -1
+        self._passed: Pause | None = None
+        worker.client.control.register(Pause, self._on_question)
+
+    def watch(self, *, is_split: bool) -> None:
+        """Run when groups have formed, which have equal parameters, and without ``is_split`` when the job ends."""
+        self._is_merged = True
+        if is_split != self.is_split:
+            self.is_split = is_split
+            ids = {id(param) for model in self._models for param in model.params}
+            modules = (each for model in self._models for each in model.module.modules())
+            self._trained = {each for each in modules if not ids.isdisjoint(map(id, each.parameters()))}
+            watch_reads(self._on_method if is_split else None)
+
+    def after_step(self) -> None:
+        """Run when all optimizers have stepped."""
+        if self._is_counted:
+            self.end_pass()
+            self._is_merged = False
+        else:
+            self.end_step()
+        self._is_counted = self.worker.batch.assignment is not None
+
+    def end_batch(self) -> None:
+        """Run when the script asks for the next batch."""
+        if not self._is_counted:
+            self.end_step()
+        self._is_counted = False
+
+    def note_merged(self) -> None:
+        """Run when the groups have merged for another reason."""
+        self._is_merged = True
+
+    def meet(self, call: str) -> None:
+        """Run before a call that all workers make."""
+        if self._is_watching:
+            self._meet(call)
+        else:
+            self._enter(call)
+
+    def _on_method(self, module: torch.nn.Module, method: str) -> None:
+        if method in _METHODS and self._is_watching and self._may_merge:
+            # The forward pass of a wrapper calls that of the model.
+            if self._trained.isdisjoint([module] if method == "forward" else module.modules()):
+                return
+            if method == "load_state_dict":  # later reads must find what the script has loaded, buffers included
+                self._is_merged = True
+            else:
+                self.on_read()
+
+    def _on_question(self, question: Pause) -> None:
+        self._asked_step = max(self._asked_step, question.step)
+        if self._passed is not None and self._passed.step >= question.step:
+            self.worker.client.control.send_to_coordinator(self._passed)
+
+    def _send(self, **fields: Any) -> None:
+        if not self.is_split:
+            return
+        client = self.worker.client
+        message = self._message(**fields)
+        if message.waits:
+            following = client.roles.workers[(self.worker.worker_index + 1) % self.worker.num_workers]
+            client.channel.send(following, encode_control(message))
+        elif not fields:
+            self._passed = message
+        if fields or self._asked_step >= message.step:
+            client.control.send_to_coordinator(message)

@@ -1,0 +1,41 @@
+"""What the user is told about a run: each notice once, by the first worker."""
+
+from __future__ import annotations
+
+import logging
+
+from hpcps.core.events import ScriptEvent
+from hpcps.worker.context import WorkerContext
+
+__all__ = ["Notices"]
+
+
+class Notices:
+    """The notices of one worker.
+
+    Attributes:
+        warnings: the warnings so far.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        self.warnings: list[str] = []
+        self._worker = worker
+        self._given: set[str] = set()
+
+    def say(self, text: str) -> None:
+        """Log a decision on the console and in the events."""
+        if self._is_new(text):
+            self._worker.client.report(ScriptEvent(text=text))
+
+    def warn(self, text: str, *, key: str = "", is_local: bool = False) -> None:
+        """Log a warning, unless one with the same text or ``key`` has been logged. Any worker logs a local one."""
+        if self._is_new(key or text):
+            self.warnings.append(text)
+            self._worker.client.report(ScriptEvent(text=text, warning=key or "other"))
+            if is_local or self._worker.worker_index == 0:
+                logging.getLogger(type(self).__module__).warning("%s", text)
+
+    def _is_new(self, key: str) -> bool:
+        is_new = key not in self._given
+        self._given.add(key)
+        return is_new
