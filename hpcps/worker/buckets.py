@@ -6,6 +6,7 @@ therefore only counts them, and no bucket is complete before it ends.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -46,7 +47,7 @@ class Readiness:
     def reset(self, buckets: Buckets) -> None:
         """Start a new step."""
         self._buckets = buckets
-        self._got: dict[int, int] = {}
+        self._got: Counter[int] = Counter()
         self._num_complete = self.num_started = 0
         self.arrivals: list[int] = []
 
@@ -54,12 +55,12 @@ class Readiness:
         """Whether part of a parameter's gradient has been sent, so that nothing more can be added to it."""
         return index < len(self._buckets.firsts) and self._buckets.firsts[index] < self.num_started
 
-    def note(self, index: int) -> int:
-        """Count a gradient of a parameter. Returns the number of complete buckets."""
+    def note(self, indices: Sequence[int]) -> int:
+        """Count a gradient of each of these parameters. Returns the number of complete buckets."""
         got = self._got
         buckets = self._buckets
-        got[index] = got.get(index, 0) + 1
-        self.arrivals.append(index)
+        got.update(indices)
+        self.arrivals += indices
         if not self._expected:
             return 0
         while self._num_complete < len(buckets.order):
@@ -75,5 +76,5 @@ class Readiness:
 
     def end_backward(self) -> None:
         """Expect at least this backward's gradient counts from now on."""
-        if self._got != self._expected:
+        if self._expected.items() != self._got.items():
             self._expected |= {index: max(count, self._expected.get(index, 0)) for index, count in self._got.items()}

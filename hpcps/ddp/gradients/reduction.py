@@ -132,7 +132,7 @@ class Reduction:
 
     def on_gradient(self, index: int) -> None:
         """Take a parameter's gradient, and send the chunks that are complete."""
-        self._copies.on_gradient(index, self._scale)
+        self._copies.on_gradients([index], self._scale)
 
     def average(self, *, batch_frac: float = 0.0, num_arrived: Sequence[float] = (), is_divided: bool = False) -> Rows:
         """Send the rest, and put the average over the workers into ``p.grad``. Collective over the group.

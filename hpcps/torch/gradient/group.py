@@ -26,7 +26,13 @@ from hpcps.torch.gradient.parameter_hooks import ParameterHooks
 from hpcps.torch.gradient.sharded import ShardedGradient
 from hpcps.torch.gradient.sparse import SparseGradients
 from hpcps.torch.gradient.values import Fingerprint, has_gradient, is_finite, scale_
-from hpcps.torch.intercept.autograd import at_end_of_backward, scale_after_hooks, uncompiled, will_accumulate
+from hpcps.torch.intercept.autograd import (
+    accumulated_parameter,
+    at_end_of_backward,
+    scale_after_hooks,
+    uncompiled,
+    will_accumulate,
+)
 from hpcps.torch.loss.weights import LossWeights
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.torch.reduce.reduction import Reduction
@@ -104,7 +110,7 @@ class GroupGradients:
         """The running backward pass was started by ``job.backward``."""
         self._syncs = True
         """It ends with a reduction."""
-        self._parameter_hooks = ParameterHooks()
+        self._parameter_hooks = ParameterHooks(self._before_adding, self._after_adding)
         self._hook_new()
         self.start_step()
 
@@ -131,7 +137,7 @@ class GroupGradients:
 
     def hook_frozen(self, frozen: Sequence[torch.nn.Parameter]) -> None:
         """Hook frozen parameters, to detect a backward pass that reaches only parameters that were unfrozen since."""
-        self._parameter_hooks.add_before(frozen, self._before_adding)
+        self._parameter_hooks.add_before(frozen)
 
     def detach(self) -> None:
         """Remove all hooks from the parameters, so that another optimizer can train them."""
@@ -166,6 +172,7 @@ class GroupGradients:
             True if the group still waits for this member's part of the step.
         """
         if self.state.phase is Phase.BACKWARD:
+            self._parameter_hooks.call_before(True)
             self.state.abort_backward(syncs=self._syncs, has_sent=self._reduction.has_sent)
             if not self._reduction.has_sent:
                 self.start_step()
@@ -284,9 +291,9 @@ class GroupGradients:
 
     def _hook_new(self) -> None:
         params = self.reducer.params
-        self._parameter_hooks.add_before(params, self._before_adding)
+        self._parameter_hooks.add_before(params)
         if self._worker.num_workers > 1:
-            self._parameter_hooks.add_after(params, self._after_adding)
+            self._parameter_hooks.add_after(params)
 
     @property
     def _is_shared(self) -> bool:
@@ -401,17 +408,18 @@ class GroupGradients:
             )
         self._begin()
         self.state.enter_backward()
+        self._parameter_hooks.take_arrivals()  # those of a pass that has failed
+        self._parameter_hooks.call_before(self._factor != 1 or bool(self._closed))
         at_end_of_backward(self._end_backward)
 
     @uncompiled
-    def _before_adding(self, param_id: int, gradient: torch.Tensor | None) -> torch.Tensor | None:
+    def _before_adding(self, gradient: torch.Tensor | None) -> torch.Tensor | None:
         """Run before autograd adds to ``p.grad``, and also for ``torch.autograd.grad``."""
-        is_plain = self.state.phase is Phase.BACKWARD and self._factor == 1 and not self._closed
-        if is_plain or not will_accumulate():
+        if not will_accumulate():
             return None
         with self._lock:
             self._enter_backward()
-        if param_id in self._closed:
+        if self._closed and id(accumulated_parameter()) in self._closed:
             raise DataError(
                 f"cannot add to a gradient at rank {self._worker.rank} that is the weighted mean of its group's; put"
                 " all backward calls of a step but the last into optimizer.no_sync(), and clip only after the last"
@@ -419,13 +427,18 @@ class GroupGradients:
         return None if gradient is None or self._factor == 1 else scale_after_hooks(gradient, self._factor)
 
     @uncompiled
-    def _after_adding(self, index: int, param: torch.nn.Parameter) -> None:
-        if self._syncs and self._is_shared and param.grad is not None:
-            with self._lock:
-                self._reduction.on_gradient(index, self._scale, may_send=not self.state.gradient.is_scaled)
+    def _after_adding(self, _: torch.Tensor) -> None:
+        with self._lock:
+            self._take_arrivals(may_send=not self.state.gradient.is_scaled)
+
+    def _take_arrivals(self, *, may_send: bool) -> None:
+        if (indices := self._parameter_hooks.take_arrivals()) and self._syncs and self._is_shared:
+            self._reduction.on_gradients(indices, self._scale, may_send=may_send)
 
     def _end_backward(self) -> None:
         """Reduce and expose the group's mean gradient, unless the script only accumulates."""
+        self._parameter_hooks.call_before(True)
+        self._take_arrivals(may_send=False)
         self.state.leave_backward(syncs=self._syncs)
         if (micro := self.state.gradient.micro) is not None and not micro.is_last:
             self._fingerprint = Fingerprint(self.reducer.params)

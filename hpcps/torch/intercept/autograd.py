@@ -11,8 +11,9 @@ from typing import Any, TypeVar, cast
 import torch
 
 __all__ = [
-    "graph_nodes",
+    "accumulated_parameter",
     "at_end_of_backward",
+    "graph_nodes",
     "operation",
     "scale_after_hooks",
     "uncompiled",
@@ -46,6 +47,11 @@ def _ended(callback: Callable[[], None]) -> None:
         at_end_of_backward(callback)
 
     hook = node.register_hook(requeue)
+
+
+def accumulated_parameter() -> torch.Tensor | None:
+    """In a parameter's hook, return that parameter; None with compiled autograd."""
+    return getattr(torch._C._current_autograd_node(), "variable", None)
 
 
 def will_accumulate() -> bool:

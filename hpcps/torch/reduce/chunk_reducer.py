@@ -103,7 +103,7 @@ class ChunkReducer(Reducer):
         specs = [describe_tensor(param, "") for param in params]
         codecs = ["none"] * len(codecs) if self._client.config.comm.reduce in ("mpi", "torch") else codecs
         self.params += params
-        self._views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
+        self.views += [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
         for dtype, codec in sorted({(spec.dtype, codec) for spec, codec in zip(specs, codecs, strict=True)}):
             own = [at for at, spec in enumerate(specs) if (spec.dtype, codecs[at]) == (dtype, codec) and spec.numel]
             own.sort(key=lambda at: not params[at].is_complex())  # complex values need even offsets
@@ -270,7 +270,7 @@ class ChunkReducer(Reducer):
             self._choose_encoder(self._transfers, rule)
         self._segments.append(_Segment(rule=rule, indices=indices, bounds=bounds, buffer=buffer))
         for index, begin, end in zip(indices, bounds, bounds[1:], strict=False):
-            self._views[index] = shaped(buffer.local, begin, end, self.params[index])
+            self.views[index] = shaped(buffer.local, begin, end, self.params[index])
 
     def _choose_encoder(self, transfers: ChunkTransfers, rule: SegmentRule) -> None:
         client = self._client

@@ -22,6 +22,7 @@ class Reducer(abc.ABC):
     Attributes:
         params: the trainable parameters; grows with ``add``.
         num_shared: how many leading ``params`` all members are known to train.
+        views: for each parameter, the buffer that takes its weighted gradient and later holds the group's.
         buckets: the bucket layout from the next step on.
     """
 
@@ -33,16 +34,12 @@ class Reducer(abc.ABC):
         self.num_shared = len(self.params)
         self.buckets = Buckets()
         self._client = client
-        self._views: list[torch.Tensor] = []
+        self.views: list[torch.Tensor] = []
 
     @property
     def may_overlap(self) -> bool:
         """Whether buckets may be sent during backward."""
         return False
-
-    def view(self, index: int) -> torch.Tensor:
-        """Return the buffer that takes a parameter's weighted gradient and later holds the group's."""
-        return self._views[index]
 
     def add(self, params: Sequence[torch.nn.Parameter], codecs: Sequence[str]) -> None:
         """Add trainable parameters, each with a compression rule. The other members learn of it in the next sum."""

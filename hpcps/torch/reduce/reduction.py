@@ -6,6 +6,8 @@ and the group's sum is copied back at the end.
 
 from __future__ import annotations
 
+import itertools
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 import torch
@@ -17,6 +19,8 @@ from hpcps.worker.buckets import Readiness
 
 __all__ = ["Reduction", "copy_weighted_"]
 
+_MAX_SMALL_ELEMS = 1 << 14
+"""A smaller gradient stays in the cache between its copy and its scaling."""
 _MIN_KERNEL_ELEMS = 1 << 18
 """Below this size the conversion to arrays costs what the kernel's prefetching saves."""
 
@@ -47,80 +51,71 @@ class Reduction:
         self._readiness.reset(self.reducer.buckets)
         self._taken.clear()
 
-    def on_gradient(self, index: int, scale: float, *, may_send: bool = True) -> None:
-        """Take a parameter's gradient, and send the buckets that are complete.
+    def on_gradients(self, indices: Sequence[int], scale: float, *, may_send: bool = True) -> None:
+        """Take the gradients of some parameters, and send the buckets that are complete.
 
         Raises:
-            DataError: part of that gradient has already been sent.
+            DataError: part of one has already been sent.
         """
-        if self.reducer.buckets.count == 1 and self.reducer.may_overlap:
+        may_overlap = self.reducer.may_overlap
+        if self.reducer.buckets.count == 1 and may_overlap:
             return  # a single bucket cannot overlap with backward, and one copy of all gradients is faster
-        if self._readiness.is_late(index):
+        if self.has_sent and (late := next(filter(self._readiness.is_late, indices), None)) is not None:
             raise DataError(
-                f"cannot reduce gradients: {self._name_of(index)} got one more gradient than in earlier steps; use"
+                f"cannot reduce gradients: {self._name_of(late)} got one more gradient than in earlier steps; use"
                 " torch.utils.checkpoint with use_reentrant=False"
             )
-        self._take(index, scale)
-        stop = self._readiness.note(index)
-        if may_send and self.reducer.may_overlap:
+        self._take(indices, scale)
+        stop = self._readiness.note(indices)
+        if may_send and may_overlap:
             self._start(stop)
 
     def send_rest(self, scale: float) -> None:
-        """Send what `on_gradient` has not; with a scale of 0, as zeros. Collective over the group."""
-        if scale:
-            self._take_rest(scale)
-        else:
-            for index in range(len(self.reducer.params)):
-                if not self._readiness.is_late(index):
-                    self.reducer.view(index).zero_()
+        """Send what `on_gradients` has not; with a scale of 0, as zeros. Collective over the group."""
+        is_done = self._taken.__contains__ if scale else self._readiness.is_late
+        # Even an unused parameter may have accumulated a gradient.
+        self._take(list(itertools.filterfalse(is_done, range(len(self.reducer.params)))), scale)
         self._readiness.end_backward()
         self.reducer.prepare(self._readiness.arrivals)
         self._start(self.reducer.buckets.count)
 
     def copy_back(self, present: Sequence[bool]) -> None:
         """Write the sums into ``p.grad`` of the parameters for which any member had a gradient."""
-        pairs: dict[torch.dtype, tuple[list[torch.Tensor], list[torch.Tensor]]] = {}
-        for index, (param, is_present) in enumerate(zip(self.reducer.params, present, strict=True)):
-            if not is_present:
-                continue
+        pairs: defaultdict[torch.dtype, tuple[list[torch.Tensor], list[torch.Tensor]]] = defaultdict(lambda: ([], []))
+        for param, view in itertools.compress(zip(self.reducer.params, self.reducer.views, strict=True), present):
             gradient = param.grad
             if gradient is None or not _is_writable(gradient):
                 with torch.inference_mode(False):
                     gradient = param.grad = torch.empty_like(param)
-            targets, sums = pairs.setdefault(gradient.dtype, ([], []))
+            targets, sums = pairs[gradient.dtype]
             targets.append(gradient)
-            sums.append(self.reducer.view(index))
+            sums.append(view)
         for targets, sums in pairs.values():  # on CUDA, some versions of torch assume the first tensor's dtype for all
             torch._foreach_copy_(targets, sums)
 
-    def _take_rest(self, scale: float) -> None:
-        """Take the gradients that `on_gradient` has not; even an unused parameter may have accumulated one."""
-        views: list[torch.Tensor] = []
-        gradients: list[torch.Tensor] = []
-        for index, param in enumerate(self.reducer.params):
-            if index in self._taken:
-                continue
-            gradient = param.grad
-            if gradient is None or gradient.is_sparse or gradient.dtype != torch.float32 or not gradient.is_cpu:
-                self._take(index, scale)
-            elif gradient.numel():
-                views.append(self.reducer.view(index))
-                gradients.append(gradient)
-        if views:
+    def _take(self, indices: Sequence[int], scale: float) -> None:
+        """Copy gradients into the reducer's buffers: small ones together, and large ones in a single pass each."""
+        params = self.reducer.params
+        views = self.reducer.views
+        small: dict[int, torch.Tensor] = {}
+        self._taken.update(indices)
+        for index in indices:
+            gradient = params[index].grad
+            if gradient is None or not scale:
+                views[index].zero_()
+            elif gradient.is_sparse:
+                self._on_sparse(index)
+                copy_weighted_(views[index], gradient, scale)
+            elif gradient.dtype is torch.float32 and 0 < gradient.numel() < _MAX_SMALL_ELEMS:
+                small[index] = gradient
+            else:
+                copy_weighted_(views[index], gradient, scale)
+        if small:
+            targets = [views[index] for index in small]
             with torch.no_grad():
-                torch._foreach_copy_(views, gradients)
-                torch._foreach_mul_(views, scale)
-
-    def _take(self, index: int, scale: float) -> None:
-        gradient = self.reducer.params[index].grad
-        view = self.reducer.view(index)
-        self._taken.add(index)
-        if gradient is None or not scale:
-            view.zero_()
-            return
-        if gradient.is_sparse:
-            self._on_sparse(index)
-        copy_weighted_(view, gradient, scale)
+                torch._foreach_copy_(targets, list(small.values()))
+                if scale != 1:
+                    torch._foreach_mul_(targets, torch.tensor(scale, dtype=torch.float32, device="cpu"))
 
     def _start(self, stop: int) -> None:
         begin = self._readiness.num_started

@@ -48,7 +48,7 @@ class ShardReducer(ChunkReducer):
         rules = _segment_rules(worker, specs)
         self.params = list(params)
         self.num_shared = len(self.params)
-        self._views = [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
+        self.views = [shaped(None, 0, 0, param) if not param.numel() else param for param in params]
         self._buffers: dict[Space, GradientBuffer] = {}
         for space, rule in rules.items():
             indices = [index for index, spec in enumerate(specs) if spec.space == space and spec.numel]

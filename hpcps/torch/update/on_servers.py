@@ -196,7 +196,7 @@ class ServerUpdate:
         own = self._client.own_shards(optimizer_index)
         for index in () if self._sharded else {piece.tensor for shard in own for piece in shard.pieces}:
             if present[index] and (gradient := self._params[index].grad) is not None:
-                (densify_ if gradient.is_sparse else torch.Tensor.copy_)(self.reducer.view(index), gradient)
+                (densify_ if gradient.is_sparse else torch.Tensor.copy_)(self.reducer.views[index], gradient)
         return [each and param.grad is not None for each, param in zip(present, self._params, strict=True)]
 
     def _encode(self, optimizer_index: int) -> Mapping[int, Encoded]:

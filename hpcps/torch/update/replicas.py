@@ -12,6 +12,7 @@ makes one more backward pass by mistake, and fail before that mistake is named.
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any
@@ -36,6 +37,8 @@ _ROUNDING_ULPS = 16
 """The largest mean difference of the sampled values, in ulps, that counts as rounding."""
 _NUM_SAMPLED = 64
 """Values sampled per parameter to estimate the size of a difference."""
+_MAX_JOINED_ELEMS = 1 << 10
+"""Copying a smaller parameter takes less time than a sum of its own."""
 _STAGED_BYTES = 16 * MiB
 _AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -62,8 +65,6 @@ class Replicas:
         self._repaired = -REPAIR_STEPS
         self._versions = 0
         self._warned = False
-        self._checksums: list[int] = []
-        """The checksum of each parameter at the last comparison."""
         self.have_diverged = False
         """Whether the script has ever made the replicas differ."""
 
@@ -120,15 +121,22 @@ class Replicas:
 
     def _checksum(self) -> int:
         """Return a positive number that a float holds exactly."""
-        words = [_real(param.detach()) for param in self.trained]
-        sums = [each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words]
-        self._checksums = read_together(sums)
-        return 1 + hash(tuple(self._checksums)) % (1 << 52)
+        large = [param for param in self.trained if param.numel() > _MAX_JOINED_ELEMS]
+        small: defaultdict[object, list[torch.Tensor]] = defaultdict(list)
+        for param in self.trained:
+            if 0 < param.numel() <= _MAX_JOINED_ELEMS:
+                small[param.dtype, param.device].append(param)
+        with torch.no_grad():
+            joined = [_real(torch._utils._flatten_dense_tensors(each)) for each in small.values()]
+        # Workers may place their parameters on other devices, so all these sums must wrap alike.
+        total = sum(bits << 64 - 8 * each.itemsize for each, bits in zip(joined, _word_sums(joined), strict=True))
+        return 1 + hash((total % (1 << 64), *_word_sums(large))) % (1 << 52)
 
     def _differing(self) -> list[torch.Tensor]:
-        theirs = np.array(self._checksums, np.int64)
+        own = np.array(_word_sums(self.trained), np.int64)
+        theirs = own.copy()
         self.client.broadcast(theirs, everyone=self.everyone)
-        differs = (theirs != np.array(self._checksums, np.int64)).astype(np.uint8)
+        differs = (theirs != own).astype(np.uint8)
         self.client.sum_(differs, "the other workers to compare their parameters", everyone=self.everyone)
         return [param for param, each in zip(self.trained, differs, strict=True) if each]
 
@@ -223,6 +231,12 @@ def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
             num_bytes += part.nbytes
     if batch:
         yield batch
+
+
+def _word_sums(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """Return the wrapping sum of the bits of each tensor."""
+    words = [_real(each.detach()) for each in tensors]
+    return read_together([each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words])
 
 
 def _real(tensor: torch.Tensor) -> torch.Tensor:

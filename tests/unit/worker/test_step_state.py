@@ -99,7 +99,7 @@ def test_buckets_are_complete_in_their_order_once_a_backward_was_counted() -> No
     found = []
     for _ in range(2):
         readiness.reset(buckets)
-        found.append([readiness.note(index) for index in (1, 2, 1, 0)])  # parameter 1 is used twice
+        found.append([readiness.note([index]) for index in (1, 2, 1, 0)])  # parameter 1 is used twice
         readiness.end_backward()
     assert found == [[0, 0, 0, 0], [0, 1, 3, 4]]
     readiness.start(3)
