@@ -32,7 +32,7 @@ BUDGETS = {
     "runtime": 2060,
     "server": 1460,
     "telemetry": 2090,
-    "torch": 12280,
+    "torch": 12290,
     "transport": 2280,
     "worker": 4050,
 }

@@ -119,7 +119,7 @@ def test_weights_may_be_initialized_after_the_optimizer(settings: dict[str, Any]
         model[2].bias.data.fill_(0.5)
         for x, y in batches(job) if has_loader else loader_of(None):
             optimizer.zero_grad()
-            own = slice(0 if has_loader else job.worker_index, None)
+            own = slice(None) if has_loader else slice(job.worker_index, job.worker_index + 1)
             (model(x[own]) - y[own]).square().mean().backward()
             optimizer.step()
         job.finish()

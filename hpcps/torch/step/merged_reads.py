@@ -69,6 +69,11 @@ class MergedReads(Pauses):
             self.end_step()
         self._is_counted = False
 
+    def let_others_read(self) -> None:
+        """Run before the group ends a batch that the script has left by ``break``, which would pass the readers."""
+        if self._is_watching and self._may_merge:
+            self._pause(wants_merge=False)
+
     def note_merged(self) -> None:
         """Run when the groups have merged for another reason."""
         self._is_merged = True

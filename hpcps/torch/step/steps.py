@@ -252,6 +252,7 @@ class Steps:
         self.gradients.abort_failed_backward()
         self.gradients.notice_clearing()
         if self.num_gradients <= gradients_before or self.gradients.state.owes_reduction:
+            self.reads.let_others_read()
             self.worker.flow.counts.advance()
             for hook in self.hooks:
                 hook.skip_batch()

@@ -40,6 +40,7 @@ _NUM_SAMPLED = 64
 _MAX_JOINED_ELEMS = 1 << 10
 """Copying a smaller parameter takes less time than a sum of its own."""
 _STAGED_BYTES = 16 * MiB
+_flatten: Callable[[Sequence[torch.Tensor]], torch.Tensor] = torch._utils._flatten_dense_tensors
 _AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -127,7 +128,7 @@ class Replicas:
             if 0 < param.numel() <= _MAX_JOINED_ELEMS:
                 small[param.dtype, param.device].append(param)
         with torch.no_grad():
-            joined = [_real(torch._utils._flatten_dense_tensors(each)) for each in small.values()]
+            joined = [_real(_flatten(each)) for each in small.values()]
         # Workers may place their parameters on other devices, so all these sums must wrap alike.
         total = sum(bits << 64 - 8 * each.itemsize for each, bits in zip(joined, _word_sums(joined), strict=True))
         return 1 + hash((total % (1 << 64), *_word_sums(large))) % (1 << 52)
