@@ -18,8 +18,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import MovedEvent, RouteEvent
 from hpcps.core.layout import Route
 from hpcps.errors import version_error
-from hpcps.policy.rebalance import Rebalance, ShardLoad, ShardMove
-from hpcps.policy.server_rate import ServerSpeed
+from hpcps.policy.rebalance import Rebalance, ServerSpeed, ShardLoad, ShardMove
 from hpcps.protocol.control import DrainTo, Move, Moved, RouteChange, ServerFacts, ServerLoad
 
 __all__ = ["Router"]

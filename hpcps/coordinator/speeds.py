@@ -132,7 +132,8 @@ class Speeds:
             return False
         work, seconds = self._steps.table()
         counts = np.array(self._steps.counts)
-        stalls_s = find_stalls(work, seconds)
+        recent = slice(counts.max() - self.num_steps + 2)
+        stalls_s = find_stalls(work[:, recent], seconds[:, recent])
         for index, age in np.argwhere(stalls_s).tolist():
             self._stalls_s[index, int(counts[index]) - 1 - age] = stalls_s[index, age]
         if config.rebalance or not self.measured:

@@ -14,9 +14,8 @@ import numpy as np
 from hpcps.core.config import RoutingConfig
 from hpcps.embedding.protocol import RowResponse
 from hpcps.kernels.reference.rows import Ids
-from hpcps.policy.rebalance import Rebalance, ShardLoad
+from hpcps.policy.rebalance import Rebalance, ServerSpeed, ShardLoad
 from hpcps.policy.routing import even_rates
-from hpcps.policy.server_rate import ServerSpeed
 
 __all__ = ["RowRouter", "initial_partition", "owners_of"]
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import itertools
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -18,14 +17,13 @@ from hpcps.core.units import counted, format_bytes
 from hpcps.errors import ConfigError, DataError
 from hpcps.forecast.flags import Typed, refusal
 from hpcps.forecast.scenario import DDP_BUCKET_BYTES, Pace, Scenario
-from hpcps.policy.capacity import MIN_STALLS, Floats, SpeedFit, find_stalls
-from hpcps.policy.chunk_placement import HostRates, Volume
+from hpcps.policy.capacity import MIN_STALLS, SpeedFit, find_stalls
+from hpcps.policy.chunk_placement import HostRates
 from hpcps.policy.cost_model import ClusterFacts
-from hpcps.policy.racks import place_in_racks
 from hpcps.telemetry.profile import Profile, model_bytes_of, read_profile
 from hpcps.telemetry.reader import RunEvents, read_run
 
-__all__ = ["Measured", "read_measured", "read_scenario"]
+__all__ = ["read_scenario"]
 
 _SERVER_BYTES_PER_S = 1e9
 """Assumed for a server that was not measured: about what one core sums and applies."""
@@ -37,41 +35,8 @@ RECENT_STEPS = 16
 """The last steps, which give a worker's speed."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
-    """A job on a cluster. Workers are listed host by host.
-
-    Args:
-        fits: each worker's step time.
-        caps: its largest local batch size; 0: unknown.
-        stalls_s: its excess time in each recent step; empty: no worker stalls.
-        jitter_frac: standard deviation of a step's compute time between stalls, relative to its mean.
-        exchange_factor: measured time of the reduction over the time that the links need.
-        network: the hosts, those with workers first, and their rates; no rates if all ranks share one host.
-        num_servers: the number of servers of the job.
-        server_bytes_per_s: throughput of one server's optimizer; 0: not measured.
-        model_bytes: size of the dense gradient.
-        global_batch: samples of a step.
-        is_ddp: the script was written for torchrun.
-        notes: what the user should know about the source.
-    """
-
-    fits: Sequence[Pace]
-    caps: Sequence[int]
-    stalls_s: Sequence[Floats] = ()
-    jitter_frac: float = 0.0
-    exchange_factor: float = 1.0
-    network: ClusterFacts
-    num_servers: int
-    server_bytes_per_s: float = 0.0
-    model_bytes: int
-    global_batch: int
-    is_ddp: bool = False
-    notes: Sequence[str] = ()
-
-
-def read_measured(path: Path) -> Measured:
-    """Read a profile, or the directory of a run or of a probe.
+def _read_source(path: Path) -> Scenario:
+    """Read a profile, or the directory of a run or of a probe. Workers are numbered from 0, host by host.
 
     Raises:
         HpcpsError: it is neither, or the run has too few steps.
@@ -84,7 +49,7 @@ def read_measured(path: Path) -> Measured:
     return _of_run(read_run(path, most_steps=MAX_STEPS)) if path.is_dir() else _of_profile(read_profile(path), path)
 
 
-def _of_profile(profile: Profile, path: Path) -> Measured:
+def _of_profile(profile: Profile, path: Path) -> Scenario:
     speeds = {each.rank: each.speed for each in profile.ranks if each.speed is not None}
     is_valid = all(0 <= each.fixed_s < math.inf and 0 < each.per_sample_s < math.inf for each in speeds.values())
     if not (speeds and is_valid and profile.model_bytes > 0):
@@ -94,17 +59,15 @@ def _of_profile(profile: Profile, path: Path) -> Measured:
         )
     network = _by_links({each.rank: each.host for each in profile.ranks}, list(speeds), profile.links)
     ranks = [rank for host in network.hosts[: network.num_nodes] for rank in host]
-    return Measured(
-        fits=[Pace(1 / speeds[rank].per_sample_s, speeds[rank].fixed_s) for rank in ranks],
-        caps=[speeds[rank].max_samples for rank in ranks],
-        network=network,
-        num_servers=max(1, len(profile.ranks) - len(speeds)),
-        model_bytes=profile.model_bytes,
+    return Scenario(
+        fits={at: Pace(1 / speeds[rank].per_sample_s, speeds[rank].fixed_s) for at, rank in enumerate(ranks)},
+        caps={at: speeds[rank].max_samples for at, rank in enumerate(ranks)},
+        cluster=replace(network, servers=tuple(range(len(profile.ranks) - len(speeds))), raw_bytes=profile.model_bytes),
         global_batch=sum(each.share for each in speeds.values()),
     )
 
 
-def _of_run(run: RunEvents) -> Measured:
+def _of_run(run: RunEvents) -> Scenario:
     steps = {rank: own[own.num_samples > 0] for rank, own in run.by_rank().items()}
     workers = sorted(each.rank for each in run.runs if each.role == "worker")
     world_size = run.runs[0].world_size
@@ -123,11 +86,11 @@ def _of_run(run: RunEvents) -> Measured:
         network = _by_links(hosts, workers, run.networks[0].links if run.networks else ())
     ranks = [rank for host in network.hosts[: network.num_nodes] for rank in host]
     fit = SpeedFit(len(ranks))
-    caps = [0] * len(ranks)
+    caps = {}
     for fitted in run.capacities[-1:]:
         order = np.searchsorted(fitted.workers, ranks)
         fit.overhead = np.divide(fitted.fixed_s, fitted.per_sample_s)[order]
-        caps = np.take(fitted.caps, order).tolist()
+        caps = dict(enumerate(np.take(fitted.caps, order).tolist()))
     timed = [steps[rank][drop_steps:][:num_steps][::-1] for rank in ranks]
     work = np.array([own.num_samples for own in timed], dtype=np.float64)
     seconds = np.maximum(1e-12, [own.compute_s for own in timed])
@@ -139,30 +102,17 @@ def _of_run(run: RunEvents) -> Measured:
         notes.append(f"the run has only {num_steps + drop_steps} steps, so its speeds are uncertain")
     if config.ddp:
         notes.append("the run used a DDP script; if the script has an adapter, launch it without --ddp")
-    return Measured(
-        is_ddp=config.ddp,
-        notes=notes,
-        fits=list(map(Pace, (1 / fit.lines.per_sample_s).tolist(), fit.lines.fixed_s.tolist())),
-        caps=caps,
-        stalls_s=list(stalls_s) if np.count_nonzero(stalls_s) >= MIN_STALLS else (),
+    cluster = replace(
+        network,
+        servers=tuple(range(len(run.runs) - len(workers))),
+        server_bytes_per_s=sum(each.raw_bytes for each in run.loads) / busy_s if busy_s else math.inf,
+        raw_bytes=max(1, model_bytes_of(run)),
+        stalls_s=dict(enumerate(stalls_s)) if np.count_nonzero(stalls_s) >= MIN_STALLS else {},
         jitter_frac=float(fit.noise_frac.mean()),
-        exchange_factor=_exchange_factor(run, network),
-        network=network,
-        num_servers=max(1, len(run.runs) - len(workers)),
-        server_bytes_per_s=sum(each.raw_bytes for each in run.loads) / busy_s if busy_s else 0.0,
-        model_bytes=max(1, model_bytes_of(run)),
-        global_batch=round(float(np.median(work.sum(axis=0)))),
     )
-
-
-def _exchange_factor(run: RunEvents, network: ClusterFacts) -> float:
-    """Compare the start-up timing of the reduction with the links; on fast ones, software is the limit."""
-    trials = [each for each in run.paths if (each.what, each.optimizer_on) == ("reduction", "workers")]
-    rate = trials[-1].bytes_per_s.get(trials[-1].chosen) if trials else None
-    if not (rate and network.rates and network.num_nodes > 1):
-        return 1.0
-    one_byte = Volume(raw_bytes=1, push_bytes=(1,) * network.num_nodes, response_bytes=1)
-    return max(1.0, 1 / rate / place_in_racks(network.rates, one_byte).seconds)
+    fits = dict(enumerate(map(Pace, 1 / fit.lines.per_sample_s, fit.lines.fixed_s)))
+    batch = round(float(np.median(work.sum(axis=0))))
+    return Scenario(fits=fits, caps=caps, cluster=cluster, global_batch=batch, is_ddp=config.ddp, notes=notes)
 
 
 def _by_links(hosts: Mapping[int, str], workers: Sequence[int], links: Sequence[HostLink]) -> ClusterFacts:
@@ -186,63 +136,60 @@ def read_scenario(options: argparse.Namespace) -> Scenario:
     Raises:
         HpcpsError: a value is missing or invalid, or the source cannot be read.
     """
-    source: Path | None = options.source
     typed = Typed(vars(options))
-    measured = read_measured(source) if source is not None else None
-    if measured is None:
+    if options.source is None:
         typed.require("--speeds", "--sample-time", "--global-batch", "--model-size")
-    fits = _fits(typed, measured)
-    is_same = measured is not None and "--speeds" not in typed.values
-    num_samples = typed.get("--global-batch", measured.global_batch if measured else None)
+    known = (
+        _read_source(options.source) if options.source else Scenario(fits={}, cluster=ClusterFacts(), global_batch=0)
+    )
+    fits = _fits(typed, list(known.fits.values()))
+    is_same = "--speeds" not in typed.values
+    num_samples = typed.get("--global-batch", known.global_batch)
     if num_samples < len(fits):
         raise refusal("--global-batch", f"got {num_samples}", f"a sample for each of {len(fits)} workers")
-    model_bytes = typed.get("--model-size", measured.model_bytes if measured else None)
-    micro_batch = typed.get("--micro-batch", 0)
+    model_bytes = typed.get("--model-size", int(known.cluster.raw_bytes))
     last_bytes = typed.get("--last-tensor", 0)
     if last_bytes > model_bytes:
-        raise refusal(
-            "--last-tensor", f"got {format_bytes(last_bytes)}", f"at most the model's {format_bytes(model_bytes)}"
-        )
-    cluster = _network(typed, measured, num_workers=len(fits))
-    cluster = dataclasses.replace(
+        need = f"at most the model's {format_bytes(model_bytes)}"
+        raise refusal("--last-tensor", f"got {format_bytes(last_bytes)}", need)
+    cluster = _network(typed, known.cluster, num_workers=len(fits))
+    one_server = known.cluster.server_bytes_per_s  # a run measures each server while it is busy
+    cluster = replace(
         cluster,
-        server_bytes_per_s=len(cluster.servers) * ((measured and measured.server_bytes_per_s) or _SERVER_BYTES_PER_S),
+        server_bytes_per_s=len(cluster.servers) * (one_server if 0 < one_server < math.inf else _SERVER_BYTES_PER_S),
         raw_bytes=model_bytes,
-        stalls_s=dict(enumerate(measured.stalls_s)) if measured and is_same else {},
-        exchange_factor=measured.exchange_factor if measured else 1.0,
-        jitter_frac=measured.jitter_frac if measured else 0.0,
-        micro_batch=micro_batch,
+        stalls_s=known.cluster.stalls_s if is_same else {},
+        jitter_frac=known.cluster.jitter_frac,
+        micro_batch=typed.get("--micro-batch", 0),
         last_bytes=last_bytes,
     )
-    notes = list(measured.notes) if measured else []
+    notes = list(known.notes)
     if cluster.num_nodes < 2 and "--links" in typed.values:
         notes.append("all workers share one host, so sync mode uses no link; --workers-per-host spreads them")
     return Scenario(
         fits=dict(enumerate(fits)),
         cluster=cluster,
         global_batch=num_samples,
-        caps=dict(enumerate(measured.caps)) if measured and is_same and not micro_batch else {},
+        caps=known.caps if is_same and not cluster.micro_batch else {},
         ddp_bucket_bytes=typed.get("--ddp-bucket", DDP_BUCKET_BYTES),
-        is_ddp=options.ddp or bool(measured and measured.is_ddp),
-        notes=tuple(notes),
+        is_ddp=options.ddp or known.is_ddp,
+        notes=notes,
     ).with_codec(typed.get("--compression", "none"))
 
 
-def _fits(typed: Typed, measured: Measured | None) -> list[Pace]:
+def _fits(typed: Typed, known: list[Pace]) -> list[Pace]:
     """With measurements, speed 1 is that of the slowest measured worker."""
-    known = list(measured.fits) if measured else []
-    slowest = min(known, key=lambda fit: fit.speed, default=None)
+    slowest = min(known, default=Pace(1.0, 0.0))
     if known and typed.values.keys().isdisjoint(("--speeds", "--sample-time", "--fixed-time")):
         return known
-    speeds = typed.get("--speeds", [fit.speed / slowest.speed for fit in known] if slowest else None)
-    sample_s = typed.get("--sample-time", 1 / slowest.speed if slowest else None)
-    fixed_s = typed.get("--fixed-time", slowest.fixed_s if slowest else 0.0)
+    speeds = typed.get("--speeds", [fit.speed / slowest.speed for fit in known])
+    sample_s = typed.get("--sample-time", 1 / slowest.speed)
+    fixed_s = typed.get("--fixed-time", slowest.fixed_s)
     return [Pace(speed / sample_s, fixed_s) for speed in speeds]
 
 
-def _network(typed: Typed, measured: Measured | None, *, num_workers: int) -> ClusterFacts:
+def _network(typed: Typed, network: ClusterFacts, *, num_workers: int) -> ClusterFacts:
     """Workers have the first ranks, host by host, and servers the next ones."""
-    network = measured.network if measured else ClusterFacts()
     known = [len(host) for host in network.hosts[: network.num_nodes]] or [1]
     sizes = typed.get("--workers-per-host", known if sum(known) == num_workers else known[:1])
     if len(sizes) == 1:
@@ -251,7 +198,7 @@ def _network(typed: Typed, measured: Measured | None, *, num_workers: int) -> Cl
         raise refusal(
             "--workers-per-host", f"got {counted(sum(sizes), 'worker')} in all", f"{num_workers}, one per speed"
         )
-    num_servers = typed.get("--server-num", measured.num_servers if measured else 1)
+    num_servers = typed.get("--server-num", len(network.servers) or 1)
     servers = tuple(range(num_workers, num_workers + num_servers))
     node_rates = network.rates[: network.num_nodes]
     server_rates = network.rates[network.num_nodes :]

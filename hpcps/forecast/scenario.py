@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -61,7 +61,7 @@ class Scenario:
     ddp_bucket_bytes: int = DDP_BUCKET_BYTES
     codec: str = "none"
     is_ddp: bool = False
-    notes: tuple[str, ...] = ()
+    notes: Sequence[str] = ()
 
     def slowest_workers(self) -> tuple[int, ...]:
         """Return the slowest speed class; empty if there is only one."""

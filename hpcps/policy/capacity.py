@@ -43,8 +43,6 @@ ALLOWANCE, THRESHOLD = 1.25, 8.0
 """CUSUM parameters k and h, in standard deviations of a step. By Siegmund's approximation (Sequential Analysis, 1985,
 eq. 2.57) normal noise raises a false alarm every 1e9 steps, or every 1e6 if it is underestimated by a fifth.
 """
-CLIP = 4.0
-"""Largest contribution of one step, so that a change needs three steps, and two stalls in a row are none."""
 MIN_DURATION_S = 0.1
 """A shorter slowdown is no change, however many steps it affects: the OS can preempt a process for that long."""
 
@@ -114,7 +112,7 @@ class History:
     def table(self) -> Floats:
         """Return the records, shape [width, workers, records], newest first. Those beyond a worker's count are 1."""
         records = np.frombuffer(b"".join(self._rows)).reshape(self._shape)
-        return records[:, ::-1][:, : max(3, *self.counts)].transpose(2, 0, 1).copy()
+        return records[:, ::-1][:, : max(3, max(self.counts))].transpose(2, 0, 1).copy()
 
     def medians(self) -> Floats:
         """Return the median of each worker's first number; 0 without records."""
@@ -137,6 +135,7 @@ class SpeedFit:
     Args:
         num_workers: their number.
         slope_sigmas: a line keeps its slope while that is within so many standard errors of the measured one.
+        change_steps: the fewest steps that make a change, however far off they are; fewer are stalls.
 
     Attributes:
         lines: the latest fit.
@@ -145,7 +144,8 @@ class SpeedFit:
         noise_frac: relative standard deviation of a step.
     """
 
-    def __init__(self, num_workers: int, *, slope_sigmas: float = 2.0) -> None:
+    def __init__(self, num_workers: int, *, slope_sigmas: float = 2.0, change_steps: int = 3) -> None:
+        self._max_score = ALLOWANCE + 1.05 * THRESHOLD / change_steps
         self._slope_sigmas = slope_sigmas
         self.lines = Lines.of(np.ones(num_workers))
         self.overhead, self.slope_error_frac, self.noise_frac = np.zeros((3, num_workers))
@@ -161,27 +161,28 @@ class SpeedFit:
             counts: each worker's steps so far; the newest of them are in the arrays.
             num_dropped: its first steps that are left out.
         """
-        sigma = self._measure_noise(self._logs(work, seconds, self.overhead), counts - np.maximum(1, num_dropped))
+        old_logs = np.log(seconds / (self.overhead[:, None] + work))
+        sigma = self._measure_noise(old_logs, counts - np.maximum(1, num_dropped))
         num_kept = np.minimum(work.shape[1], counts - np.maximum(self._num_old, num_dropped))
         kept = _newest(work, num_kept)
         # The slope comes first: a step that some line through the others explains is no change of speed.
         overhead = self._fit_overhead(work, seconds, kept)
-        logs = self._logs(work, seconds, overhead)
+        logs = old_logs if (overhead == self.overhead).all() else np.log(seconds / (overhead[:, None] + work))
         tested = _newest(work, np.minimum(counts - self._num_seen, num_kept // 2))
         shifts = (logs - _median(logs, kept & ~tested)[:, None]) * kept
-        runs = _changed_steps(shifts / sigma[:, None], np.maximum(seconds, seconds * np.exp(-shifts)))
+        runs = np.zeros_like(counts)
+        odd = np.abs(shifts[:, 0]) > ALLOWANCE * sigma
+        scores = np.clip(shifts[odd] / sigma[odd, None], -self._max_score, self._max_score)
+        runs[odd] = _changed_steps(scores, seconds[odd] * np.maximum(1, np.exp(-shifts[odd])))
         self._num_old = np.where(runs, counts - runs, self._num_old)
         self._num_seen = counts
         self.overhead = np.where(runs, self.overhead, overhead)
         num_kept = np.where(runs, runs, num_kept)
-        level = np.exp(_median(self._logs(work, seconds, self.overhead), _newest(work, num_kept)))
+        logs[runs > 0] = old_logs[runs > 0]
+        level = np.exp(_median(logs, _newest(work, num_kept)))
         self.lines = Lines(level * self.overhead, level, MEDIAN_ERROR * sigma / np.sqrt(np.maximum(1, num_kept)))
         changed = np.flatnonzero(runs).tolist()
         return [Change(at, float(np.exp(np.median(shifts[at, : runs[at]]))), int(runs[at])) for at in changed]
-
-    @staticmethod
-    def _logs(work: Floats, seconds: Floats, overhead: Floats) -> Floats:
-        return np.log(seconds / (overhead[:, None] + work))
 
     def _measure_noise(self, logs: Floats, num_steps: Ints) -> Floats:
         """Estimate the noise from the differences of consecutive steps, which ignore changes; return a bound on it.
@@ -224,7 +225,7 @@ def _changed_steps(scores: Floats, seconds: Floats) -> Ints:
 
     Summed from the newest step backwards, the CUSUM is largest at the step with which the change began.
     """
-    evidence = np.clip(scores * np.sign(scores[:, :1]), -CLIP, CLIP) - ALLOWANCE
+    evidence = scores * np.sign(scores[:, :1]) - ALLOWANCE
     sums = np.cumsum(evidence, axis=1)
     sums *= np.logical_and.accumulate(sums > 0, axis=1)
     runs = sums.argmax(axis=1) + 1
@@ -253,7 +254,5 @@ def _newest(like: Floats, counts: Ints) -> Mask:
 def _median(values: Floats, mask: Mask) -> Floats:
     """Return the median of each row's chosen values; 0 without any. Of two it is the lower: accidents only add time."""
     counts = mask.sum(axis=1)
-    if not counts.any():
-        return np.zeros(len(counts))
     ordered = np.sort(np.where(mask, values, np.inf))
-    return np.where(counts, ordered[np.arange(len(counts)), (counts - 1) // 2], 0.0)
+    return np.asarray(ordered.sum(axis=1, where=np.arange(values.shape[1]) == (counts[:, None] - 1) // 2))

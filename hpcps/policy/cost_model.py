@@ -16,7 +16,6 @@ import functools
 import itertools
 import math
 import statistics
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -24,7 +23,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcps.core.config import StalenessConfig
-from hpcps.policy.capacity import Floats, Lines
+from hpcps.policy.capacity import Floats, Ints, Lines
 from hpcps.policy.chunk_placement import HostRates, Volume
 from hpcps.policy.local_steps import step_factor
 from hpcps.policy.pull_wait import wait_limit_s
@@ -87,7 +86,6 @@ class ClusterFacts:
         response_bytes: size of the response when the optimizer runs on the servers.
         is_on_workers: the optimizer runs on the workers if they form a single group.
         stalls_s: by world rank, the excess time of each recent step; empty: no worker stalls.
-        exchange_factor: measured time of the reduction in one group over the time that the links need.
         jitter_frac: standard deviation of a worker's compute time between stalls, relative to its mean.
         micro_batch: samples per backward pass, of which only the last overlaps with the reduction; 0: all of them.
         last_bytes: size of the tensor whose gradient backward produces last, if it is large.
@@ -103,7 +101,6 @@ class ClusterFacts:
     response_bytes: float = 0.0
     is_on_workers: bool = True
     stalls_s: Mapping[int, Floats] = field(default_factory=dict)
-    exchange_factor: float = 1.0
     jitter_frac: float = 0.0
     micro_batch: int = 0
     last_bytes: float = 0.0
@@ -150,129 +147,117 @@ class CostModel:
         cluster: ClusterFacts | None = None,
         staleness: StalenessConfig | None = None,
     ) -> None:
-        cluster = cluster or ClusterFacts()
-        self._workers = workers
-        self.is_timed = any(worker.step_s for worker in workers.values())
-        self.has_stalls = bool(cluster.stalls_s)
-        self._cluster = cluster
+        self._cluster = cluster = cluster or ClusterFacts()
         self._staleness = staleness or _DEFAULT_STALENESS
-        self._host_of = {rank: number for number, host in enumerate(cluster.hosts) for rank in host}
+        self._index = {rank: index for index, rank in enumerate(workers)}
+        _, _, self._sizes, self._step_s = np.array(list(workers.values())).T
+        self.is_timed = bool(self._step_s.any())
+        self.has_stalls = bool(cluster.stalls_s)
+        self._pass_s = self._step_s * np.minimum(1, (cluster.micro_batch or math.inf) / np.maximum(1, self._sizes))
+        """The time of each worker's last forward and backward pass."""
+        self._stalls_s = np.array([cluster.stalls_s.get(rank, [0.0]) for rank in workers])
+        host_of = {rank: number for number, host in enumerate(cluster.hosts) for rank in host}
+        self._hosts = np.array([host_of.get(rank, 0) for rank in workers])
+        rates = cluster.rates or (HostRates(link_bytes_per_s=math.inf),)
+        self._links, self._uplinks = np.array([(each.link_bytes_per_s, each.uplink_bytes_per_s) for each in rates]).T
+        self._racks = np.array([each.rack for each in rates])
         # A server that is not listed in `hosts` is colocated with workers; any worker node can represent it.
         worker_nodes = iter(range(cluster.num_nodes))
-        serving = {self._host_of[rank] if rank in self._host_of else next(worker_nodes, 0) for rank in cluster.servers}
-        self._serving = [cluster.rates[host] for host in sorted(serving)] if cluster.hosts else []
-        self._served_bytes_per_s = sum(host.link_bytes_per_s for host in self._serving) or math.inf
+        serving = list({host_of[rank] if rank in host_of else next(worker_nodes, 0) for rank in cluster.servers})
+        self._served_bytes_per_s = self._links[serving].sum() or math.inf
+        self._served_fracs = np.bincount(self._racks[serving], minlength=self._racks.max() + 1) / max(1, len(serving))
+        """By rack, the part of the servers' hosts that it has."""
 
     def rack_of(self, rank: int) -> int:
         """Return an index shared by all workers behind the same uplink."""
-        return self._cluster.rates[self._host_of[rank]].rack if self._host_of else 0
+        return int(self._racks[self.host_of(rank)])
 
     def host_of(self, rank: int) -> int:
         """Return an index shared by all workers on the same host."""
-        return self._host_of.get(rank, 0)
+        return int(self._hosts[self._index[rank]])
 
-    def predict(self, groups: Ranks, *, period: int = 0) -> Prediction:
+    def predict(self, ranks: Ranks, *, period: int = 0) -> Prediction:
         """Predict a global batch for these groups of world ranks; with a ``period``, several make local steps."""
-        period = period if len(groups) > 1 else 0
-        rate = lost = least_s = 0.0
-        is_stale = False
-        num_samples = sum(worker.num_samples for worker in self._workers.values())
-        for group in groups:
-            members = [self._workers[rank] for rank in group]
-            compute_s = max(member.step_s for member in members)
-            waits_s, busy_s, is_hidden = self._exchange(group, compute_s, is_alone=len(groups) == 1, period=period)
-            own_rate = sum(member.num_samples for member in members) / compute_s if compute_s > 0 else 0.0
-            rate = rate + own_rate
-            lost = lost + own_rate * (waits_s + self._delay_s(group, compute_s))
-            least_s = max(least_s, busy_s)
-            is_stale = is_stale or is_hidden
-        factor = STALE_FACTOR if is_stale else 1.0
-        seconds = (num_samples + lost) / rate if rate else 0.0
+        period = period if len(ranks) > 1 else 0
+        groups = self._groups(ranks)
+        waits_s, least_s, is_stale = self._exchange(groups, period=period)
+        rates = groups.of(np.add, self._sizes) / np.where(groups.compute_s, groups.compute_s, math.inf)
+        rate = rates.sum() or math.inf
+        compute_s = self._step_s.max() if period else self._sizes.sum() / rate
         if period:
-            seconds = max(worker.step_s for worker in self._workers.values()) + (lost / rate if rate else 0.0)
-            busy_s = max(len(groups) * self._service_s(), self._uplink_s(groups))
+            busy_s = max(len(ranks) * self._service_s(), self._uplink_s(groups))
             least_s = max(least_s, busy_s / (MAX_CHANGE_LOAD_FRAC * period))
-            factor = step_factor(len(groups), period)
-        elif len(groups) > 1:
-            least_s = max(least_s, self._served_s(len(groups), num_samples / rate if rate else 0.0))
-            least_s = max(least_s, self._uplink_s(groups))
-        return Prediction(seconds=max(least_s, seconds), step_factor=factor)
+        elif len(ranks) > 1:
+            least_s = max(least_s, self._served_s(len(ranks), compute_s), self._uplink_s(groups))
+        seconds = max(least_s, compute_s + rates @ (waits_s + self._delay_s(groups)) / rate)
+        factor = step_factor(len(ranks), period) if period else STALE_FACTOR if is_stale else 1.0
+        return Prediction(seconds=float(seconds), step_factor=factor)
 
-    def samples_per_s(self, groups: Ranks, *, period: int = 0) -> float:
+    def samples_per_s(self, ranks: Ranks, *, period: int = 0) -> float:
         """Predict the throughput of these groups; 0 if step times are unknown."""
-        seconds = self.predict(groups, period=period).seconds if self.is_timed else 0.0
-        return sum(worker.num_samples for worker in self._workers.values()) / seconds if seconds else 0.0
+        return float(self._sizes.sum()) / self.predict(ranks, period=period).seconds if self.is_timed else 0.0
 
     def predict_ddp(self, bucket_bytes: float) -> float:
         """Predict the time of a global batch under DDP: one ring over all workers, of uncompressed buckets."""
-        ranks = list(self._workers)
-        raw_bytes = self._cluster.raw_bytes
-        hosts = self._hosts(ranks)
-        compute_s = max(worker.step_s for worker in self._workers.values())
-        sum_s = 0.0
-        if len(hosts) > 1:  # every link carries what a ring of all ranks puts on one
-            sum_s = ring_seconds(hosts, raw_bytes) / (1 - 1 / len(hosts)) * (1 - 1 / len(ranks))
-        return compute_s + self._delay_s(ranks, compute_s) + self._tail_s(ranks, compute_s, sum_s, bucket_bytes)
+        whole = self._groups((tuple(self._index),))
+        sum_s = self._ring_s(whole, self._cluster.raw_bytes, num_steps=whole.num_members)
+        return float((whole.compute_s + self._delay_s(whole) + self._tail_s(whole, sum_s, bucket_bytes))[0])
 
-    def _delay_s(self, group: Sequence[int], compute_s: float) -> float:
-        """Return the mean delay of the latest member by jitter and stalls; simultaneous stalls count once."""
-        stalls = self._cluster.stalls_s
-        sigmas = _NORMAL.inv_cdf((len(group) - 0.375) / (len(group) + 0.25))  # Blom's estimate of the maximum
-        jitter_s = sigmas * self._cluster.jitter_frac * compute_s
-        if not stalls:
-            return jitter_s
-        ends_s = [np.add(stalls[rank], self._workers[rank].step_s) for rank in group]
-        return float(np.max(ends_s, axis=0).mean()) - compute_s + jitter_s
+    def _groups(self, ranks: Ranks) -> _Groups:
+        return _Groups([self._index[rank] for group in ranks for rank in group], list(map(len, ranks)), self._step_s)
 
-    def _pass_s(self, rank: int) -> float:
-        """Return the time of one forward and backward pass of a worker."""
-        worker = self._workers[rank]
-        micro_batch = self._cluster.micro_batch
-        return worker.step_s * (micro_batch / worker.num_samples if 0 < micro_batch < worker.num_samples else 1.0)
+    def _delay_s(self, groups: _Groups) -> Floats:
+        """Return the mean delay of each group's latest member by jitter and stalls; simultaneous stalls count once."""
+        ends_s: Floats = groups.of(np.maximum, self._stalls_s + self._step_s[:, None]).mean(axis=1)
+        sigmas = [_NORMAL.inv_cdf((n - 0.375) / (n + 0.25)) for n in groups.num_members.tolist()]  # Blom's maximum
+        return ends_s - groups.compute_s * (1 - self._cluster.jitter_frac * np.array(sigmas))
 
-    def _tail_s(self, group: Sequence[int], compute_s: float, sum_s: float, bucket_bytes: float = 0.0) -> float:
-        """Return the part of a reduction that remains after the slowest member's backward."""
+    def _tail_s(self, groups: _Groups, sum_s: Floats, bucket_bytes: float = 0.0) -> Floats:
+        """Return the part of each group's reduction that remains after its slowest member's backward."""
         cluster = self._cluster
         last_frac = min(1.0, max(LAST_BUCKET_FRAC, max(bucket_bytes, cluster.last_bytes) / (cluster.raw_bytes or 1)))
-        overlap_frac = BACKWARD_FRAC * (1 - LAST_BUCKET_FRAC)
-        window_s = min(compute_s - self._workers[rank].step_s + overlap_frac * self._pass_s(rank) for rank in group)
-        return max(last_frac * sum_s, sum_s - window_s)
+        begin_s = groups.of(np.maximum, self._step_s - BACKWARD_FRAC * (1 - LAST_BUCKET_FRAC) * self._pass_s)
+        return np.maximum(last_frac * sum_s, begin_s + sum_s - groups.compute_s)
 
-    def _hosts(self, group: Sequence[int]) -> list[HostRates]:
-        return [self._cluster.rates[host] for host in {self._host_of[rank] for rank in group if self._host_of}]
+    def _ring_s(self, groups: _Groups, num_bytes: float, *, num_steps: Ints) -> Floats:
+        """Return the time of each group's ring all-reduce, which crosses an uplink once."""
+        crosses = groups.count(self._racks[self._hosts]) > 1
+        uplink = np.where(crosses, groups.of(np.minimum, self._uplinks[self._hosts]), math.inf)
+        slowest = np.minimum(groups.of(np.minimum, self._links[self._hosts]), uplink)
+        return np.where(groups.count(self._hosts) > 1, 2 * (1 - 1 / num_steps) * num_bytes / slowest, 0.0)
 
-    def _exchange(
-        self, group: Sequence[int], compute_s: float, *, is_alone: bool, period: int
-    ) -> tuple[float, float, bool]:
-        """Return a group's wait per step, the busy time of its busiest link, and whether responses arrive late."""
+    def _exchange(self, groups: _Groups, *, period: int) -> tuple[Floats, float, bool]:
+        """Return each group's wait per step, the busy time of the busiest link, and whether responses arrive late."""
         cluster = self._cluster
-        hosts = self._hosts(group)
-        if not hosts:
-            return 0.0, 0.0, False
+        is_alone = len(groups.compute_s) == 1
+        if not cluster.hosts or (is_alone and cluster.is_on_workers and cluster.num_nodes == 1):
+            return np.zeros(1), 0.0, False
         if is_alone and cluster.is_on_workers:
-            if cluster.num_nodes == 1:
-                return 0.0, 0.0, False
             pushes = (cluster.push_bytes,) * cluster.num_nodes
             volume = Volume(raw_bytes=cluster.raw_bytes, push_bytes=pushes, response_bytes=cluster.push_bytes)
-            sum_s = cluster.exchange_factor * _two_hop_seconds(cluster.rates, volume)
-            return self._tail_s(group, compute_s, sum_s), sum_s, False
+            busy_s = _two_hop_seconds(cluster.rates, volume)
+            return self._tail_s(groups, np.array([busy_s])), busy_s, False
+        num_hosts = groups.count(self._hosts)
         # A group's sum has the pushes' codec, but at most int8's compression.
-        sum_s = ring_seconds(hosts, max(cluster.push_bytes, cluster.raw_bytes / 4))
-        link = min(host.link_bytes_per_s for host in hosts)
+        sum_s = self._ring_s(groups, max(cluster.push_bytes, cluster.raw_bytes / 4), num_steps=num_hosts)
+        link = groups.of(np.minimum, self._links[self._hosts])
+        busy_s = (sum_s + cluster.response_bytes / link / (MAX_CHANGE_LOAD_FRAC * period or 1)).max()
         if period:
-            busy_s = sum_s + cluster.response_bytes / (link * MAX_CHANGE_LOAD_FRAC * period)
-            return self._tail_s(group, compute_s, sum_s), busy_s, False
-        far = (host.uplink_bytes_per_s for host in hosts if any(each.rack != host.rack for each in self._serving))
-        path = min([self._served_bytes_per_s, *far])
-        push_s = cluster.push_bytes / min(path, len(hosts) * link)
-        response_s = cluster.response_bytes / min(path, link)
-        trip_s = max(push_s, response_s, cluster.raw_bytes / cluster.server_bytes_per_s)
-        limit_s = wait_limit_s(self._staleness.pull_wait_frac, self._staleness.pull_wait_s, compute_s)
-        is_hidden = not is_alone and trip_s > limit_s
-        if is_hidden:  # an uncompressed push reads the gradient buffer, which the next backward needs
-            forward_s = (1 - BACKWARD_FRAC) * max(map(self._pass_s, group))
-            trip_s = max(limit_s, push_s - forward_s if cluster.push_bytes >= cluster.raw_bytes else 0.0)
-        return self._tail_s(group, compute_s, sum_s) + trip_s, sum_s + cluster.response_bytes / link, is_hidden
+            return self._tail_s(groups, sum_s), busy_s, False
+        is_far = self._served_fracs[self._racks] < self._served_fracs.sum()
+        path = groups.of(np.minimum, np.where(is_far, self._uplinks, math.inf)[self._hosts]).clip(
+            0, self._served_bytes_per_s
+        )
+        push_s = cluster.push_bytes / np.minimum(path, num_hosts * link)
+        response_s = cluster.response_bytes / np.minimum(path, link)
+        trip_s = np.maximum(push_s, response_s).clip(cluster.raw_bytes / cluster.server_bytes_per_s)
+        wait_frac, wait_s = self._staleness.pull_wait_frac, self._staleness.pull_wait_s
+        limit_s = np.array([wait_limit_s(wait_frac, wait_s, step_s) for step_s in groups.compute_s.tolist()])
+        is_late = (trip_s > limit_s) & (not is_alone)
+        # An uncompressed push reads the gradient buffer, which the next backward needs.
+        blocked_s = push_s - (1 - BACKWARD_FRAC) * groups.of(np.maximum, self._pass_s)
+        late_s = np.maximum(limit_s, blocked_s * (cluster.push_bytes >= cluster.raw_bytes))
+        return self._tail_s(groups, sum_s) + np.where(is_late, late_s, trip_s), busy_s, bool(is_late.any())
 
     def _service_s(self) -> float:
         """Return the time in which the servers receive, apply and respond to one group's pushes."""
@@ -281,40 +266,50 @@ class CostModel:
         return max(cluster.raw_bytes / cluster.server_bytes_per_s, wire_bytes / self._served_bytes_per_s)
 
     def _served_s(self, num_groups: int, compute_s: float) -> float:
-        """Return the time in which every group computes and is served once; pushes queue at the servers."""
-        cluster = self._cluster
-        service_s = self._service_s()
-        if cluster.push_bytes < cluster.raw_bytes or not service_s:  # a compressed push blocks no backward
-            return num_groups * service_s
-        free_s = compute_s - (1 - BACKWARD_FRAC) * statistics.fmean(map(self._pass_s, self._workers))
-        return _cycle_s(num_groups, service_s, max(0.0, free_s))
+        """Return the time in which every group computes and is served once; pushes queue at the servers.
 
-    def _uplink_s(self, groups: Ranks) -> float:
+        Source: M. Reiser, S. S. Lavenberg, Mean-Value Analysis of Closed Multichain Queuing Networks, JACM 27 (1980).
+        """
+        service_s = self._service_s()
+        if self._cluster.push_bytes < self._cluster.raw_bytes or not service_s:  # a compressed push blocks no backward
+            return num_groups * service_s
+        free_s = max(0.0, compute_s - (1 - BACKWARD_FRAC) * float(self._pass_s.mean()))
+        response_s = 0.0
+        for num_others in range(num_groups):
+            response_s = service_s * (1 + (num_others and num_others * response_s / (free_s + response_s)))
+        return free_s + response_s
+
+    def _uplink_s(self, groups: _Groups) -> float:
         """Return the longest busy time of an uplink per global batch."""
-        cluster = self._cluster
+        inside = self._served_fracs
+        visits = np.bincount(groups.distinct(self._racks[self._hosts])[1], minlength=len(inside))
+        crossings = visits * (inside.sum() - inside) + (visits.sum() - visits) * inside
         wire_bytes = max(self._cluster.push_bytes, self._cluster.response_bytes)
-        seconds = 0.0
-        uplinks = {host.rack: host.uplink_bytes_per_s for host in cluster.rates}
-        visits = Counter(rack for group in groups for rack in {self.rack_of(rank) for rank in group})
-        for rack, uplink in uplinks.items() if self._serving else ():
-            inside = sum(host.rack == rack for host in self._serving) / len(self._serving)
-            crossings = visits[rack] * (1 - inside) + (visits.total() - visits[rack]) * inside
-            seconds = max(seconds, crossings * wire_bytes / uplink)
-        return seconds
+        return float(np.max(crossings[self._racks] * wire_bytes / self._uplinks))
+
+
+class _Groups:
+    """Reduces arrays over all workers to arrays over groups, given each group's workers in turn and their numbers."""
+
+    def __init__(self, members: list[int], num_members: list[int], step_s: Floats) -> None:
+        self._members = np.array(members)
+        self.num_members = np.array(num_members)
+        self.compute_s = self.of(np.maximum, step_s)
+
+    def of(self, operation: np.ufunc, values: Floats) -> Floats:
+        """Reduce the members' values."""
+        return np.asarray(operation.reduceat(values[self._members], np.cumsum(self.num_members) - self.num_members))
+
+    def distinct(self, labels: Ints) -> tuple[Ints, Ints]:
+        """Return the distinct pairs of a group and a member's label."""
+        groups = np.repeat(np.arange(len(self.num_members)), self.num_members)
+        return np.divmod(np.unique(groups * (labels.max() + 1) + labels[self._members]), labels.max() + 1)
+
+    def count(self, labels: Ints) -> Ints:
+        """Return the number of distinct labels in each group."""
+        return np.bincount(self.distinct(labels)[0])
 
 
 @functools.lru_cache(maxsize=4)
 def _two_hop_seconds(rates: tuple[HostRates, ...], volume: Volume) -> float:
     return place_in_racks(rates, volume).seconds
-
-
-def _cycle_s(num_clients: int, service_s: float, free_s: float) -> float:
-    """Return the cycle time of clients that alternate between ``free_s`` on their own and one shared queue.
-
-    Source: M. Reiser and S. S. Lavenberg, Mean-Value Analysis of Closed Multichain Queuing Networks, JACM 27 (1980).
-    """
-    queued = response_s = 0.0
-    for count in range(1, num_clients + 1):
-        response_s = service_s * (1 + queued)
-        queued = count * response_s / (free_s + response_s)
-    return free_s + response_s

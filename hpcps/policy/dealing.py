@@ -12,14 +12,13 @@ same result without a further message.
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, TypeAlias
 
 import numpy as np
 
-__all__ = ["NUM_FEATURES", "CostFit", "deal", "predict"]
+from hpcps.policy.capacity import Floats, Ints
+from hpcps.policy.learn_cost import non_negative_fit
 
-Floats: TypeAlias = np.ndarray[Any, np.dtype[np.float64]]
-Ints: TypeAlias = np.ndarray[Any, np.dtype[np.int64]]
+__all__ = ["NUM_FEATURES", "CostFit", "deal", "predict"]
 
 NUM_FEATURES = 3
 """Length of a batch's feature vector; the module docstring lists the features."""
@@ -71,17 +70,11 @@ class CostFit:
 def _fit(features: Floats, seconds: Floats) -> Floats:
     best = np.zeros(NUM_FEATURES)
     least_error = np.inf
-    scales = np.maximum(features.max(axis=0), 1e-30)
-    for form in _FORMS:
-        if len(form) > 1 and len(seconds) < 2 * len(form):
-            continue
-        columns = list(form)
-        found = np.zeros(NUM_FEATURES)
-        found[columns] = np.linalg.lstsq((features / scales)[:, columns], seconds, rcond=1e-6)[0] / scales[columns]
+    for form in (form for form in _FORMS if len(form) == 1 or len(seconds) >= 2 * len(form)):
+        found = non_negative_fit(features * np.isin(range(NUM_FEATURES), form), seconds)
         error = np.square(features @ found - seconds).sum() + 1e-9 * np.square(seconds).sum()
-        if (found >= 0).all() and error < _BETTER_FRAC * least_error:
-            best = found
-            least_error = error
+        if error < _BETTER_FRAC * least_error:
+            best, least_error = found, error
     return best
 
 
@@ -112,26 +105,26 @@ def deal(seconds: Floats, owners: Ints, *, max_counts: Ints) -> Ints:
     loads = np.zeros(len(ticks), np.int64)
     np.add.at(loads, owners, ticks[owners, np.arange(len(owners))])
     even_ticks = loads.max()
-    while _move(ticks, runners, loads, max_counts) or _swap(ticks, runners, loads):
-        pass
+    while moves := _move(ticks, runners, loads, max_counts) or _swap(ticks, runners, loads):
+        for batch, worker in moves:
+            loads[runners[batch]] -= ticks[runners[batch], batch]
+            loads[worker] += ticks[worker, batch]
+            runners[batch] = worker
     return runners if loads.max() < (1 - _STEP_GAIN_FRAC) * even_ticks else owners
 
 
-def _move(ticks: Ints, runners: Ints, loads: Ints, max_counts: Ints) -> bool:
-    """Give one batch of the busiest worker to another, if that helps."""
+def _move(ticks: Ints, runners: Ints, loads: Ints, max_counts: Ints) -> list[tuple[int, int]]:
+    """Return a batch of the busiest worker and another worker for it, if that helps."""
     busiest = int(loads.argmax())
     own = np.flatnonzero(runners == busiest)
     ends = np.maximum(loads[:, None] + ticks[:, own], loads[busiest] - ticks[busiest, own])
     ends[np.bincount(runners, minlength=len(loads)) >= max_counts] = _NEVER
-    receiver, index = np.unravel_index(ends.argmin(), ends.shape)
-    if len(own) < 2 or ends[receiver, index] >= (1 - _MOVE_GAIN_FRAC) * loads[busiest]:
-        return False
-    _reassign(ticks, runners, loads, batch=int(own[index]), worker=int(receiver))
-    return True
+    receiver, index = divmod(int(ends.argmin()), len(own))
+    return [(own[index], receiver)] if len(own) > 1 and ends.min() < (1 - _MOVE_GAIN_FRAC) * loads[busiest] else []
 
 
-def _swap(ticks: Ints, runners: Ints, loads: Ints) -> bool:
-    """Exchange one batch of the busiest worker for a cheaper one, if that helps."""
+def _swap(ticks: Ints, runners: Ints, loads: Ints) -> list[tuple[int, int]]:
+    """Return a batch of the busiest worker and a cheaper one of another, each with its new worker, if that helps."""
     busiest = int(loads.argmax())
     own = np.flatnonzero(runners == busiest)
     others = np.flatnonzero(runners != busiest)
@@ -139,15 +132,6 @@ def _swap(ticks: Ints, runners: Ints, loads: Ints) -> bool:
     own_ends = loads[busiest] - ticks[busiest, own] + ticks[busiest, others, None]
     partner_ends = (loads[partners] - ticks[partners, others])[:, None] + ticks[np.ix_(partners, own)]
     ends = np.maximum(own_ends, partner_ends)
-    taken, given = np.unravel_index(ends.argmin(), ends.shape)
-    if ends[taken, given] >= (1 - _MOVE_GAIN_FRAC) * loads[busiest]:
-        return False
-    _reassign(ticks, runners, loads, batch=int(own[given]), worker=int(partners[taken]))
-    _reassign(ticks, runners, loads, batch=int(others[taken]), worker=busiest)
-    return True
-
-
-def _reassign(ticks: Ints, runners: Ints, loads: Ints, *, batch: int, worker: int) -> None:
-    loads[runners[batch]] -= ticks[runners[batch], batch]
-    loads[worker] += ticks[worker, batch]
-    runners[batch] = worker
+    taken, given = divmod(int(ends.argmin()), len(own))
+    helps = ends.min() < (1 - _MOVE_GAIN_FRAC) * loads[busiest]
+    return [(own[given], partners[taken]), (others[taken], busiest)] if helps else []

@@ -5,8 +5,7 @@ samples. The weights w are common to all workers. The worker scale s_i and the f
 discarded, because `capacity` estimates them better. Non-negative least squares on relative errors alternates with a
 median scale per worker, and stalls are down-weighted.
 
-Source: C. L. Lawson, R. J. Hanson, Solving Least Squares Problems (1974), ch. 23; outlier weights from P. J. Huber,
-    Ann. Math. Stat. 35 (1964).
+Source: the weights of outliers are those of P. J. Huber, Ann. Math. Stat. 35 (1964).
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import numpy as np
 
 from hpcps.policy.capacity import Floats
 
-__all__ = ["learn_weights"]
+__all__ = ["learn_weights", "non_negative_fit"]
 
 ROUNDS = 12
 """Alternations between scales and weights. The two are almost independent, so three would usually suffice."""
@@ -56,7 +55,7 @@ def _fit(sums: Floats, seconds: Floats) -> tuple[Floats, float]:
     scale = np.median(seconds / np.maximum(sums.sum(axis=0), TINY), axis=1, keepdims=True)
     trust = np.ones_like(seconds)
     for _ in range(ROUNDS):
-        weights = _non_negative(
+        weights = non_negative_fit(
             (columns * (trust * scale / seconds)[..., None]).reshape(seconds.size, -1), trust.ravel()
         )
         if not weights[:-1].any():
@@ -70,30 +69,10 @@ def _fit(sums: Floats, seconds: Floats) -> tuple[Floats, float]:
     return weights[:-1], error_frac
 
 
-def _non_negative(matrix: Floats, target: Floats) -> Floats:
-    """Minimize |matrix x - target| over x >= 0, exactly, with an active-set method."""
-    num = matrix.shape[1]
-    gram = matrix.T @ matrix
-    moments = matrix.T @ target
-    tolerance = 1e-10 * float(np.abs(moments).max())
-    x = np.zeros(num)
-    free: list[int] = []
-    for _ in range(3 * num):
-        slope = moments - gram @ x
-        slope[free] = 0.0
-        entering = int(slope.argmax())
-        if slope[entering] <= tolerance:
-            break
-        free.append(entering)
-        while free:
-            solved = np.linalg.lstsq(gram[np.ix_(free, free)], moments[free], rcond=None)[0]
-            if solved.min() > 0:
-                x[:] = 0.0
-                x[free] = solved
-                break
-            falling = [(x[i] / (x[i] - value), i) for i, value in zip(free, solved, strict=True) if value <= 0]
-            step, leaving = min(falling)
-            x[free] += step * (solved - x[free])
-            x[leaving] = 0.0
-            free.remove(leaving)
-    return x
+def non_negative_fit(matrix: Floats, target: Floats) -> Floats:
+    """Solve by least squares, and leave out the column with the most negative part until no part is negative."""
+    scales = np.maximum(np.abs(matrix).max(axis=0), TINY)
+    is_used = np.ones(matrix.shape[1], dtype=bool)
+    while (parts := np.linalg.lstsq(matrix * is_used / scales, target, rcond=1e-6)[0] * is_used).min() < 0:
+        is_used[parts.argmin()] = False
+    return np.asarray(parts / scales)

@@ -11,32 +11,86 @@ import bisect
 import math
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import numpy as np
 
 from hpcps.core.config import RoutingConfig
 from hpcps.core.units import counted, format_bytes, format_seconds
+from hpcps.policy.capacity import Floats, History, SpeedFit
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import ServerSpeed
 
-__all__ = ["Rebalance", "RebalanceDecision", "ShardLoad", "ShardMove"]
+__all__ = ["Rebalance", "RebalanceDecision", "ServerSpeed", "ShardLoad", "ShardMove"]
 
 BUSY_FRAC = 0.05
 """A server that is busy for less than this fraction of a step is not a bottleneck."""
 
-SIGMAS = 6.0
-"""Standard errors that make a difference significant. Measured with 10 or 20 % noise per load sample and 2 to 8
-servers: 2 false alarms in 440 runs of 500 samples, and a 4x slowdown is detected at the second sample.
-"""
-
-REPEAT_SIGMAS = 2.0
-"""Standard errors that suffice for two servers already known to differ, where only the magnitude is in question."""
-
-_UNEQUAL_POLLS = 3
-"""Polls for which two servers are known to differ after a migration; the first sample may have straddled a change."""
+SIGMAS = 5.0
+"""Standard errors that make the difference of two servers significant."""
 
 STATE_COPIES = 4
 """Data migrated with a shard, in multiples of its size: values, up to two optimizer moments and a window's sum."""
+
+_NUM_SAMPLES = 64
+"""Load samples kept per server."""
+_FIRST_ERROR_FRAC = 0.12
+"""Divided by the number of load samples after the first, the least error of a rate: few say little of their noise."""
+_MORE = 1.25
+"""Factor by which a load, or a time per byte, must be larger to count as different."""
+_EXPIRY_SAMPLES = 16
+"""Load samples for which a slowdown under load is remembered; doubles each time it recurs."""
+
+
+@dataclass(kw_only=True, eq=False)
+class ServerSpeed:
+    """What is known of one server. Its rate is fitted to its load samples as a worker's speed is to its steps.
+
+    Args:
+        byte_s: its estimated time per byte.
+        error_frac: the relative standard error of that.
+        more_byte_s: its time per byte at a higher load than the current one; 0: the same as now.
+        step_s: the step time in its latest sample; 0: it has none.
+        memory_bytes: free memory; infinite if unknown.
+        allowed: it may hold shards.
+    """
+
+    byte_s: float
+    error_frac: float = 1.0
+    more_byte_s: float = 0.0
+    step_s: float = 0.0
+    memory_bytes: float = math.inf
+    allowed: bool = True
+    _samples: History = field(default_factory=lambda: History(1, num_kept=_NUM_SAMPLES, width=2))
+    _fit: SpeedFit = field(default_factory=lambda: SpeedFit(1, change_steps=2))
+
+    def add_sample(self, *, busy_s: float, load: float, step_s: float) -> None:
+        """Update the estimates by the means of an interval: busy seconds, bytes and seconds per step, all above 0."""
+        self._samples.add(0, [busy_s / load, load])
+        [count] = self._samples.counts
+        times_s, loads = self._samples.table()[..., :count]
+        unit_s = times_s.min()  # a sample always outlasts a preemption by the OS
+        has_changed = self._fit.update(np.ones_like(times_s), times_s / unit_s, np.array([count]))
+        # The first sample of a change may span it.
+        self.byte_s = busy_s / load if has_changed else float(unit_s * self._fit.lines.per_sample_s[0])
+        self.error_frac = max(float(self._fit.lines.error_frac[0]), _FIRST_ERROR_FRAC / (count - 1 or 0.1))
+        self.more_byte_s = _at_higher_load(times_s[0], loads[0])
+        self.step_s = step_s
+
+
+def _at_higher_load(times_s: Floats, loads: Floats) -> float:
+    """Return a server's time per byte at a higher load than that of its newest sample, which is first; 0: unknown.
+
+    A CPU quota or a cache can make a server slower as its load grows. Only earlier samples at a higher load show this.
+    They are ignored if the server has since been just as slow twice, because the load was then not the cause. They
+    also expire, because the cause may disappear while the load is low.
+    """
+    ages = np.flatnonzero(loads > _MORE * loads[0])
+    if len(ages) < 2:
+        return 0.0
+    slow_s = float(np.median(times_s[ages[:3]]))
+    is_recent = ages[0] <= _EXPIRY_SAMPLES << np.count_nonzero(np.diff(ages) > 1)
+    return slow_s if is_recent and np.count_nonzero(times_s[: ages[0]] * _MORE > slow_s) < 2 else 0.0
 
 
 @dataclass(slots=True, kw_only=True, eq=False)
@@ -134,9 +188,8 @@ class Rebalance:
     - Otherwise shards leave the slowest server one by one while that helps. Each move minimizes the longer time of the
       two servers; ties go to the faster target. The sequence is cut where the gain over ``horizon_steps`` minus the
       cost is largest, and is accepted if the longest time falls by ``min_gain_frac``.
-    - A move requires the source to be significantly slower than the target: by six standard errors (two after a recent
-      move in the same direction), and by at least half as much, on a log scale, in each of the two latest load samples.
-      Nothing moves while the slowest server takes less than 5 % of a step.
+    - A move requires the source to be slower than the target by five standard errors. Nothing moves while the slowest
+      server takes less than 5 % of a step.
     - A server that was slower under a higher load is assumed to be slower again if its load rises.
     - A migrated shard stays for ``hold_intervals`` polls. A pinned shard never moves.
     - A move costs four times the shard's size at the rates of both servers.
@@ -160,8 +213,6 @@ class Rebalance:
         self._config = config
         self._unit = unit
         self._benchmarks = {server: server.byte_s for server in servers}
-        self._unequal_at: dict[tuple[int, int], int] = {}
-        """By source and target server: the poll at which shards last migrated between them."""
 
     def decide(self, *, only_drains: bool = False) -> RebalanceDecision:
         """Choose the moves. `arrive` must follow for each one that is made."""
@@ -186,7 +237,7 @@ class Rebalance:
         """Record a completed migration."""
         shard = self.shards[move.key]
         shard.server = move.target
-        shard.moved_at = self._unequal_at[move.source, move.target] = self.num_polls
+        shard.moved_at = self.num_polls
         self.servers[move.source].memory_bytes += HELD_COPIES * shard.num_bytes
         self.servers[move.target].memory_bytes -= HELD_COPIES * shard.num_bytes
 
@@ -249,11 +300,6 @@ class Rebalance:
 
     def _is_slower(self, source: int, target: int, loads: Sequence[float]) -> bool:
         """True if the source takes significantly longer than the target under these loads."""
-        if loads[target] == 0:
-            return loads[source] > 0
         slow, fast = self.servers[source], self.servers[target]
-        more = loads[source] / loads[target]
-        ratio = more * slow.byte_s / fast.byte_s
-        is_known = self.num_polls - self._unequal_at.get((source, target), -math.inf) <= _UNEQUAL_POLLS
-        threshold = math.exp((REPEAT_SIGMAS if is_known else SIGMAS) * math.hypot(slow.error_frac, fast.error_frac))
-        return ratio > threshold and more * slow.low_s >= math.sqrt(ratio) * fast.high_s
+        margin = math.exp(SIGMAS * math.hypot(slow.error_frac, fast.error_frac))
+        return loads[source] * slow.byte_s > margin * loads[target] * fast.byte_s

@@ -10,7 +10,8 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.config import PartitionConfig
-from hpcps.policy.assign import AssignSamples, Floats
+from hpcps.policy.assign import assign_samples
+from hpcps.policy.capacity import Floats
 from hpcps.protocol.batch_messages import BatchAssignment
 
 __all__ = ["BatchWork", "SampleSelector"]
@@ -37,7 +38,7 @@ class SampleSelector:
     """Selects a worker's samples from its group's batch. Every member applies the same rule."""
 
     def __init__(self, config: PartitionConfig) -> None:
-        self._policy = AssignSamples(config)
+        self._least = config.min_batch_size
 
     def select(self, assignment: BatchAssignment, costs: Floats) -> tuple[BatchAssignment, Flags]:
         """Return the assignment with this worker's sample count, and a mask of its samples in the group's batch.
@@ -46,6 +47,6 @@ class SampleSelector:
             assignment: describes the group's batch.
             costs: the cost of each sample of that batch, shape [group_count].
         """
-        members = self._policy.decide(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps)
+        members = assign_samples(costs, assignment.fixed_s, assignment.unit_s, caps=assignment.caps, least=self._least)
         is_own = members == assignment.member
         return msgspec.structs.replace(assignment, count=int(is_own.sum())), is_own

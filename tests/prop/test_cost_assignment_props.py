@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from hpcps.coordinator.costs import CostTermsCache
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
-from hpcps.policy.assign import AssignSamples
+from hpcps.policy.assign import assign_samples
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 from hpcps.protocol.control_wire import decode_control, encode_control
 
@@ -24,7 +24,7 @@ class Member:
         self.rank, self.index, self.ended = rank, 0, False
         self.used: list[int] = []
         self._terms = CostTermsCache()
-        self._costs, self._policy = costs, AssignSamples(PartitionConfig(min_batch_size=least))
+        self._costs, self._least = costs, least
 
     def step(self, made: Coordinator) -> None:
         request = AssignmentRequest(
@@ -48,7 +48,7 @@ class Member:
         self.ended = order.end
         if not order.end:
             group = np.arange(order.start, order.start + order.group_count)
-            chosen = self._policy.decide(self._costs[group], order.fixed_s, order.unit_s, caps=order.caps)
+            chosen = assign_samples(self._costs[group], order.fixed_s, order.unit_s, caps=order.caps, least=self._least)
             self.used += group[chosen == order.member].tolist()
 
 

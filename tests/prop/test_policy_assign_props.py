@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.core.config import PartitionConfig
-from hpcps.policy.assign import AssignSamples
+from hpcps.policy.assign import assign_samples
 from hpcps.policy.capacity import Lines
 from hpcps.policy.partition import split_batch
 
@@ -39,7 +38,7 @@ def test_bounds_hold(costs: list[float], members: list[tuple[float, float]], lea
     caps = caps[: len(members)]
     if 0 not in caps and sum(caps) < len(costs):
         caps[0] = 0
-    got = AssignSamples(PartitionConfig(min_batch_size=least)).decide(np.array(costs), fixed_s, unit_s, caps=caps)
+    got = assign_samples(np.array(costs), fixed_s, unit_s, caps=caps, least=least)
     assert len(got) == len(costs), "each sample has a place, and so has one only"
     counts = np.bincount(got, minlength=len(members))
     assert counts.sum() == len(costs)
@@ -56,7 +55,7 @@ def test_within_the_bound_of_the_best_assignment(costs: list[float], unit_s: lis
     num_members = len(unit_s)
     nothing = [0.0] * num_members
     array = np.array(costs)
-    got = AssignSamples(PartitionConfig(min_batch_size=0)).decide(array, nothing, unit_s)
+    got = assign_samples(array, nothing, unit_s, least=0)
     ways = itertools.product(range(num_members), repeat=len(costs))
     best_s = min(finish_s(array, list(way), nothing, unit_s) for way in ways)
     assert finish_s(array, got.tolist(), nothing, unit_s) <= (2 - 2 / (num_members + 1)) * best_s * (1 + 1e-12)
@@ -70,8 +69,8 @@ def test_never_worse_than_by_count_by_more_than_a_sample(
 ) -> None:
     """The best counts, then samples as they come: how a loader without costs does it."""
     fixed_s, unit_s = [list(each) for each in zip(*members, strict=True)]
-    config, array = PartitionConfig(min_batch_size=least), np.array(costs)
-    got = AssignSamples(config).decide(array, fixed_s, unit_s)
+    array = np.array(costs)
+    got = assign_samples(array, fixed_s, unit_s, least=least)
     lines = Lines.of(1 / np.array(unit_s), fixed_s=fixed_s)
     counts = split_batch(lines, len(costs), high=[len(costs)] * len(members), least=least).counts
     by_count = [member for member, count in enumerate(counts) for _ in range(count)]
@@ -88,8 +87,7 @@ def test_the_order_of_samples_does_not_matter(
     """Up to ties: each member gets the same costs, whatever their order."""
     fixed_s, unit_s = [list(each) for each in zip(*members, strict=True)]
     shuffled = np.random.default_rng(seed).permutation(np.array(costs))
-    policy = AssignSamples(PartitionConfig())
-    one, other = policy.decide(np.array(costs), fixed_s, unit_s), policy.decide(shuffled, fixed_s, unit_s)
+    one, other = assign_samples(np.array(costs), fixed_s, unit_s), assign_samples(shuffled, fixed_s, unit_s)
     for member in range(len(members)):
         mine = sorted(np.array(costs)[one == member].tolist())
         assert mine == sorted(shuffled[other == member].tolist())

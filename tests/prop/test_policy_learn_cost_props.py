@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import itertools
-
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.policy.learn_cost import _non_negative, learn_weights
+from hpcps.policy.learn_cost import learn_weights, non_negative_fit
 
 
 def rows(weights: list[float], speeds: list[float], *, fixed: float, noise: float, seed: int) -> np.ndarray:
@@ -48,17 +46,15 @@ def test_weights(parts: list[float], speeds: list[float], fixed: float, noise: f
 
 @settings(deadline=None, max_examples=150, derandomize=True)
 @given(seed=st.integers(0, 10_000), num_columns=st.integers(1, 5), same=st.booleans())
-def test_the_active_set_finds_the_least_squares_of_all_supports(seed: int, num_columns: int, same: bool) -> None:
+def test_the_fit_is_the_least_squares_of_its_columns_and_exact_where_it_can_be(
+    seed: int, num_columns: int, same: bool
+) -> None:
     rng = np.random.default_rng(seed)
     matrix, target = rng.normal(size=(12, num_columns)), rng.normal(size=12)
     if same:
         matrix[:, -1] = matrix[:, 0]
-    found = _non_negative(matrix, target)
+    found = non_negative_fit(matrix, target)
     assert found.min() >= 0
-    best = float(target @ target)
-    for size in range(1, num_columns + 1):
-        for support in map(list, itertools.combinations(range(num_columns), size)):
-            solved = np.linalg.lstsq(matrix[:, support], target, rcond=None)[0]
-            if solved.min() >= 0:
-                best = min(best, float(((matrix[:, support] @ solved - target) ** 2).sum()))
-    assert float(((matrix @ found - target) ** 2).sum()) <= best * (1 + 1e-9) + 1e-12
+    assert np.allclose(matrix[:, found > 0].T @ (matrix @ found - target), 0)
+    exact = matrix @ (rng.random(num_columns) * rng.integers(0, 2, num_columns))
+    assert np.allclose(matrix @ non_negative_fit(matrix, exact), exact)

@@ -12,9 +12,8 @@ from hypothesis import strategies as st
 
 from hpcps.core.config import RoutingConfig
 from hpcps.core.units import MiB
-from hpcps.policy.rebalance import STATE_COPIES, Rebalance, RebalanceDecision, ShardLoad
+from hpcps.policy.rebalance import STATE_COPIES, Rebalance, RebalanceDecision, ServerSpeed, ShardLoad
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import ServerSpeed
 
 
 @dataclass
@@ -187,17 +186,14 @@ facts = st.builds(
     ),
     st.lists(
         st.builds(
-            lambda byte_s, error, sure, memory, allowed: ServerSpeed(
+            lambda byte_s, error, memory, allowed: ServerSpeed(
                 byte_s=byte_s,
                 error_frac=error,
-                low_s=byte_s / sure,
-                high_s=byte_s * sure,
                 memory_bytes=memory,
                 allowed=allowed,
             ),
             st.floats(1e-10, 1e-8),
             st.sampled_from([0.0, 0.05, 0.3]),
-            st.sampled_from([1.0, 1.2, 3.0]),
             st.sampled_from([math.inf, HELD_COPIES * MiB, 5 * HELD_COPIES * MiB]),
             st.booleans(),
         ),

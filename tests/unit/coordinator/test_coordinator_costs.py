@@ -11,7 +11,7 @@ from hpcps.coordinator.costs import Costs, CostTermsCache
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
-from hpcps.policy.assign import AssignSamples
+from hpcps.policy.assign import assign_samples
 from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
 
 Events = list[tuple[str, dict[str, object]]]
@@ -179,7 +179,7 @@ def test_members_see_different_sizes_in_a_probe() -> None:
     seen = set()
     for index in range(4):
         assignment = assignments(made, (1, 2), index)[0]
-        members = AssignSamples(PartitionConfig()).decide(np.ones(8), assignment.fixed_s, assignment.unit_s)
+        members = assign_samples(np.ones(8), assignment.fixed_s, assignment.unit_s)
         seen.add(tuple(np.bincount(members, minlength=2).tolist()))
     assert seen == {(5, 3), (3, 5)}
 
@@ -286,7 +286,6 @@ def test_a_job_learns_costs_and_partitions_by_speed() -> None:
     made = Coordinator(config, (1, 2), report=lambda event: events.append(as_read(event)))
     lengths = np.random.default_rng(1).lognormal(0, 0.8, 10_000)
     table = np.stack([np.ones(10_000), lengths / lengths.mean(), lengths**2 / (lengths**2).mean()], axis=1)
-    policy = AssignSamples(PartitionConfig())
     for rank in (1, 2):
         made.on_loader(opened(rank, costs="abc", num_features=3))
     reports: dict[int, tuple[tuple[float, ...], tuple[float, ...]]] = {1: ((), ()), 2: ((), ())}
@@ -302,7 +301,7 @@ def test_a_job_learns_costs_and_partitions_by_speed() -> None:
             assignment = known[rank].fill(assignment)
             rows = table[assignment.start : assignment.start + assignment.group_count]
             costs = rows @ np.array(assignment.cost_weights) if assignment.cost_weights else np.ones(len(rows))
-            own = rows[policy.decide(costs, assignment.fixed_s, assignment.unit_s) == assignment.member].sum(axis=0)
+            own = rows[assign_samples(costs, assignment.fixed_s, assignment.unit_s) == assignment.member].sum(axis=0)
             seconds = float(own[1]) * rank
             reports[rank] = ((float(own[0]), seconds), tuple(own.tolist()))
             work.append(seconds)

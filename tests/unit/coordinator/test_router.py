@@ -200,16 +200,6 @@ def test_a_change_within_an_interval_is_not_mistaken_for_a_lesser_one() -> None:
     assert [cluster.report_loads(1, 4) for _ in range(9)] == [[]] * 9
 
 
-def test_the_finding_that_a_server_is_slow_expires() -> None:
-    cluster = Cluster(make_route(2, 64))
-    for _ in range(4):
-        cluster.report_loads(1, 1)
-    for _ in range(6):
-        cluster.finish_all(cluster.report_loads(1, 2.5))
-    assert cluster.counts() == [46, 18]
-    assert [cluster.report_loads(1, 3.2) for _ in range(2)] == [[], []]
-
-
 def test_draining_needs_no_load_sample() -> None:
     cluster = Cluster(make_route(3, 9), rates=(1e9, 1e9, 4e9))
     assert cluster.finish_all(cluster.router.on_drain(DrainTo(rank=5, servers=[1, 2]))) == 3

@@ -5,9 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpcps.core.config import PartitionConfig
-from hpcps.errors import PlanError
-from hpcps.policy.assign import AssignSamples
+from hpcps.policy.assign import assign_samples
 
 # costs, fixed seconds, seconds a unit, caps, minimum size; the member of each sample
 TABLE = [
@@ -37,33 +35,5 @@ def test_assignment_table(
     least: int,
     members: tuple[int, ...],
 ) -> None:
-    policy = AssignSamples(PartitionConfig(min_batch_size=least))
-    got = policy.decide(np.array(costs, dtype=np.float64), fixed_s, unit_s, caps=caps)
+    got = assign_samples(np.array(costs, dtype=np.float64), fixed_s, unit_s, caps=caps, least=least)
     assert tuple(got.tolist()) == members, name
-
-
-@pytest.mark.parametrize(
-    ("costs", "fixed_s", "unit_s", "caps", "message"),
-    [
-        ((1.0, -1.0), (0,), (1,), (), "need finite costs of 0 or more"),
-        ((float("nan"),), (0,), (1,), (), "need finite costs"),
-        ((float("inf"),), (0,), (1,), (), "need finite costs"),
-        ((1.0,), (), (), (), "0 fixed times, 0 unit times"),
-        ((1.0,), (0, 0), (1,), (), "2 fixed times, 1 unit times"),
-        ((1.0,), (0,), (0,), (), "a unit time above 0"),
-        ((1.0,), (-1,), (1,), (), "a fixed time of 0 or more"),
-        ((1.0,), (0,), (float("inf"),), (), "a unit time above 0"),
-        ((1.0,), (0, 0), (1, 1), (1,), "and 1 caps"),
-        (((1.0, 2.0),), (0,), (1,), (), r"costs of shape \(1, 2\)"),
-        ((1.0, 1.0, 1.0), (0, 0), (1, 1), (1, 1), "cannot assign 3 samples to 2 members: their caps hold 2"),
-    ],
-)
-def test_invalid_inputs_are_refused(
-    costs: tuple[float, ...],
-    fixed_s: tuple[float, ...],
-    unit_s: tuple[float, ...],
-    caps: tuple[int, ...],
-    message: str,
-) -> None:
-    with pytest.raises(PlanError, match=message):
-        AssignSamples(PartitionConfig()).decide(np.array(costs), fixed_s, unit_s, caps=caps)

@@ -10,9 +10,8 @@ import pytest
 
 from hpcps.core.config import RoutingConfig
 from hpcps.core.units import MiB
-from hpcps.policy.rebalance import SIGMAS, Rebalance, RebalanceDecision, ShardLoad, ShardMove
+from hpcps.policy.rebalance import SIGMAS, Rebalance, RebalanceDecision, ServerSpeed, ShardLoad, ShardMove
 from hpcps.policy.routing import HELD_COPIES
-from hpcps.policy.server_rate import ServerSpeed
 
 NS = 1e-9
 
@@ -25,27 +24,21 @@ def measured(samples: list[tuple[float, float]]) -> ServerSpeed:
     return speed
 
 
-# load samples in ns per byte, the newest last; estimate; standard error; the newest two
+# load samples in ns per byte, the newest last; estimate
 LOAD_SAMPLES = [
-    ([2.0], 2.0, 0.1, 0.0, math.inf),
-    ([2.0, 2.0], 2.0, 0.0667, 2.0, 2.0),
-    ([2.0] * 16, 2.0, 0.00625, 2.0, 2.0),
-    ([2.0] * 64, 2.0, 0.00625, 2.0, 2.0),
-    ([1.0] * 8 + [4.0], 4.0, 0.0866, 1.0, 4.0),  # one load sample may be a freeze
-    ([1.0] * 8 + [2.5, 4.0], 4.0, 0.097, 2.5, 4.0),  # slowed in the middle of an interval
-    ([1.0] * 8 + [2.5, 4.0, 4.0, 4.0], 4.0, 0.0645, 4.0, 4.0),
-    ([1.0] * 8 + [30.0, 1.0], 1.0, 0.097, 1.0, 30.0),
-    ([1.0, 1.1, 0.9, 1.05, 0.95, 1.1], 1.0247, 0.0515, 0.95, 1.1),
-    ([1.0] * 40 + [1.1] * 4, 1.1, 0.0144, 1.1, 1.1),
+    ([3.0], 3.0),
+    ([1.0] * 8 + [4.0], 1.0),  # one load sample may be a freeze
+    ([1.0] * 8 + [30.0, 1.0], 1.0),
+    ([1.0] * 8 + [2.5, 4.0], 4.0),  # slowed in the middle of an interval
+    ([1.0] * 8 + [2.5, 4.0, 4.0], 4.0),
+    ([1.0, 1.1, 0.9, 1.05, 0.95], 1.0),
+    ([1.0] * 40 + [1.1] * 4, 1.1),
 ]
 
 
-@pytest.mark.parametrize(("load_samples", "byte_s", "error", "low_s", "high_s"), LOAD_SAMPLES)
-def test_estimates(load_samples: list[float], byte_s: float, error: float, low_s: float, high_s: float) -> None:
-    rate = measured([(1, load_sample * NS) for load_sample in load_samples])
-    assert rate.byte_s == pytest.approx(byte_s * NS, rel=1e-3)
-    assert (rate.low_s, rate.high_s) == (pytest.approx(low_s * NS), pytest.approx(high_s * NS))
-    assert rate.error_frac == pytest.approx(error, rel=0.02)
+@pytest.mark.parametrize(("load_samples", "byte_ns"), LOAD_SAMPLES)
+def test_estimates(load_samples: list[float], byte_ns: float) -> None:
+    assert measured([(1, ns * NS) for ns in load_samples]).byte_s / NS == pytest.approx(byte_ns)
 
 
 # load and ns a byte of each load sample, the newest last; ns a byte under higher load, 0: unknown
@@ -84,6 +77,7 @@ def test_a_server_that_was_slower_under_load_is_assigned_by_that_rate() -> None:
     assert decide([fast, limited], shards(51, 13)).moves == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.03, 0.1, 0.2])
 def test_the_error_is_not_understated(noise: float) -> None:
     rng = random.Random(f"error {noise}")
@@ -100,14 +94,10 @@ def server(
     allowed: bool = True,
     memory: int = 0,
     error: float = 0.0,
-    low: float = 0.0,
-    high: float = 0.0,
 ) -> ServerSpeed:
     return ServerSpeed(
         byte_s=byte_ns * NS,
         error_frac=error,
-        low_s=(low or byte_ns) * NS,
-        high_s=(high or byte_ns) * NS,
         memory_bytes=memory or math.inf,
         allowed=allowed,
     )
@@ -199,17 +189,9 @@ def test_a_shard_that_is_pushed_often_counts_more() -> None:
 
 def test_noise_moves_nothing() -> None:
     held = shards(20, 20)
-    for error, other, moves in ((0.08, 0.08, True), (0.08, 0.09, False), (0.0, 0.12, False), (0.11, 0.0, True)):
+    for error, other, moves in ((0.09, 0.1, True), (0.1, 0.1, False), (0.0, 0.14, False), (0.13, 0.0, True)):
         decision = decide([server(1, error=error), server(2, error=other)], held)
         assert bool(decision.moves) is moves, (error, other)
-    for earlier, moves in ((ShardMove(20, 1, 0), True), (ShardMove(0, 0, 1), False)):
-        policy = policy_of([server(1, error=0.1), server(2, error=0.2)], shards(20, 20))
-        policy.arrive(earlier)  # it is known that they differ
-        assert bool(policy.decide().moves) is moves
-    # the newest load samples show at least a factor of 1.42, the root of 2: one server alone may have been frozen
-    assert decide([server(1, high=1.05), server(2, low=1.5)], held).moves
-    decision = decide([server(1, high=1.06), server(2, low=1.49)], held)
-    assert (decision.moves, decision.reason) == ((), "moving a shard off server 1 would gain nothing")
     # an empty server is faster beyond doubt, whatever its rate
     unknown = ServerSpeed(byte_s=NS)
     assert len(decide([server(2, error=1.0), unknown], shards(20, 0)).moves) == 13
