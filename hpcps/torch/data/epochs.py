@@ -164,6 +164,8 @@ class EpochRunner:
                 self._loop.location = ""
                 epoch.num_done += 1
             epoch.skip_empty()
+            if self._loop.worker.num_workers > 1:  # a worker that evaluates alone would lose the others' samples
+                self._loop.worker.flow.send_waypoint(f"has read its part of evaluation loader {self._loader}")
         finally:
             current.weight = weight
             self._loop.location = ""

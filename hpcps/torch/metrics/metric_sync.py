@@ -18,6 +18,7 @@ import torch
 from torch.utils._pytree import tree_map_only
 
 from hpcps.core.patching import patch
+from hpcps.errors import DataError
 from hpcps.torch.intercept.imports import when_imported
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.training_loop import TrainingLoop
@@ -109,12 +110,17 @@ def _syncing(original: Callable[..., None]) -> Callable[..., None]:
         had_no_batch = not metric._update_count
         if loop is not None and (had_no_batch or (epoch is not None and epoch not in _open_epochs())):
             _combine(metric, loop)
+        elif loop is None and epoch is not None:
+            raise DataError(
+                f"cannot compute {type(metric).__name__}: the job is over, and it holds only this worker's samples;"
+                " compute it inside the job, or create it with sync_on_compute=False"
+            )
         elif _current.owes_warning:
             _current.owes_warning = False
             logger.warning(
                 "%s.compute() covers only the samples that this worker gave it. For those of all workers, update it in"
-                " a loop over a DistributedLoader, and compute it on all workers after that loop and before the job"
-                " closes. If it is meant to be local, create it with sync_on_compute=False",
+                " a loop over a DistributedLoader, and compute it on all workers after that loop."
+                " If it is meant to be local, create it with sync_on_compute=False",
                 type(metric).__name__,
             )
 

@@ -159,6 +159,27 @@ def test_one_worker_may_evaluate_alone(tm, syncs, caplog):
 
 
 @pytest.mark.slow
+def test_one_worker_cannot_read_an_evaluation_loader_alone():
+    def worker(job):
+        loader = ht.DistributedLoader(TensorDataset(SCORES), 500, job, train=False)
+        return job.is_first and list(loader)
+
+    with pytest.raises(DataError, match="has read its part of evaluation loader 0.*same control flow"):
+        run_ranks(worker, num_workers=2)
+
+
+def test_a_metric_of_the_job_cannot_be_computed_after_it(tm):
+    def worker(job):
+        metric = tm.SumMetric()
+        for (scores,) in ht.DistributedLoader(TensorDataset(SCORES), 500, job, train=False):
+            metric.update(scores)
+        job.close()
+        with pytest.raises(DataError, match="the job is over, and it holds only this worker's samples"):
+            metric.compute()
+
+    run_ranks(worker, num_workers=2)
+
+
 def test_one_worker_cannot_compute_the_metric_of_all(tm):
     def worker(job):
         metric = tm.SumMetric()
