@@ -62,10 +62,10 @@ class Balancing:
     def record(self, request: AssignmentRequest) -> None:
         """Record the times and limits that a worker reports."""
         self._links.record(request.rank, request.links)
-        self._regrouping.merge_waits.record(request.rank, request.merge_wait_s)
         timed = self.costs.record(request)
         if self._config.heterogeneous:
             self.speeds.record(request.rank, timed, link_s=request.link_s)
+            self._regrouping.merge_waits.record(request.rank, wait_s=request.merge_wait_s, compute_s=sum(timed[1::2]))
             self._has_new_limits |= self.sizer.limits.record(request)
 
     def review(self, loaders: Iterable[Loader], leads: LeadTracker, *, step: int) -> None:
@@ -73,11 +73,12 @@ class Balancing:
         regrouping = self._regrouping
         if self.costs.learn() and self._config.heterogeneous:
             self.speeds.change_unit(*self.costs.steps())
+        follows_speeds = self._config.capacity.rebalance or not self.speeds.measured
         is_fitted = self.speeds.update()
         if is_fitted and self._config.sync_mode == "hybrid":
             regrouping.cluster = dataclasses.replace(regrouping.cluster, stalls_s=self.speeds.stalls_s())
         has_new_lag = len(regrouping.grouping.groups) > 1 and self.sizer.update_lag(leads.behind)
-        if is_fitted or has_new_lag or self._has_new_limits:
+        if (is_fitted and follows_speeds) or has_new_lag or self._has_new_limits:
             self._has_new_limits = False
             self.resize(loaders, step=step)
 

@@ -223,8 +223,10 @@ class BatchSizer:
         loader.wanted_since = loader.review_step = None
         if not self.limits.has_costly_shapes(loader) or split.counts == loader.batch_sizes:
             return split
-        shapes = self.limits.shapes(loader)
-        known, wait_steps = few_shapes(lines, split.counts, loader.batch_sizes, shapes=shapes, high=high, step=step)
+        costs_s = self.limits.shape_costs_s()
+        known, wait_steps = few_shapes(
+            lines, split.counts, loader.batch_sizes, used=loader.used_sizes, costs_s=costs_s, high=high, step=step
+        )
         if wait_steps is not None and step >= since + wait_steps:
             return split
         if wait_steps:

@@ -10,12 +10,14 @@ from __future__ import annotations
 from collections import defaultdict
 
 from hpcps.core.layout import Grouping
-from hpcps.policy.local_steps import needs_longer_period
+from hpcps.policy.local_steps import AUTO_PERIODS, step_factor
 
 __all__ = ["MergeWaits"]
 
 _NUM_PERIODS = 2
 """Periods in one measurement. The first period of a grouping has no response to wait for."""
+_NOISE_FRAC = 0.02
+"""Fraction of a step by which a measured wait must exceed the cost of a longer period; less may be noise."""
 
 
 class MergeWaits:
@@ -28,33 +30,30 @@ class MergeWaits:
     def __init__(self) -> None:
         self.least_period = 0
         self._waits_s: dict[int, float] = defaultdict(float)
+        self._compute_s: dict[int, float] = defaultdict(float)
         self._grouping: Grouping | None = None
-        self._since_step = 0
+        self._end_step = 0
         self._has_backlog = False
         """The links still carry changes of the period that was too short."""
 
-    def record(self, rank: int, seconds: float) -> None:
-        """Record a worker's wait."""
-        if seconds:
-            self._waits_s[rank] += seconds
+    def record(self, rank: int, *, wait_s: float, compute_s: float) -> None:
+        """Record a worker's wait, and the compute time of the same steps."""
+        self._waits_s[rank] += wait_s
+        self._compute_s[rank] += compute_s
 
-    def is_due(self, grouping: Grouping, *, step: int) -> bool:
-        """Return whether a measurement is complete at this step of a grouping."""
-        if grouping is not self._grouping:
-            self._restart(grouping, step)
-        return grouping.period > 0 and step >= self._since_step + _NUM_PERIODS * grouping.period
-
-    def judge(self, grouping: Grouping, *, step: int, step_s: float) -> bool:
-        """End the measurement, given the compute time of a step, and return whether ``least_period`` has grown."""
-        wait_frac = max(self._waits_s.values(), default=0.0) / ((step - self._since_step) * step_s)
-        self._restart(grouping, step)
-        is_short = needs_longer_period(len(grouping.groups), grouping.period, wait_frac=wait_frac)
-        self._has_backlog = is_short and not self._has_backlog
+    def has_grown(self, grouping: Grouping, *, step: int) -> bool:
+        """End the measurement if it is complete at this step of a grouping; True if ``least_period`` has grown."""
+        is_new = grouping is not self._grouping
+        if not is_new and (step < self._end_step or not 0 < grouping.period <= AUTO_PERIODS[-1] // 2):
+            return False
+        wait_s, compute_s = (max(each.values(), default=0.0) for each in (self._waits_s, self._compute_s))
+        self._waits_s, self._compute_s = defaultdict(float), defaultdict(float)
+        self._grouping = grouping
+        self._end_step = step + _NUM_PERIODS * grouping.period
+        if is_new:
+            return False
+        now, doubled = (step_factor(len(grouping.groups), times * grouping.period) for times in (1, 2))
+        self._has_backlog = wait_s > (doubled / now - 1 + _NOISE_FRAC) * compute_s and not self._has_backlog
         if self._has_backlog:
             self.least_period = 2 * grouping.period
         return self._has_backlog
-
-    def _restart(self, grouping: Grouping, step: int) -> None:
-        self._grouping = grouping
-        self._since_step = step
-        self._waits_s.clear()

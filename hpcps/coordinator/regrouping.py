@@ -195,27 +195,19 @@ class Regrouping:
         before = self.grouping
         if self._fixed or num_steps == 0 or index % self.batches_per_step:
             return False
-        is_waiting = not self._config.fixed_period and self.merge_waits.is_due(before, step=num_steps)
-        is_due = self._due(num_steps, measured)
-        if (is_waiting or is_due) and (found := facts() if measured or early is None else early()) is not None:
-            if is_waiting:
-                self._lengthen_period(found, num_steps)
-            if is_due:
-                self._next_check = num_steps + min(num_steps, self._check_steps)
-                self._adopt(self._decide(found, num_steps), is_news=measured and not self._is_measured)
-                self._is_formed |= measured
-                self._is_measured = measured
+        if not self._config.fixed_period and self.merge_waits.has_grown(before, step=num_steps):
+            period = self.merge_waits.least_period
+            reason = f"{counted(period, 'local step')}, because the groups have waited for the servers' responses"
+            self._adopt(GroupingDecision(grouping=dataclasses.replace(before, period=period), reason=reason))
+        if self._due(num_steps, measured) and (found := facts() if measured or early is None else early()) is not None:
+            self._next_check = num_steps + min(num_steps, self._check_steps)
+            self._adopt(self._decide(found, num_steps), is_news=measured and not self._is_measured)
+            self._is_formed |= measured
+            self._is_measured = measured
         if self._restart_reason and self.grouping.generation == before.generation:
             self._restart()
         self._restart_reason = ""
         return self.grouping.generation != before.generation
-
-    def _lengthen_period(self, facts: Facts, num_steps: int) -> None:
-        step_s = max(worker.step_s for worker in facts.values())
-        if step_s and self.merge_waits.judge(self.grouping, step=num_steps, step_s=step_s):
-            period = self.merge_waits.least_period
-            reason = f"{counted(period, 'local step')}, because the groups have waited for the servers' responses"
-            self._adopt(GroupingDecision(grouping=dataclasses.replace(self.grouping, period=period), reason=reason))
 
     def _keeps_members(self, num_steps: int) -> bool:
         is_held = self.grouping.generation > 0 and num_steps < self._config.grouping.hold_steps

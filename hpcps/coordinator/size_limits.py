@@ -9,7 +9,7 @@ from hpcps.coordinator.batches import Loader
 from hpcps.core.config import PartitionConfig
 from hpcps.errors import PlanError
 from hpcps.policy.partition import equal_batch_sizes, even_within, smallest_cap
-from hpcps.policy.shapes import Multiples, Shapes, default_multiple
+from hpcps.policy.shapes import Multiples, default_multiple
 from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
 
 __all__ = ["SizeLimits"]
@@ -40,11 +40,8 @@ class SizeLimits:
         self.given_caps = list(config.caps or (0,) * len(workers))
         """The configured caps; 0: none."""
         self._reported: dict[int, _Reported] = {}
-        self._fields: dict[int, tuple[int, bool, int, float]] = {}
-        """The limit fields of each worker's latest request, as it sent them."""
         self._unreported = _Reported()
         """Assumed for a worker until its first request: the strictest limits of those that have reported."""
-        self._costly: set[int] = set()
 
     def await_memory(self) -> None:
         """Assume of the workers that have not reported yet that their memory is limited."""
@@ -52,11 +49,7 @@ class SizeLimits:
 
     def record(self, request: AssignmentRequest) -> bool:
         """Record a worker's limits; True if they have changed."""
-        fields = request.max_samples, request.awaits_memory, request.micro_batch, request.shape_cost_s
-        if fields == self._fields.get(request.rank):
-            return False
         before = self._reported.get(request.rank)
-        self._fields[request.rank] = fields
         shape_cost_s = request.shape_cost_s if self._config.multiple != 1 else 0.0
         if request.micro_batch:  # neither memory nor shapes depend on the number of whole micro-batches
             now = _Reported(micro_batch=request.micro_batch, needs_whole=shape_cost_s > 0)
@@ -66,7 +59,6 @@ class SizeLimits:
         if now == before:
             return False
         self._reported[request.rank] = now
-        (self._costly.add if now.shape_cost_s else self._costly.discard)(request.rank)
         assumed = self._unreported
         if before is None:
             self._unreported = _Reported(
@@ -160,14 +152,11 @@ class SizeLimits:
 
     def has_costly_shapes(self, loader: Loader) -> bool:
         """True if new sizes of a loader are expensive. With sample costs, the sizes vary with every batch anyway."""
-        return bool(self._costly) and not loader.costs
+        return not loader.costs and any(own.shape_cost_s for own in self._reported.values())
 
-    def shapes(self, loader: Loader) -> list[Shapes]:
-        """Each worker's sizes so far with a loader, and its cost of another."""
-        return [
-            Shapes(sizes={counts[index] for counts in loader.used_sizes}, cost_s=own.shape_cost_s)
-            for index, own in enumerate(self._all())
-        ]
+    def shape_costs_s(self) -> list[float]:
+        """The extra time of each worker's first step at a new size."""
+        return [own.shape_cost_s for own in self._all()]
 
     def _all(self) -> list[_Reported]:
         return [self._reported.get(rank, self._unreported) for rank in self._workers]

@@ -12,7 +12,7 @@ import numpy as np
 
 from hpcps.policy.capacity import Floats, Ints
 
-__all__ = ["assign_samples"]
+__all__ = ["Floats", "assign_samples"]
 
 
 def assign_samples(

@@ -18,7 +18,7 @@ import numpy as np
 from hpcps.policy.capacity import Floats, Ints
 from hpcps.policy.learn_cost import non_negative_fit
 
-__all__ = ["NUM_FEATURES", "CostFit", "deal", "predict"]
+__all__ = ["NUM_FEATURES", "CostFit", "Floats", "Ints", "deal", "predict"]
 
 NUM_FEATURES = 3
 """Length of a batch's feature vector; the module docstring lists the features."""

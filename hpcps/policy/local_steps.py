@@ -10,15 +10,13 @@ from __future__ import annotations
 
 import math
 
-__all__ = ["AUTO_PERIODS", "LEAST_AUTO_PERIOD", "needs_longer_period", "step_factor"]
+__all__ = ["AUTO_PERIODS", "LEAST_AUTO_PERIOD", "step_factor"]
 
 AUTO_PERIODS = (8, 16, 32, 64, 128)
 """Shorter periods save no steps, and leave groups less room for stalls."""
 LEAST_AUTO_PERIOD = AUTO_PERIODS[0]
 """Up to this period, `step_factor` charges only for the number of groups."""
 
-_NOISE_FRAC = 0.02
-"""Fraction of a step by which a measured wait must exceed the cost of a longer period; less may be noise."""
 _PER_GROUP_DOUBLING = 0.17
 """Extra steps to a loss for each doubling of the number of groups, as a fraction of those of sync mode."""
 _PER_PERIOD_DOUBLING = 0.05
@@ -34,9 +32,3 @@ def step_factor(num_groups: int, period: int) -> float:
         return 1.0
     num_doublings = max(0.0, math.log2(period / LEAST_AUTO_PERIOD))
     return 1 + _PER_GROUP_DOUBLING * math.log2(num_groups) + _PER_PERIOD_DOUBLING * num_doublings
-
-
-def needs_longer_period(num_groups: int, period: int, *, wait_frac: float) -> bool:
-    """Return whether waiting for responses, for this fraction of each step, costs more than twice the period would."""
-    extra_frac = step_factor(num_groups, 2 * period) / step_factor(num_groups, period) - 1
-    return period < AUTO_PERIODS[-1] and wait_frac > extra_frac + _NOISE_FRAC

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
-from dataclasses import dataclass
+from typing import NamedTuple
 
 __all__ = ["RoundTimes", "RemeasureLinks"]
 
@@ -26,8 +26,7 @@ the longest interval, links are remeasured even without a symptom, provided that
 """
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundTimes:
+class RoundTimes(NamedTuple):
     """Times of one gradient: from the last member's first chunk to the sum, from its last chunk, and the step."""
 
     transfer_s: float
@@ -44,17 +43,6 @@ class RemeasureLinks:
         self._measured_s = self._cost_s = 0.0
         self._interval = FIRST_INTERVAL
 
-    @property
-    def median_times(self) -> RoundTimes | None:
-        """Medians of the latest rounds; None: there are too few under the current plan."""
-        if len(self._rounds) < KEPT_ROUNDS:
-            return None
-        transfer_s, wait_s, step_s = (
-            statistics.median(getattr(each, name) for each in self._rounds)
-            for name in ("transfer_s", "wait_s", "step_s")
-        )
-        return RoundTimes(transfer_s=transfer_s, wait_s=wait_s, step_s=step_s)
-
     def note_measured(self, *, now_s: float, cost_s: float, changed: bool) -> None:
         """Record a link measurement and whether any rate changed."""
         self._measured_s = now_s
@@ -70,17 +58,14 @@ class RemeasureLinks:
     def decide(self, times: RoundTimes, *, now_s: float) -> bool:
         """Record a round and return True if the links should be remeasured."""
         self._rounds.append(times)
-        now = self.median_times
-        if now is None:
+        if len(self._rounds) < KEPT_ROUNDS:
             return False
+        now = RoundTimes(*map(statistics.median, zip(*self._rounds, strict=True)))
         before = self._before = self._before or now
         elapsed = (now_s - self._measured_s) / max(self._cost_s, 1e-9)
         if elapsed >= LONGEST_INTERVAL and now.wait_s > WAIT_STEP_FRAC * now.step_s:
             return True
-        change_s = now.wait_s - before.wait_s
-        if abs(change_s) <= WAIT_STEP_FRAC * min(now.step_s, before.step_s):
-            return False
-        longer, shorter = (now, before) if change_s > 0 else (before, now)
-        if longer.transfer_s <= TRANSFER_FACTOR * shorter.transfer_s:
-            return False
-        return elapsed >= self._interval
+        longer, shorter = (now, before) if now.wait_s > before.wait_s else (before, now)
+        has_wait_changed = longer.wait_s - shorter.wait_s > WAIT_STEP_FRAC * min(now.step_s, before.step_s)
+        has_transfer_changed = longer.transfer_s > TRANSFER_FACTOR * shorter.transfer_s
+        return has_wait_changed and has_transfer_changed and elapsed >= self._interval

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 
 from hpcps.policy.capacity import Lines
 
-__all__ = ["Multiples", "Shapes", "default_multiple", "few_shapes"]
+__all__ = ["Multiples", "default_multiple", "few_shapes"]
 
 NUM_NEIGHBORS = 3
 """A size is rounded by at most this many of the largest multiple, which bounds the search."""
@@ -88,24 +88,13 @@ def default_multiple(equal_size: int) -> int:
     return min(MAX_DEFAULT_MULTIPLE, 1 << max(0, (equal_size // 8).bit_length() - 1))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Shapes:
-    """The local batch sizes that one worker has run, and the extra time of its first step at another; 0: none."""
-
-    sizes: Collection[int]
-    cost_s: float
-
-    def is_costly(self, size: int) -> bool:
-        """Whether a step at this size would compile or autotune."""
-        return self.cost_s > 0 and size > 0 and size not in self.sizes
-
-
 def few_shapes(
     lines: Lines,
     wanted: Sequence[int],
     current: Sequence[int],
     *,
-    shapes: Sequence[Shapes],
+    used: Collection[Sequence[int]],
+    costs_s: Sequence[float],
     high: Sequence[int],
     step: int,
 ) -> tuple[tuple[int, ...], int | None]:
@@ -115,22 +104,24 @@ def few_shapes(
         lines: the workers' step times.
         wanted: the best sizes if shapes were free.
         current: the sizes in use; empty: this is the first split.
-        shapes: the known sizes of each worker.
+        used: the splits that have run.
+        costs_s: the extra time of each worker's first step at another size; 0: none.
         high: maximum size of each worker. It takes precedence over the cost of a shape.
         step: global batches so far; the run is assumed to last at least as long again.
     """
-    costly = [own for own, size in zip(shapes, wanted, strict=True) if own.is_costly(size)]
+    shapes = [{sizes[worker] for sizes in used} for worker in range(len(wanted))]
+    costly = {worker for worker, size in enumerate(wanted) if costs_s[worker] and size and size not in shapes[worker]}
     options = [
-        sorted(size for size in {*own.sizes, best} if size <= most and not own.is_costly(size))
-        for own, best, most in zip(shapes, wanted, high, strict=True)
+        sorted(size for size in (own if worker in costly else {*own, wanted[worker]}) if size <= high[worker])
+        for worker, own in enumerate(shapes)
     ]
     known = _fastest(lines, options, current or wanted) if costly else None
     if known is None:
         return tuple(wanted), 0
     known_s = lines.finish_s(known)
-    num_shapes = max(len(own.sizes) for own in costly)
+    num_shapes = max(len(shapes[worker]) for worker in costly)
     gain_s = known_s - lines.finish_s(wanted)
-    cost_s = max(own.cost_s for own in costly)
+    cost_s = max(costs_s[worker] for worker in costly)
     if gain_s < GAIN_FRAC * min(num_shapes, 3) * known_s or gain_s * max(step, LONG_WAIT_STEPS) < cost_s:
         return known, None
     is_urgent = num_shapes < MAX_SHAPES and (num_shapes == 1 or gain_s >= URGENT_GAIN_FRAC * known_s)

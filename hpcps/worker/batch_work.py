@@ -10,8 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hpcps.core.config import PartitionConfig
-from hpcps.policy.assign import assign_samples
-from hpcps.policy.capacity import Floats
+from hpcps.policy.assign import Floats, assign_samples
 from hpcps.protocol.batch_messages import BatchAssignment
 
 __all__ = ["BatchWork", "SampleSelector"]

@@ -58,7 +58,7 @@ MAY_IMPORT = {
     " torch.files runtime.job kernels",
     "root": "torch.hdf5 runtime",
     "torch": "embedding.convert embedding.modules runtime.job runtime.models root",
-    "ddp": "policy.capacity policy.dealing exchange.planner comm.channel launch.programs protocol"
+    "ddp": "policy.dealing exchange.planner comm.channel launch.programs protocol"
     " worker torch runtime.job runtime.process"
     " runtime.failures runtime.interpreter runtime.process_groups root",
     "integrations": "launch.environment torch.intercept runtime.process ddp",

@@ -22,8 +22,7 @@ import torch
 
 from hpcps.ddp.mail import Mail
 from hpcps.ddp.micro.packing import Packed, Packer, Unsendable
-from hpcps.policy.capacity import Floats, Ints
-from hpcps.policy.dealing import NUM_FEATURES, CostFit, deal, predict
+from hpcps.policy.dealing import NUM_FEATURES, CostFit, Floats, Ints, deal, predict
 from hpcps.torch.device.devices import activation_headroom
 from hpcps.torch.nested import leading_length, tensors_in
 from hpcps.worker.columns import RowFormat, Rows

@@ -210,6 +210,13 @@ def test_a_slow_link_counts_where_its_group_alone_waits_for_it(mode: str, overla
     assert job.named("capacity")[-1]["link_s"] == pytest.approx([0.02, 0.002, 0.002, 0.002])
 
 
+def test_without_speed_tracking_a_link_that_slows_down_changes_no_size() -> None:
+    job = Job(config(mode="async", rebalance=False))
+    for link_s in [0.002] * 40 + [0.02] * 40:
+        job.step(LIKE, link_s={1: [link_s], 2: [0.002], 3: [0.002], 4: [0.002]})
+    assert job.counts == [32] * 4
+
+
 def noisy(job: Job, speeds: tuple[float, ...], rng: random.Random, *, fixed_s: float, unit_s: float) -> None:
     """One step of all with noise of 10 %; steps of some milliseconds, of which a part is the same at any size."""
     while min(len(orders) for orders in job.orders.values()) < 2:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -143,7 +141,6 @@ def test_measurements_that_find_nothing_become_rarer() -> None:
     monitor.note_measured(now_s=0.0, cost_s=1.0, changed=False)
     asks(monitor, 0.3, 0.1, now_s=1.0)
     assert [asks(monitor, 0.6, 0.4, now_s=now_s) for now_s in (15.0, 21.0)] == [False, True]
-    assert math.isclose(monitor.median_times.wait_s, 0.4)
 
 
 INT8 = CompressionConfig(rules=("*=int8",))
