@@ -8,6 +8,7 @@ some steps late.
 
 from __future__ import annotations
 
+import operator
 from collections import deque
 from collections.abc import Sequence
 
@@ -27,7 +28,10 @@ _REMEDY = (
 
 def check_same_branch(rows: Rows, rank: int, members: Sequence[int]) -> None:
     """Raise `DataError` if a summary shows that the members have not computed the same batches equally often."""
-    histories = list(zip((rows["computed"] == 0).tolist(), rows["skipped"].tolist(), strict=True))
+    histories = [
+        (not computed, skipped)
+        for computed, skipped in zip(rows["computed"].tolist(), rows["skipped"].tolist(), strict=True)
+    ]
     if len(set(histories)) > 1:
         raise DataError(
             f"cannot reduce gradients at rank {rank}: rank {members[histories.index(max(histories))]} has no gradient"
@@ -35,7 +39,7 @@ def check_same_branch(rows: Rows, rank: int, members: Sequence[int]) -> None:
             f" error in backward; {_REMEDY}"
         )
     samples = rows["group_weight"].tolist()
-    if not histories[0][0] and min(samples) < (rows["group_weight"] - rows["idle_weight"]).max():
+    if not histories[0][0] and min(samples) < max(map(operator.sub, samples, rows["idle_weight"].tolist())):
         raise DataError(
             f"cannot reduce gradients at rank {rank}: rank {members[samples.index(min(samples))]} has accumulated fewer"
             f" backward passes than others, or has cleared them alone; {_REMEDY}"

@@ -11,6 +11,7 @@ All members need the same base, so it lasts until the reduction, even if one of 
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import compress
 from typing import NamedTuple
 
 from hpcps.worker.context import WorkerContext
@@ -99,7 +100,7 @@ class StepShare:
         self._own = _Batches()
         num_new = self._worker.batch.num_unreduced
         self._worker.batch.num_unreduced = 0
-        rows = [_Batches(*row) for row in summed.facts["batches"][list(summed.computed)].tolist()]
+        rows = [_Batches(*row) for row in compress(summed.facts["batches"].tolist(), summed.computed)]
         batches = max(rows, key=lambda each: each.num_samples, default=_Batches(frac=self._worker.batch_frac))
         if rows:
             self._reduced = batches

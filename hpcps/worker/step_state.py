@@ -68,8 +68,7 @@ class MicroBatch(NamedTuple):
         return other is not None and other.loop == self.loop
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LocalBatch:
+class LocalBatch(NamedTuple):
     """This worker's part of the current batch.
 
     Args:
@@ -304,7 +303,7 @@ class StepState:
         gradient = self.gradient
         if gradient.kept_weight and not batch.group_samples and self.custom_weight is None:
             # The group adds zeros to its kept gradient, which needs some weight to stay in the step.
-            batch = replace(batch, samples=EMPTY_DENSITY, group_samples=EMPTY_DENSITY * batch.num_members)
+            batch = batch._replace(samples=EMPTY_DENSITY, group_samples=EMPTY_DENSITY * batch.num_members)
         custom = self.custom_weight if batch.samples else None
         micro = batch.micro
         earlier = gradient.micro
@@ -418,8 +417,9 @@ class StepState:
         table = summary[len(totals) + num_shared :].reshape(len(members), -1)
         rows = self._format.unpack(table)
         shared = dict(zip(_SHARED_FIELDS, table[:, : len(_SHARED_FIELDS)].T.tolist(), strict=True))
-        check_same_batch(rows, self._rank, members)
-        check_same_branch(rows, self._rank, members)
+        if len(members) > 1:
+            check_same_batch(rows, self._rank, members)
+            check_same_branch(rows, self._rank, members)
         if 0 < totals.num_custom < totals.num_weighted:
             raise DataError(
                 f"cannot weight this step at rank {self._rank}: {totals.num_custom:g} of {totals.num_weighted:g}"

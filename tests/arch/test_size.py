@@ -18,7 +18,7 @@ BUDGETS = {
     "compression": 380,
     "coordinator": 2420,
     "core": 2120,
-    "ddp": 4400,
+    "ddp": 4410,
     "demo": 150,
     "embedding": 3110,
     "exchange": 990,
@@ -32,9 +32,9 @@ BUDGETS = {
     "runtime": 2060,
     "server": 1460,
     "telemetry": 2090,
-    "torch": 12290,
+    "torch": 12300,
     "transport": 2280,
-    "worker": 4050,
+    "worker": 4060,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

@@ -91,6 +91,8 @@ def as_tensor(array: Any) -> torch.Tensor:
 
 def read_together(numbers: Sequence[torch.Tensor]) -> list[Any]:
     """Convert tensors of equal shape to Python values, with one synchronization per device."""
+    if len(numbers) == 1:
+        return [numbers[0].tolist()]
     found: dict[int, Any] = {}
     for device in {each.device for each in numbers}:
         here = [index for index, each in enumerate(numbers) if each.device == device]

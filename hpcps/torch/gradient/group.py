@@ -508,7 +508,7 @@ class GroupGradients:
         else:
             scale_(params, scale / summed.divisor)
             self.sparse.densify_others()
-        if summed.facts["has_sparse"].any():
+        if any(summed.facts["has_sparse"].tolist()):
             self.sparse.restore()
         if self.state.sums_loss and self._worker.num_workers > 1:
             self._sums = {index: param.grad for index, param in enumerate(params) if has_gradient(param)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import cache, partial
 from types import MethodType
 from typing import Any, TypeVar, cast
 
@@ -95,4 +95,9 @@ def graph_nodes(roots: Iterable[Any]) -> Iterator[Any]:
 
 def operation(node: Any) -> str:
     """Return the name of a node's operation, such as ``NllLoss``."""
-    return type(node).__name__.rstrip("0123456789").removesuffix("Backward")
+    return _operation_of(type(node).__name__)
+
+
+@cache
+def _operation_of(class_name: str) -> str:
+    return class_name.rstrip("0123456789").removesuffix("Backward")

@@ -14,6 +14,7 @@ import itertools
 import math
 import operator
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 
@@ -67,8 +68,7 @@ class BatchTerm:
         return self.count is not None and not self.term.is_mean
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class LossForm:
+class LossForm(NamedTuple):
     """What the graph of a loss shows.
 
     Args:

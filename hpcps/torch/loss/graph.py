@@ -6,11 +6,10 @@ stops at the first other node of each path. It must run before backward, which f
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -68,8 +67,7 @@ class TermKind(enum.Enum):
     """Anything else: a compiled graph, a custom function, or a nonlinear function of reduced values."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True, eq=False)
-class LossTerm:
+class LossTerm(NamedTuple):
     """One term: ``reduced value * product(multipliers) / product(divisors)``.
 
     Args:
@@ -130,7 +128,7 @@ def read_terms(loss: torch.Tensor, gradient: torch.Tensor | None = None) -> list
     if loss.numel() != 1:
         return [root]
     if gradient is not None:
-        root = dataclasses.replace(root, multipliers=(gradient,))
+        root = root._replace(multipliers=(gradient,))
     terms, junctions = _walk(root, stops=set())
     # One hook cannot weight two paths, so a value that the loss uses twice becomes a term of each path.
     return _walk(root, stops=junctions)[0] if junctions else terms
@@ -195,21 +193,20 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
         path = _with_constant(path, node, constant)
     elif name not in _LINEAR and name != "Stack":
         return None
-    return [dataclasses.replace(path, node=edge[0], output=edge[1], consumer=(node, index)) for index, edge in edges]
+    return [path._replace(node=edge[0], output=edge[1], consumer=(node, index)) for index, edge in edges]
 
 
 def _read_reduction(path: LossTerm) -> LossTerm:
     node = path.node
     name = path.name
     if _is_of_parameters(node):
-        return dataclasses.replace(path, kind=TermKind.PARAMETERS)
+        return path._replace(kind=TermKind.PARAMETERS)
     if hasattr(node, "_saved_reduction"):
         edge = next(input_edges(node))[1]
         shape = _shape(edge)
         is_mean = node._saved_reduction == _MEAN
         num_classes = shape[min(1, len(shape) - 1)] if name in _BY_ROW else 1
-        return dataclasses.replace(
-            path,
+        return path._replace(
             kind=TermKind.LOSS,
             shape=shape,
             is_mean=is_mean,
@@ -233,9 +230,9 @@ def _read_reduction(path: LossTerm) -> LossTerm:
         num_outputs = math.prod(shape)
         if operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
             break
-    path = dataclasses.replace(path, kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
+    path = path._replace(kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
     if is_mean and _is_selected(edge):
-        path = dataclasses.replace(path, is_selected=True)
+        path = path._replace(is_selected=True)
     while (constant := _constant_of(node)) is not None:  # (x / n).sum() is x.sum() / n
         if torch.is_tensor(constant) and constant.dim():
             break
@@ -254,8 +251,8 @@ def _constant_of(node: Node) -> Constant | None:
 
 def _with_constant(path: LossTerm, node: Node, constant: Constant) -> LossTerm:
     if operation(node) == "Mul":
-        return dataclasses.replace(path, multipliers=(*path.multipliers, constant))
-    return dataclasses.replace(path, divisors=(*path.divisors, constant))
+        return path._replace(multipliers=(*path.multipliers, constant))
+    return path._replace(divisors=(*path.divisors, constant))
 
 
 def _is_selected(edge: Edge) -> bool:

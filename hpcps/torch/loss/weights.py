@@ -13,13 +13,13 @@ weighted by its density, and the reduction divides by the group's, so no member 
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import logging
 import math
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import torch
 from torch.utils.hooks import RemovableHandle
@@ -43,8 +43,7 @@ _LARGE_DENSITY = 8.0
 """A density above this, or below its inverse, moves gradients toward the limits of an fp16 codec."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _Reading:
+class _Reading(NamedTuple):
     """The weight of one backward pass.
 
     Args:
@@ -164,8 +163,7 @@ class LossWeights:
         reading = self._next
         if reading is None or reading.batch_id != batch.batch_id:
             return batch
-        return dataclasses.replace(
-            batch,
+        return batch._replace(
             density=reading.density,
             is_sum=reading.is_sum,
             is_rescaled=reading.is_rescaled,
@@ -241,7 +239,7 @@ class LossWeights:
                 reading = _Reading(report=report, batch_id=batch.batch_id, micro=batch.micro)
             self._last = reading if self._last is None else _joined(self._last, reading)
         elif self._last is not None and not batch.samples:  # it lacks a pass that the others have
-            self._last = dataclasses.replace(self._last, report=self._last.report._replace(misfit=math.nan))
+            self._last = self._last._replace(report=self._last.report._replace(misfit=math.nan))
         if batch.density > EMPTY_DENSITY and not 1 / _LARGE_DENSITY <= batch.density <= _LARGE_DENSITY:
             self._reducer.note_scaled()
         if batch.is_sum and not self._has_summed and self._worker.worker_index == 0:
@@ -251,21 +249,25 @@ class LossWeights:
 
     def facts(self) -> list[float]:
         """Return this member's numbers for the summary, the same count on all members."""
+        if not self._is_started:
+            return []
         has_gradient = self._gradient is self._state.gradient and self._state.gradient.computed
         report = self._last.report if has_gradient and self._last is not None else LossReport()
         if has_gradient and self._worker.metrics.loader_use.may_keep_fillers:
             self._unproven = math.inf
         if has_gradient and self._unproven:
             report = report._replace(unproven_elems=self._unproven)
-        return [*report] if self._is_started else []
+        return [*report]
 
     def on_summary(self, rows: Floats) -> None:
         """Compare the members' `facts`."""
         self._accumulates = False
         if not self._state.gradient.kept_weight:
             self._refusal = ""
+        if not self._is_started:
+            return
         reports = [LossReport(*row) for row in rows.tolist()]
-        if not (self._is_started and (found := self._checks.decide(reports))):
+        if not (found := self._checks.decide(reports)):
             return
         for finding, text in REFUSALS.items():
             if finding in found and not self._refusal:
@@ -413,7 +415,7 @@ class LossWeights:
 
     def _read_counts(self, terms: Sequence[BatchTerm], batch: LocalBatch) -> list[float]:
         """Return what each term is a mean over, or the samples that stand for it. It waits for a count's device."""
-        given = iter(read_together([each.count.detach().reshape(()) for each in terms if each.count is not None]))
+        given = iter(read_together([each.count.reshape(()) for each in terms if each.count is not None]))
         counts = []
         for each in terms:
             if each.count is not None:
@@ -468,4 +470,4 @@ def _joined(earlier: _Reading, reading: _Reading) -> _Reading:
         findings=findings,
         misfit=reading.report.misfit + (earlier.report.misfit if reading.micro is None else 0.0),
     )
-    return dataclasses.replace(reading, report=report)
+    return reading._replace(report=report)

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from typing import Any
 
-import numpy as np
 import torch
 
 from hpcps.torch.gradient.group import GroupGradients
@@ -122,7 +121,8 @@ class WorkerUpdate:
         replicas = self._replicas
         replicas.before_step(summed.facts["checksum"])
         self._after_repair()
-        with self._options_of(summed.lead) if np.ptp(summed.facts["options_digest"]) else contextlib.nullcontext():
+        have_other_options = len(set(summed.facts["options_digest"].tolist())) > 1
+        with self._options_of(summed.lead) if have_other_options else contextlib.nullcontext():
             waited_s = time.monotonic() - began_s
             metrics.resume()  # the step is compute time, and takes longer on a slower device
             self._step(run)

@@ -89,7 +89,7 @@ class Replicas:
         if self._num_steps >= self._next_check and checksums.all():
             self._next_check = self._num_steps + min(self._num_steps + 1, CHECK_STEPS)
         self._num_steps += 1
-        if (may_differ or self.have_diverged or checksums.min() != checksums.max()) and self.differ():
+        if (may_differ or self.have_diverged or len(set(checksums.tolist())) > 1) and self.differ():
             self.repair()
 
     def differ(self) -> bool:
