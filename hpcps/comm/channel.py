@@ -25,8 +25,10 @@ from hpcps.errors import ChannelError
 from hpcps.exchange.endpoint import Endpoint
 from hpcps.exchange.ring import Ring
 from hpcps.transport.base import Array, Bytes, Message, Transport
+from hpcps.transport.chunking import PacedQueue
 from hpcps.transport.link import LinkMeter, LinkUse
 from hpcps.transport.tags import Tag
+from hpcps.transport.timeline import nothing
 
 __all__ = [
     "PullResponse",
@@ -93,13 +95,13 @@ class Channel(Inbox):
         self._is_closed = False
         self._discards = False
         self._reads_device: bool | None = None
+        self._push_queues = [PacedQueue(max_inflight_pushes) for _ in servers]
         self._pushes = [LinkMeter() for _ in servers]
         self._responses = [LinkMeter() for _ in servers]
         if self.rank in workers:
             self._join(workers)
         transport.handlers |= dict.fromkeys((Tag.CONTROL, Tag.PUSH, Tag.RESPONSE, Tag.BULK), self._on_message)
         transport.kinds |= {Tag.PUSH: Push, Tag.RESPONSE: PullResponse, Tag.BULK: BulkMessage}
-        transport.max_inflight[Tag.PUSH] = max_inflight_pushes
         transport.start(is_awaited=lambda: bool(self.waits_for), on_error=self.interrupt)
 
     @property
@@ -134,6 +136,8 @@ class Channel(Inbox):
 
         def discard_messages() -> None:
             self._discards = True
+            for queue in self._push_queues:
+                queue.close()
             while self._inbox:
                 self._put_into_inbox(self._inbox.popleft())
 
@@ -201,20 +205,21 @@ class Channel(Inbox):
         is_shared = self._is_local(rank) and not one_sided
         self.counters.pushed_bytes += num_bytes  # now, because the step may end before the push leaves
 
-        def transmit(since_s: float) -> None:
+        def start(released: Callable[[], None]) -> None:
+            self.transport.link.upload(num_bytes, partial(transmit, released, time.monotonic()))
+
+        def transmit(released: Callable[[], None], since_s: float) -> None:
             if is_shared:  # a shared-memory push takes time only on an emulated link
                 meter.add(num_bytes, began_s=since_s, now_s=time.monotonic())
-            self.transport.send(rank, Tag.PUSH, head, payload, on_sent, one_sided=one_sided)
+            done = partial(on_sent, time.monotonic())
+            self.transport.send(rank, Tag.PUSH, head, payload, done, one_sided=one_sided, released=released)
 
         def on_sent(began_s: float) -> None:
             if not is_shared:
                 meter.add(num_bytes, began_s=began_s, now_s=time.monotonic())
             self.finish(handle)
 
-        def upload() -> None:
-            self.transport.link.upload(num_bytes, partial(transmit, time.monotonic()))
-
-        self.transport.call(upload)
+        self.transport.call(partial(self._push_queues[server].add, 1, start))
         return handle
 
     def respond(self, worker: int, head: bytes, values: Array) -> RequestHandle:
@@ -224,7 +229,7 @@ class Channel(Inbox):
         """
         handle = RequestHandle(self.timeline.begin("answer", to=worker, num_bytes=values.nbytes))
         send = partial(self.transport.send, worker, Tag.RESPONSE, _ROOT.pack(-1) + head, _bytes(values))
-        self.transport.call(partial(send, lambda _: self.finish(handle)))
+        self.transport.call(partial(send, partial(self.finish, handle)))
         return handle
 
     def bulk(self, rank: int, head: bytes, body: Array, *, then: Callable[[], None] | None = None) -> None:
@@ -233,8 +238,7 @@ class Channel(Inbox):
         Bulk messages of one pair of ranks arrive in order. The channel owns the body until it calls ``then``.
         """
         self._check_receiver(rank, "bulk")
-        done = None if then is None else lambda _: then()
-        self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), done))
+        self.transport.call(partial(self.transport.send, rank, Tag.BULK, head, _bytes(body), then or nothing))
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
         """Return an uninitialized body for one bulk message to ``rank``, and the ``then`` callback that frees it."""
@@ -316,7 +320,7 @@ class Channel(Inbox):
         next_ranks = self._ring.next_ranks(self.rank, root) if root in self._group else []
         response.hold(len(next_ranks))
 
-        def on_sent(end_span: Callable[[], None], _: float) -> None:
+        def on_sent(end_span: Callable[[], None]) -> None:
             end_span()
             response.release()
 

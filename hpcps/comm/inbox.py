@@ -83,7 +83,7 @@ class Inbox:
         self._changed = threading.Condition()
         self.waits_for = ""
         """Description of the current wait."""
-        self._until: Callable[[], bool] | None = None
+        self._until: Callable[[], object] | None = None
         """Condition of the current wait. Notifiers test it first, which avoids spurious wakeups."""
         self._failure: BaseException | None = None
 
@@ -106,7 +106,7 @@ class Inbox:
         return events
 
     def wait(
-        self, until: Callable[[], bool], what: str, *, deadline_s: float | None = None, at_most_s: float = math.inf
+        self, until: Callable[[], object], what: str, *, deadline_s: float | None = None, at_most_s: float = math.inf
     ) -> None:
         """Block until a condition on request handles or on the inbox holds.
 
@@ -147,11 +147,7 @@ class Inbox:
 
     def wait_events(self, timeout_s: float) -> None:
         """Block until an event arrives or the timeout expires."""
-        with self._changed:
-            if not self._inbox and self._failure is None:
-                began_s = time.monotonic()
-                self._changed.wait(timeout_s)
-                self.timeline.add("wait", began_s, what="a message")
+        self.wait(self._inbox.__len__, "a message", deadline_s=math.inf, at_most_s=timeout_s)
 
     def _sleep(self, what: str, began_s: float, limit_s: float, at_most_s: float) -> None:
         """Sleep until notified, but at most until the next warning is due or the wait ends."""
@@ -168,9 +164,9 @@ class Inbox:
             if waited_s >= _WARN_S:
                 logger.warning("still waiting for %s after %.0f s", what, waited_s)
 
-    def _deliver(self, *events: Event) -> None:
+    def _deliver(self, event: Event) -> None:
         with self._changed:
-            self._inbox.extend(events)
+            self._inbox.append(event)
             self._wake()
 
     def finish(self, handle: RequestHandle) -> None:
@@ -181,7 +177,7 @@ class Inbox:
             self._wake()
 
     def _wake(self) -> None:
-        if self._until is None or self._until():
+        if self._until is not None and self._until():
             self._changed.notify_all()
 
     def _raise_failure(self) -> None:

@@ -18,13 +18,13 @@ import numpy.typing as npt
 
 from hpcps.transport.link import Link
 from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.timeline import nothing
 
 __all__ = ["NO_BYTES", "Array", "Bytes", "Done", "Message", "Place", "Transport"]
 
 Array: TypeAlias = npt.NDArray[Any]
 Bytes: TypeAlias = npt.NDArray[np.uint8]
-Done: TypeAlias = Callable[[float], None]
-"""Called when the body of a message may be reused, with the time at which its send started."""
+Done: TypeAlias = Callable[[], None]
 
 NO_BYTES: Bytes = np.empty(0, np.uint8)
 
@@ -83,8 +83,7 @@ class Transport(abc.ABC):
     Attributes:
         link: delays this rank's transfers if its bandwidth is emulated.
         kinds: by tag, the message class if it is not `Message`.
-        max_inflight: by tag, how many unreleased bodies a receiver may hold from one sender; the rest queue.
-        is_single_process: this rank is the whole job, and passes pushes and pull responses by reference.
+        is_single_process: this rank is the whole job, and passes bodies by reference.
         may_reduce_on_device: `reduce` accepts device memory wherever `reads_devices` holds.
         wake_interval_s: while the script computes, arrivals of streams may be handled in batches this far apart.
     """
@@ -97,7 +96,6 @@ class Transport(abc.ABC):
         self.rank = rank
         self.link = Link()
         self.kinds: dict[Tag, type[Message]] = {}
-        self.max_inflight: dict[Tag, int] = {}
         self.handlers: dict[Tag, Callable[[Message], None]] = {}
         """Message handler for each tag; register it before the first such message can arrive."""
 
@@ -111,7 +109,7 @@ class Transport(abc.ABC):
         """
 
     @abc.abstractmethod
-    def drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> None:
+    def drain(self, discard_messages: Callable[[], None], done: Done) -> None:
         """Call ``done`` once all messages have arrived and all bodies are released. Collective: all ranks.
 
         ``discard_messages`` is called once all ranks are shutting down; it must release all current and future
@@ -149,9 +147,10 @@ class Transport(abc.ABC):
         tag: Tag,
         head: bytes,
         body: Bytes = NO_BYTES,
-        done: Done | None = None,
+        done: Done = nothing,
         *,
         one_sided: bool = False,
+        released: Done = nothing,
     ) -> None:
         """Send a message to another rank. Messages with the same sender, receiver and tag arrive in order.
 
@@ -162,10 +161,11 @@ class Transport(abc.ABC):
             body: contiguous; must not change until ``done`` is called.
             done: called when the body may be reused.
             one_sided: put a body in host memory into the RMA window of the receiving server.
+            released: called once the message takes no buffer of the receiver.
         """
 
     @abc.abstractmethod
-    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Done = nothing) -> None:
         """Queue a buffer for the peer's next read; lower streams go first. Call ``done`` once it is received."""
 
     @abc.abstractmethod
@@ -181,22 +181,22 @@ class Transport(abc.ABC):
         """Limit the writes in flight to about ``num_bytes``; further writes queue at this rank."""
 
     @abc.abstractmethod
-    def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
+    def reduce(self, buffer: Array, done: Done, *, root: int | None = None) -> None:
         """Sum floats in place over this worker's group: all-reduce, or reduce to the world rank ``root``.
 
         Collective: all members start their reductions in the same order.
         """
 
     @abc.abstractmethod
-    def allreduce(self, buffer: Array, done: Callable[[], None], *, everyone: bool) -> None:
+    def allreduce(self, buffer: Array, done: Done, *, everyone: bool) -> None:
         """Sum floats, or OR bytes, in place over the group or all workers, in an order apart from that of `reduce`."""
 
     @abc.abstractmethod
-    def broadcast(self, buffer: Bytes, done: Callable[[], None], *, root: int) -> None:
+    def broadcast(self, buffer: Bytes, done: Done, *, root: int) -> None:
         """Copy the buffer of the worker with world rank ``root`` to all workers."""
 
     @abc.abstractmethod
-    def regroup(self, groups: Sequence[Sequence[int]], done: Callable[[], None]) -> None:
+    def regroup(self, groups: Sequence[Sequence[int]], done: Done) -> None:
         """Make the group with this rank that of the reductions. Collective over the workers, initially one group."""
 
     def reads_devices(self, enter: Callable[[Bytes], Any]) -> bool:

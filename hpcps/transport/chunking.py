@@ -1,19 +1,23 @@
-"""Splits large buffers into pieces: MPI counts end at 2**31 - 1, and some collectives accept less."""
+"""Splits large buffers into pieces, and paces them. MPI counts end at 2**31 - 1, and some collectives accept less."""
 
 from __future__ import annotations
 
-from hpcps.core.units import KiB, MiB
-from hpcps.transport.base import Array
-from hpcps.transport.tags import Tag
+import heapq
+import itertools
+from collections.abc import Callable
+from functools import partial
+from typing import TypeAlias
 
-__all__ = ["PIECE_BYTES", "body_pieces", "pieces"]
+from hpcps.core.units import MiB
+from hpcps.transport.base import Array
+from hpcps.transport.timeline import nothing
+
+__all__ = ["PIECE_BYTES", "PacedQueue", "Start", "countdown", "pieces"]
 
 PIECE_BYTES = 64 * MiB
-_EAGER_BYTES, _RENDEZVOUS_BYTES = 60 * KiB, 256 * KiB
-"""Piece sizes of bulk messages. Open MPI's eager limit over TCP is 64 KiB."""
-_MAX_EAGER_BODY_BYTES = 4 * MiB
-"""Largest bulk message that is sent eagerly: the receiver's MPI may have to buffer it, and it fills the link's queue.
-"""
+
+Start: TypeAlias = Callable[[Callable[..., None]], None]
+"""Starts a transfer. Its argument must be called when that has completed, but not before this function returns."""
 
 
 def pieces(buffer: Array, longest_bytes: int = PIECE_BYTES) -> list[Array]:
@@ -22,12 +26,40 @@ def pieces(buffer: Array, longest_bytes: int = PIECE_BYTES) -> list[Array]:
     return [buffer[at : at + step] for at in range(0, max(1, buffer.size), step)]
 
 
-def body_pieces(body: Array, tag: Tag) -> list[Array]:
-    """Split the body of a message; sender and receiver get the same pieces.
+def countdown(number: int, done: Callable[[], None]) -> Callable[[], None]:
+    """Return a function whose last of so many calls calls ``done``."""
+    calls = itertools.count(1)
+    return lambda: done() if next(calls) == number else None
 
-    Bulk messages flow in both directions at once, so their pieces are small: a rendezvous acknowledgement queues behind
-    all data that travels in its direction.
-    """
-    if tag is not Tag.BULK:
-        return pieces(body)
-    return pieces(body, _EAGER_BYTES if body.nbytes <= _MAX_EAGER_BODY_BYTES else _RENDEZVOUS_BYTES)
+
+class PacedQueue:
+    """Starts transfers in order while the cost of those in flight is below ``limit``. Progress thread only."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.num_inflight = 0
+        self._cost = 0
+        self._waiting: list[tuple[int, int, int, Start, Callable[[], None]]] = []
+        self._numbers = itertools.count()
+
+    def add(self, cost: int, start: Start, done: Callable[[], None] = nothing, *, priority: int = 0) -> None:
+        """Queue a transfer, ahead of those with a higher ``priority`` number."""
+        heapq.heappush(self._waiting, (priority, next(self._numbers), cost, start, done))
+        self._start_waiting()
+
+    def close(self) -> None:
+        """Start no further transfer."""
+        self.limit = 0
+
+    def _start_waiting(self) -> None:
+        while self._waiting and self._cost < self.limit:
+            _, _, cost, start, done = heapq.heappop(self._waiting)
+            self._cost += cost
+            self.num_inflight += 1
+            start(partial(self._on_complete, cost, done))
+
+    def _on_complete(self, cost: int, done: Callable[[], None], *_: object) -> None:
+        self._cost -= cost
+        self.num_inflight -= 1
+        self._start_waiting()
+        done()

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
-
-from hpcps.transport.progress_thread import Operation
 
 __all__ = ["NO_USE", "EmulatedLink", "Link", "LinkMeter", "LinkUse", "Throttle"]
 
@@ -52,8 +49,6 @@ class Throttle:
     def __init__(self, bytes_per_s: float) -> None:
         self._bytes_per_s = bytes_per_s
         self._free_s = 0.0
-        self.waiting: deque[tuple[float, Callable[[], None]]] = deque()
-        """Completion time and callback of each transfer."""
 
     def reserve(self, num_bytes: int, *, now_s: float) -> float:
         """Reserve the link after all earlier reservations, and return when the transfer completes."""
@@ -84,33 +79,20 @@ class Link:
 
 
 class EmulatedLink(Link):
-    """A link of a given bandwidth. ``submit`` runs an operation on the progress thread."""
+    """A link of a given bandwidth. ``up`` and ``down`` are each the `InOrder.call` of one direction."""
 
-    def __init__(self, bytes_per_s: float, submit: Callable[[Operation], None]) -> None:
+    def __init__(self, bytes_per_s: float, *, up: Callable[..., None], down: Callable[..., None]) -> None:
         self.emulated_bytes_per_s = bytes_per_s
-        self._submit = submit
-        self._up = Throttle(bytes_per_s)
-        self._down = Throttle(bytes_per_s)
+        self._up = Throttle(bytes_per_s), up
+        self._down = Throttle(bytes_per_s), down
 
     def upload(self, num_bytes: int, then: Callable[[], None]) -> None:
-        self._delay(self._up, num_bytes, then)
+        _delay(*self._up, num_bytes, then)
 
     def download(self, num_bytes: int, then: Callable[[], None]) -> None:
-        self._delay(self._down, num_bytes, then)
-
-    def _delay(self, throttle: Throttle, num_bytes: int, then: Callable[[], None]) -> None:
-        is_first = not throttle.waiting
-        throttle.waiting.append((throttle.reserve(num_bytes, now_s=time.monotonic()), then))
-        if is_first:
-            self._submit(_release(throttle))
+        _delay(*self._down, num_bytes, then)
 
 
-def _release(throttle: Throttle) -> Operation:
-    while throttle.waiting:
-        due_s, then = throttle.waiting[0]
-        is_due = time.monotonic() >= due_s
-        if is_due:
-            then()
-            throttle.waiting.popleft()
-        if throttle.waiting:
-            yield is_due
+def _delay(throttle: Throttle, call: Callable[..., None], num_bytes: int, then: Callable[[], None]) -> None:
+    due_s = throttle.reserve(num_bytes, now_s=time.monotonic())
+    call(then, when=lambda: time.monotonic() >= due_s)

@@ -18,6 +18,7 @@ import numpy as np
 from hpcps.errors import ChannelError
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Message, Place, Transport
 from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.timeline import nothing
 
 __all__ = ["Fabric", "LoopbackTransport", "single_process_pair"]
 
@@ -81,16 +82,14 @@ class LoopbackTransport(Transport):
         self._group = fabric.workers
         self._num_begun: Counter[object] = Counter()
         """Collectives so far, by sequence and members."""
-        self._num_held: Counter[tuple[int, Tag]] = Counter()
-        self._queued: dict[tuple[int, Tag], deque[Callable[[], None]]] = defaultdict(deque)
         self._reads: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[int], None]]]] = defaultdict(deque)
-        self._writes: dict[tuple[int, Stream], deque[tuple[Bytes, Callable[[], None] | None]]] = defaultdict(deque)
+        self._writes: dict[tuple[int, Stream], deque[tuple[Bytes, Done]]] = defaultdict(deque)
         fabric.ends[rank] = self
 
     def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
         self._on_error = on_error
 
-    def drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> None:
+    def drain(self, discard_messages: Callable[[], None], done: Done) -> None:
         """Do not wait for other ranks: the callbacks of this one keep running on their threads."""
         discard_messages()
         done()
@@ -135,39 +134,27 @@ class LoopbackTransport(Transport):
         tag: Tag,
         head: bytes,
         body: Bytes = NO_BYTES,
-        done: Done | None = None,
+        done: Done = nothing,
         *,
         one_sided: bool = False,
+        released: Done = nothing,
     ) -> None:
         end = self.fabric.ends[rank]
-        route = rank, tag
-        is_limited = tag in self.max_inflight
-        by_reference = self.is_single_process
-        message = end.kinds.get(tag, Message)(self.rank, head, body if by_reference else body.copy())
-        sent = partial(done or (lambda _: None), time.monotonic())
-        is_lent = by_reference and tag in (Tag.PUSH, Tag.BULK)
+        message = end.kinds.get(tag, Message)(self.rank, head, body if self.is_single_process else body.copy())
+        is_lent = self.is_single_process and tag in (Tag.PUSH, Tag.BULK)  # a response is the model itself
 
-        def transmit() -> None:
-            self._num_held[route] += is_limited
-            self.fabric.carry(self.rank, rank, tag, lambda: end.handlers[tag](message))
-
-        def on_released() -> None:
-            self._num_held[route] -= is_limited
+        def on_release() -> None:
+            released()
             if is_lent:
-                sent()
-            if self._queued[route]:
-                self._queued[route].popleft()()
+                done()
 
-        if is_limited or is_lent:
-            message.on_release = partial(self.fabric.carry, rank, self.rank, Tag.RELEASE, on_released)
-        if is_limited and self._num_held[route] >= self.max_inflight[tag]:
-            self._queued[route].append(transmit)
-        else:
-            transmit()
+        if is_lent or released is not nothing:
+            message.on_release = partial(self.fabric.carry, rank, self.rank, Tag.RELEASE, on_release)
+        self.fabric.carry(self.rank, rank, tag, lambda: end.handlers[tag](message))
         if not is_lent:
-            self.fabric.call(sent)
+            self.fabric.call(done)
 
-    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Done = nothing) -> None:
         end = self.fabric.ends[rank]
         route = (self.rank, stream)
 
@@ -189,18 +176,18 @@ class LoopbackTransport(Transport):
     def limit_writes(self, num_bytes: int) -> None:
         """Do nothing: a write stays in the sender's memory until it is read."""
 
-    def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
+    def reduce(self, buffer: Array, done: Done, *, root: int | None = None) -> None:
         self._join("reduce", self._group, buffer, done, root=root)
 
-    def allreduce(self, buffer: Array, done: Callable[[], None], *, everyone: bool) -> None:
+    def allreduce(self, buffer: Array, done: Done, *, everyone: bool) -> None:
         self._join("everyone" if everyone else "group", self.fabric.workers if everyone else self._group, buffer, done)
 
-    def broadcast(self, buffer: Bytes, done: Callable[[], None], *, root: int) -> None:
+    def broadcast(self, buffer: Bytes, done: Done, *, root: int) -> None:
         if self.rank != root:  # then the bitwise OR is the root's buffer
             buffer[:] = 0
         self.allreduce(buffer, done, everyone=True)
 
-    def regroup(self, groups: Sequence[Sequence[int]], done: Callable[[], None]) -> None:
+    def regroup(self, groups: Sequence[Sequence[int]], done: Done) -> None:
         self._group = next(tuple(sorted(group)) for group in groups if self.rank in group)
         self._join("regroup", self.fabric.workers, np.empty(0), done)
 
@@ -213,13 +200,7 @@ class LoopbackTransport(Transport):
         return self.fabric.shared[place.segment][:num_bytes]
 
     def _join(
-        self,
-        sequence: str,
-        members: tuple[int, ...],
-        buffer: Array,
-        done: Callable[[], None],
-        *,
-        root: int | None = None,
+        self, sequence: str, members: tuple[int, ...], buffer: Array, done: Done, root: int | None = None
     ) -> None:
         """Join the next reduction of a sequence. The last member to arrive completes it, in rank order."""
         self._num_begun[sequence, members] += 1
@@ -246,5 +227,4 @@ class LoopbackTransport(Transport):
             (buffer, on_written) = writes.popleft()
             into[: buffer.size] = buffer
             self.fabric.call(partial(on_read, buffer.size))
-            if on_written is not None:
-                self.fabric.call(on_written)
+            self.fabric.call(on_written)

@@ -3,28 +3,34 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 from mpi4py import MPI
 
+from hpcps.core.config import CommConfig
 from hpcps.errors import ChannelError
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
-from hpcps.transport.chunking import pieces
-from hpcps.transport.collectives import Collectives, WorkerComms
+from hpcps.transport.chunking import PacedQueue
+from hpcps.transport.collectives import Collectives
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
+from hpcps.transport.in_order import InOrder
+from hpcps.transport.intra_node import find_intra_node, gather_memory_ids
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
-from hpcps.transport.progress_thread import Backoff, Operation, ProgressThread
+from hpcps.transport.network import measure_links
+from hpcps.transport.progress_thread import Backoff, ProgressThread
 from hpcps.transport.requests import Requests
 from hpcps.transport.script_world import all_ranks
 from hpcps.transport.shared_memory import SharedMemory
 from hpcps.transport.streams import Streams
 from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.timeline import nothing
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
-from hpcps.transport.windows import Slots, Windows
+from hpcps.transport.windows import Windows, open_windows
 from hpcps.transport.world import World
 
 __all__ = ["MpiTransport"]
@@ -33,93 +39,78 @@ _STOP_S = 10.0
 """Time allowed for the progress thread to stop."""
 _ABORT_S = 1.0
 """Time allowed for the progress thread to call Abort. If it has exited, the caller does; if it hangs, no thread may."""
+_URGENT_S = 0.05
+"""Busy polling stops after this long without progress: the thread then waits for a straggler, which may need the core.
+"""
+_REMIND_S = 0.002
+"""Interval of the wakeups for a rank of this host to which a write is in flight."""
 
 
 class MpiTransport(Transport):
-    """The transport endpoint of this rank. Collective: all ranks construct it.
+    """The transport endpoint of this rank. Collective: all ranks construct it, with the same arguments.
+
+    It finds the ranks that share memory, measures the links, and creates the RMA windows.
 
     Args:
         world: the opened world.
         workers: world ranks of the workers.
-        memory: this rank's shared memory.
-        memory_ids: the result of `Transport.memory_of` for each rank.
-        local_peers: the ranks that share memory with this one.
-        wakeup: wakes the progress thread.
-        backoff: sleep schedule of the progress thread.
+        settings: the ``comm`` settings.
         link_bytes_per_s: emulated bandwidth of each worker, per direction; 0 disables emulation.
-        slots: the job's RMA windows, if it has any.
+        is_probe: measure the links long enough to estimate the error.
+
+    Attributes:
+        links: how each host reaches the first server.
+        why_no_windows: why one-sided pushes are unavailable; empty if the job has RMA windows.
+
+    Raises:
+        ChannelError: one-sided pushes are requested, but RMA windows are unavailable.
     """
 
     def __init__(
-        self,
-        world: World,
-        workers: Sequence[int],
-        *,
-        memory: SharedMemory,
-        memory_ids: Sequence[int],
-        local_peers: PeerWakeups,
-        wakeup: WakeupPipe,
-        backoff: Backoff,
-        link_bytes_per_s: float,
-        slots: Slots | None,
+        self, world: World, workers: Sequence[int], settings: CommConfig, *, link_bytes_per_s: float, is_probe: bool
     ) -> None:
         super().__init__(world.rank)
         self._world = world
-        self._wakeup = wakeup
-        self._local_peers = local_peers
-        self._memory = memory
-        self._memory_ids = memory_ids
-        self._workers = tuple(workers)
-        self._comms = WorkerComms(world, workers)
-        self._num_collectives = 0
-        """All-reduces and broadcasts in flight."""
+        self._memory = memory = SharedMemory()
+        self._wakeup = wakeup = WakeupPipe()
+        pipes = find_intra_node(world, memory, wakeup.write_fd) if settings.mode != "messages" else {}
+        first_server = min(set(range(world.size)) - set(workers))
+        self.links = measure_links(world, first_server, shares_memory=bool(pipes), is_precise=is_probe)
+        # Local peers notify this rank of every arrival, and the kernel does for other hosts, unless the network
+        # bypasses it or the MPI library has no event loops.
+        num_other_hosts = len(world.host_leaders) - 1
+        by_kernel = sum(bool(link.interface) for link in self.links) == num_other_hosts and bool(world.event_loops)
+        has_wakeups = len(pipes) == len(world.local_ranks) - 1 and (by_kernel or num_other_hosts == 0)
+        wakeup.add(world.event_loops if has_wakeups else ())
+        self._backoff = Backoff(settings.poll_max_s, has_wakeups=has_wakeups)
+        self._memory_ids = gather_memory_ids(world, pipes)
+        spans_hosts = len(set(self._memory_ids)) > 1
+        windows = _why_no_windows(settings.mode, spans_hosts=spans_hosts) or open_windows(world, workers)
+        self.why_no_windows = windows if isinstance(windows, str) else ""
+        if self.why_no_windows and settings.mode == "rma":
+            raise ChannelError(f"cannot accept comm.mode=rma: {windows}; use --comm-mode auto", rank=world.rank)
+        self._local_peers = peers = PeerWakeups(pipes)
         self._is_built_for_devices = is_built_for_devices()
         self._is_throttled = link_bytes_per_s > 0 and world.rank in workers
+        if link_bytes_per_s:
+            self.link = EmulatedLink(link_bytes_per_s, up=InOrder(self).call, down=InOrder(self).call)
         # Open MPI accepts device memory only in blocking reductions
         self.may_reduce_on_device = not world.library.startswith("Open MPI")
-        self.requests = Requests()
-        self.collectives = Collectives(self.requests)
-        self._has_local_peers = bool(local_peers.ranks)
-        self.progress = ProgressThread(
-            f"hpcps-comm-{world.rank}",
-            lambda: self.requests.poll() | self.messenger.send_waiting(),
-            has_inflight=lambda: self.messenger.has_inflight or self.collectives.has_inflight or self._is_writing(),
-            is_polled=self._is_polled,
-            # within a host, each poll advances a collective by only a few small fragments
-            is_urgent=lambda: self._has_local_peers and self.collectives.has_inflight and self._is_awaited(),
-            wake_interval_s=lambda: self.wake_interval_s if backoff.has_wakeups and self._is_behind_script() else 0.0,
-            wakeup=wakeup,
-            backoff=backoff,
-            on_error=lambda error: self._on_error(error),
-        )
-        if link_bytes_per_s:
-            self.link = EmulatedLink(link_bytes_per_s, self.progress.submit)
-        if world.rank in workers:
-            self.collectives.join(self._comms.group, sorted(workers))
-        self.windows: Windows | None = None
-        if slots is not None:
-            self.windows = Windows(
-                slots, world.data, requests=self.requests, local_peers=local_peers, call=self.progress.call
-            )
-        self.streams = Streams(world.data, requests=self.requests, local_peers=local_peers, windows=self.windows)
-        self.messenger: Messenger = Messenger(
-            world.control,
-            world.data,
-            requests=self.requests,
-            memory=memory,
-            local_peers=local_peers,
-            max_inflight=self.max_inflight,
-            kinds=self.kinds,
-            deliver=lambda tag, message: self.handlers[tag](message),
-            call=self.progress.call,
-            windows=self.windows,
-            wildcards=world.library.startswith("Open MPI"),  # they fail in MPICH with UCX over TCP
+        self._requests = requests = Requests()
+        self._collectives = Collectives(world, workers, requests)
+        self._progress = ProgressThread(f"hpcps-comm-{world.rank}", wakeup, self._advance)
+        self._progressed_s = self._woken_s = self._reminded_s = 0.0
+        self._windows = None
+        if not isinstance(windows, str):
+            self._windows = Windows(windows, world, workers, requests=requests, local_peers=peers, call=self.call)
+        self._streams = Streams(world.data, requests=requests, local_peers=peers, windows=self._windows)
+        self._messenger = Messenger(
+            self, world, requests=requests, memory=memory, local_peers=peers, windows=self._windows
         )
 
     def start(self, *, is_awaited: Callable[[], bool], on_error: Callable[[BaseException], None]) -> None:
         self._is_awaited = is_awaited
-        self._on_error = on_error
-        self.progress.start()
+        self._progress.start(on_error)
 
     def host_of(self, rank: int) -> str:
         return self._world.ranks[rank].host
@@ -128,10 +119,7 @@ class MpiTransport(Transport):
         return self._memory_ids[rank]
 
     def call(self, function: Callable[[], None], *, when: Callable[[], bool] | None = None) -> None:
-        if when is None:
-            self.progress.call(function)
-        else:
-            self.progress.submit(_once(when, function))
+        self._progress.call(function, when=when)
 
     def send(
         self,
@@ -139,54 +127,51 @@ class MpiTransport(Transport):
         tag: Tag,
         head: bytes,
         body: Bytes = NO_BYTES,
-        done: Done | None = None,
+        done: Done = nothing,
         *,
         one_sided: bool = False,
+        released: Done = nothing,
     ) -> None:
-        self.messenger.send(rank, tag, head, body, done, one_sided=one_sided)
+        self._messenger.send(rank, tag, head, body, done, one_sided=one_sided, released=released)
 
-    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None = None) -> None:
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Done = nothing) -> None:
         if self._is_throttled:
-            self.link.upload(buffer.size, partial(self.streams.write, rank, stream, buffer, done))
+            self.link.upload(buffer.size, partial(self._streams.write, rank, stream, buffer, done))
         else:
-            self.streams.write(rank, stream, buffer, done)
+            self._streams.write(rank, stream, buffer, done)
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         late = (lambda size: self.link.download(size, partial(done, size))) if self._is_throttled else done
-        self.streams.read(rank, stream, buffer, late)
+        self._streams.read(rank, stream, buffer, late)
 
     def cancel_reads(self, stream: Stream) -> None:
-        self.streams.cancel_reads(stream)
+        self._streams.cancel_reads(stream)
 
     def limit_writes(self, num_bytes: int) -> None:
-        self.streams.limit_bytes = num_bytes
+        self._streams.queue.limit = num_bytes
 
-    def reduce(self, buffer: Array, done: Callable[[], None], *, root: int | None = None) -> None:
-        self.collectives.reduce(buffer, done, root=root)
+    def reduce(self, buffer: Array, done: Done, *, root: int | None = None) -> None:
+        self._collectives.reduce(buffer, done, root=root)
 
-    def allreduce(self, buffer: Array, done: Callable[[], None], *, everyone: bool) -> None:
-        self._in_pieces(buffer, partial(self._comms.allreduce, everyone=everyone), done)
+    def allreduce(self, buffer: Array, done: Done, *, everyone: bool) -> None:
+        self._collectives.allreduce(buffer, done, everyone=everyone)
 
-    def broadcast(self, buffer: Bytes, done: Callable[[], None], *, root: int) -> None:
-        self._in_pieces(buffer, partial(self._comms.broadcast, root=self._workers.index(root)), done)
+    def broadcast(self, buffer: Bytes, done: Done, *, root: int) -> None:
+        self._collectives.broadcast(buffer, done, root=root)
 
-    def regroup(self, groups: Sequence[Sequence[int]], done: Callable[[], None]) -> None:
-        color = next(index for index, group in enumerate(groups) if self.rank in group)
-        self._comms.regroup(color)
-        self.collectives.join(self._comms.group, sorted(groups[color]))
+    def regroup(self, groups: Sequence[Sequence[int]], done: Done) -> None:
+        self._collectives.join(next(group for group in groups if self.rank in group))
         done()
 
     def reads_devices(self, enter: Callable[[Bytes], Any]) -> bool:
         return self._is_built_for_devices and reads_devices(enter)
 
     def allocate(self, num_bytes: int) -> Bytes:
-        return self._memory.allocate(num_bytes) if self._has_local_peers else super().allocate(num_bytes)
+        return self._memory.allocate(num_bytes) if self._local_peers.ranks else super().allocate(num_bytes)
 
     def borrow(self, rank: int, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
-        if rank not in self._local_peers.ranks:  # not pooled: the body is read once, and large ones are rare
-            return super().borrow(rank, num_bytes)
-        buffer = self.messenger.buffers.take(num_bytes)
-        return buffer[:num_bytes], partial(self.messenger.buffers.give, buffer)
+        # A body for another host is not pooled: it is read once, and large ones are rare.
+        return self._memory.borrow(num_bytes) if rank in self._local_peers.ranks else super().borrow(rank, num_bytes)
 
     def share(self, num_bytes: int) -> tuple[Bytes, Place]:
         shared = self._memory.allocate(max(1, num_bytes))
@@ -197,81 +182,108 @@ class MpiTransport(Transport):
     def attach(self, place: Place, num_bytes: int) -> Bytes:
         return self._memory.read(place, num_bytes)
 
-    def drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> None:
-        self.progress.submit(self._drain(discard_messages, done))
+    # --- shutdown --------------------------------------------------------------------------------------
 
-    def _drain(self, discard_messages: Callable[[], None], done: Callable[[], None]) -> Operation:
+    def drain(self, discard_messages: Done, done: Done) -> None:
+        self._follow(self._drain(discard_messages, done))
+
+    def _follow(self, conditions: Iterator[Callable[[], bool]]) -> None:
+        if condition := next(conditions, None):
+            self.call(partial(self._follow, conditions), when=condition)
+
+    def _drain(self, discard_messages: Done, done: Done) -> Iterator[Callable[[], bool]]:
+        """Yield each condition to wait for."""
         control = self._world.control
-        yield from self._completion(control.Ibarrier())
-        self.streams.close()
+        messenger = self._messenger
+        yield control.Ibarrier().Test
+        self._streams.queue.close()
         discard_messages()
-        if self.windows is not None:
-            self.windows.drain()
-        while not self.messenger.is_idle or self._is_writing():
-            yield False
-        yield from self._completion(control.Ibarrier())
+        if self._windows is not None:
+            self._windows.drain()
+        yield lambda: not (messenger.lent or self._has_inflight())
+        yield control.Ibarrier().Test
         # A message that arrives after its receive was cancelled stays in the MPI library, where it disturbs the next
         # communicator that reuses the freed one's id. So receive everything that was sent first.
-        expected = np.zeros_like(self.messenger.sent)
-        exchange = control.Ialltoall([self.messenger.sent, 1, MPI.INT64_T], [expected, 1, MPI.INT64_T])
-        yield from self._completion(exchange)
-        while (self.messenger.received < expected).any():
-            yield False
-        self.requests.cancel()
-        if self.windows is not None:
-            self.windows.free()
+        expected = np.zeros_like(messenger.sent)
+        yield control.Ialltoall([messenger.sent, 1, MPI.INT64_T], [expected, 1, MPI.INT64_T]).Test
+        yield lambda: not (messenger.num_inflight or (messenger.received < expected).any())
+        self._requests.cancel()
+        if self._windows is not None:
+            self._windows.free()
         done()
 
-    def _completion(self, request: MPI.Request) -> Operation:
-        statuses: list[MPI.Status] = []
-        self.requests.add(request, statuses.append)
-        while not statuses:
-            yield False
-
     def close(self) -> None:
-        if not self.progress.stop(_STOP_S):
+        if not self._progress.stop(_STOP_S):
             raise ChannelError(
                 f"cannot shut down rank {self.rank}: the progress thread hangs; see its stack", rank=self.rank
             )
         self._wakeup.close()
         self._local_peers.close()
-        self.collectives.leave()
+        self._collectives.free()
         self._world.control.Free()
         self._world.data.Free()
-        self._comms.free()
 
     def abort(self, code: int) -> None:
-        self.progress.call(lambda: all_ranks().Abort(code))
-        if self.progress.stop(_ABORT_S):
+        self.call(lambda: all_ranks().Abort(code))
+        if self._progress.stop(_ABORT_S):
             all_ranks().Abort(code)
         os._exit(code)
 
-    def _is_writing(self) -> bool:
-        return self.streams.has_inflight or (self.windows is not None and self.windows.has_inflight)
+    # --- the progress loop -----------------------------------------------------------------------------
 
-    def _is_behind_script(self) -> bool:
-        """Return whether chunks stream while the script computes, so that nobody on this rank waits for them."""
-        return self.streams.has_inflight and not self._is_awaited()
+    def _advance(self, has_run: bool) -> None:
+        """Poll, and sleep if nothing has happened."""
+        progressed = self._requests.poll() or has_run
+        now_s = time.monotonic()
+        if progressed:
+            self._backoff.reset()
+            self._progressed_s = now_s
+        elif self._is_urgent() and now_s < self._progressed_s + _URGENT_S:
+            os.sched_yield()
+        else:
+            if self._streams.local and now_s > self._reminded_s + _REMIND_S:
+                # Without single-copy transfers, a write within a host advances only while both ends poll.
+                self._reminded_s = now_s
+                for rank in self._streams.local:
+                    self._local_peers.notify(rank)
+            self._sleep(now_s)
+
+    def _sleep(self, now_s: float) -> None:
+        has_new = self._progress.calls.__len__
+        has_wakeups = self._backoff.has_wakeups
+        is_polled = self._is_polled()
+        has_inflight = self._has_inflight() or self._collectives.buckets.num_inflight > 0
+        # While chunks stream behind the script, nobody on this rank waits for them.
+        is_batched = has_wakeups and not is_polled and self._streams.has_inflight and not self._is_awaited()
+        interval_s = self.wake_interval_s * is_batched
+        sleep_s = self._backoff.next_s(needs_polling=is_polled, has_inflight=has_inflight)
+        if sleep_s > 0:
+            deaf_s = self._woken_s + interval_s - now_s
+            is_woken = deaf_s > 0 and self._wakeup.wait(deaf_s, unless=has_new, hears_network=False)
+            if is_woken or self._wakeup.wait(max(sleep_s, interval_s), unless=has_new):
+                self._backoff.on_wakeup()
+            self._woken_s = time.monotonic()
+
+    def _is_urgent(self) -> bool:
+        """Within a host, each poll advances a collective by only a few small fragments."""
+        return bool(self._collectives.buckets.num_inflight and self._local_peers.ranks and self._is_awaited())
 
     def _is_polled(self) -> bool:
-        """Return whether intra-node MPI traffic is in flight; it triggers no wakeup."""
-        is_putting = self.windows is not None and self.windows.is_polled
-        is_reducing = self.collectives.has_inflight or self._num_collectives > 0
-        return self.streams.num_local > 0 or is_putting or (self._has_local_peers and is_reducing)
+        """Return whether something is pending that triggers no wakeup: a condition, or MPI traffic within a host."""
+        local = self._local_peers.ranks
+        is_reducing = self._collectives.buckets.num_inflight or self._collectives.num_others
+        is_putting = any(queue.num_inflight for server, queue in self._put_queues().items() if server in local)
+        return bool(self._progress.waiting or self._streams.local or is_putting or (local and is_reducing))
 
-    def _in_pieces(self, buffer: Array, start: Callable[[Array], MPI.Request], done: Callable[[], None]) -> None:
-        """Run a collective in pieces. All start together, because other ranks may start the next collective sooner."""
+    def _has_inflight(self) -> bool:
+        is_putting = any(queue.num_inflight for queue in self._put_queues().values())
+        return self._messenger.num_inflight > 0 or self._streams.has_inflight or is_putting
 
-        def finish(_kept: Array = buffer) -> None:  # mpi4py's request of a reduction does not keep it alive
-            self._num_collectives -= 1
-            done()
-
-        self._num_collectives += 1
-        starts = [partial(start, piece) for piece in pieces(buffer)]
-        self.requests.add_batch(starts, finish, max_inflight=len(starts))
+    def _put_queues(self) -> Mapping[int, PacedQueue]:
+        return {} if self._windows is None else self._windows.queues
 
 
-def _once(when: Callable[[], bool], function: Callable[[], None]) -> Operation:
-    while not when():
-        yield False
-    function()
+def _why_no_windows(mode: str, *, spans_hosts: bool) -> str:
+    if mode in ("p2p", "messages"):
+        return f"comm.mode={mode}"
+    return "all ranks share one host" if mode == "auto" and not spans_hosts else ""

@@ -30,7 +30,7 @@ _BURST_FRAC = 0.25
 class StreamEnd(Protocol):
     """The streams of a `Transport`, which documents the methods."""
 
-    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None: ...
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None]) -> None: ...
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None: ...
     def cancel_reads(self, stream: Stream) -> None: ...
 
@@ -55,7 +55,7 @@ def flood(transport: StreamEnd, target: int, stream: Stream, *, piece_bytes: int
             return
         num_in_flight -= 1
         if num_in_flight == 0:
-            transport.write(target, stream, NO_BYTES, None)
+            transport.write(target, stream, NO_BYTES, lambda: None)
 
     for _ in range(_IN_FLIGHT):
         transport.write(target, stream, piece, on_sent)

@@ -2,41 +2,11 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from mpi4py import MPI
 
 __all__ = ["Requests"]
-
-
-class _Batch:
-    """The requests of `Requests.add_batch`.
-
-    A closure that registers itself would be a reference cycle, and keep their buffers until a garbage collection.
-    """
-
-    def __init__(
-        self,
-        starts: Iterable[Callable[[], MPI.Request]],
-        add: Callable[[MPI.Request, Callable[[MPI.Status], None]], None],
-        then: Callable[[], None],
-    ) -> None:
-        self._waiting = deque(starts)
-        self._add = add
-        self._then = then
-        self.num_left = len(self._waiting)
-
-    def start_next(self) -> None:
-        """Start one more request."""
-        self._add(self._waiting.popleft()(), self._on_complete)
-
-    def _on_complete(self, _: MPI.Status) -> None:
-        self.num_left -= 1
-        if self._waiting:
-            self.start_next()
-        elif self.num_left == 0:
-            self._then()
 
 
 class Requests:
@@ -52,20 +22,15 @@ class Requests:
         self._requests.append(request)
         self._callbacks.append(then)
 
-    def add_batch(
-        self, starts: Iterable[Callable[[], MPI.Request]], then: Callable[[], None], *, max_inflight: int
-    ) -> None:
-        """Start one or more requests, ``max_inflight`` at a time, and call ``then`` when all have completed."""
-        batch = _Batch(starts, self.add, then)
-        for _ in range(min(max_inflight, batch.num_left)):
-            batch.start_next()
-
     def poll(self) -> bool:
         """Run the callbacks of completed requests; return whether there were any."""
-        # a call that reports nothing may itself receive a message, so test twice
-        indices = MPI.Request.Testsome(self._requests, self._statuses) or MPI.Request.Testsome(
-            self._requests, self._statuses
-        )
+        indices = MPI.Request.Testsome(self._requests, self._statuses)
+        if not indices:
+            # That call may have received a message after it had looked at the requests, and no wakeup would follow. So
+            # may a second one, unless a request is already complete: Open MPI then only looks.
+            complete = MPI.COMM_SELF.Irecv(None, MPI.PROC_NULL)
+            found = MPI.Request.Testsome([*self._requests, complete], self._statuses) or ()
+            indices = [index for index in found if index < len(self._requests)]
         if not indices:
             return False
         done = [self._callbacks[index] for index in indices]

@@ -2,7 +2,7 @@
 
 Each process creates its own segments as memfd files, which other processes of the same user open through /proc.
 /dev/shm may therefore be small, and nothing leaks however a process exits. Segments are never freed while the process
-runs; `Buffers` recycles temporary buffers.
+runs; `SharedMemory.borrow` recycles temporary buffers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import os
 import resource
 import threading
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 
 import numpy as np
 
@@ -23,7 +24,7 @@ from hpcps.core.units import MiB
 from hpcps.errors import ChannelError
 from hpcps.transport.base import Array, Bytes, Place
 
-__all__ = ["Buffers", "Place", "SharedMemory"]
+__all__ = ["Place", "SharedMemory"]
 
 _SEGMENT_BYTES = 64 * MiB
 """Arrays share segments of at least this size. Untouched pages cost nothing but each segment costs file
@@ -72,6 +73,8 @@ class SharedMemory:
         """The size of all own segments."""
         self._free_bytes = 0
         """Bytes left at the end of the newest one."""
+        self._spare: dict[int, list[Bytes]] = {}
+        """Returned buffers, by their number of pages."""
 
     def allocate(self, num_bytes: int) -> Bytes:
         """Allocate zeroed memory that other processes of this host can map."""
@@ -88,6 +91,16 @@ class SharedMemory:
             begin = segment.size - self._free_bytes
             self._free_bytes -= -(-num_bytes // align_bytes) * align_bytes
             return segment[begin : begin + num_bytes]
+
+    def borrow(self, num_bytes: int) -> tuple[Bytes, Callable[[], None]]:
+        """Return an uninitialized buffer, and the function that returns it for reuse."""
+        pages = 1 << (-(-num_bytes // _PAGE_BYTES) - 1).bit_length()  # powers of two make reuse likely
+        spare = self._spare.setdefault(pages, [])
+        try:
+            buffer = spare.pop()
+        except IndexError:
+            buffer = self.allocate(pages * _PAGE_BYTES)
+        return buffer[:num_bytes], partial(spare.append, buffer)
 
     def place_of(self, array: Array) -> Place | None:
         """Locate a contiguous array; return None if it is in no known segment."""
@@ -140,23 +153,3 @@ class SharedMemory:
         self._starts.insert(at, segment.ctypes.data)
         self._names.insert(at, name)
         self._segments[name] = segment
-
-
-class Buffers:
-    """A pool of reusable send and receive buffers in shared memory. Thread-safe."""
-
-    def __init__(self, memory: SharedMemory) -> None:
-        self._memory = memory
-        self._free: dict[int, list[Bytes]] = {}
-
-    def take(self, num_bytes: int) -> Bytes:
-        """Return an uninitialized buffer of at least ``num_bytes``."""
-        pages = 1 << (-(-num_bytes // _PAGE_BYTES) - 1).bit_length()  # powers of two make reuse likely
-        try:
-            return self._free.setdefault(pages, []).pop()
-        except IndexError:
-            return self._memory.allocate(pages * _PAGE_BYTES)
-
-    def give(self, buffer: Bytes) -> None:
-        """Return a buffer to the pool."""
-        self._free.setdefault(buffer.size // _PAGE_BYTES, []).append(buffer)

@@ -6,14 +6,15 @@ it is too low, the link idles between acknowledgements; if too high, urgent data
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
 from mpi4py import MPI
 
 from hpcps.core.units import MiB
-from hpcps.transport.base import Bytes
+from hpcps.transport.base import Bytes, Done
+from hpcps.transport.chunking import PacedQueue
 from hpcps.transport.requests import Requests
 from hpcps.transport.tags import ONE_SIDED, Stream
 from hpcps.transport.wakeup import PeerWakeups
@@ -38,32 +39,22 @@ class Streams:
         self, comm: MPI.Intracomm, *, requests: Requests, local_peers: PeerWakeups, windows: Windows | None = None
     ) -> None:
         self._windows = windows
-        self.limit_bytes = _DEFAULT_LIMIT_BYTES
-        self.num_local = 0
-        """Writes in flight to ranks of this host."""
+        self.queue = PacedQueue(_DEFAULT_LIMIT_BYTES)
+        self.local: Counter[int] = Counter()
+        """The number of writes in flight to each rank of this host that has any."""
         self._comm = comm
         self._requests = requests
         self._local_peers = local_peers
-        self._local_ranks = local_peers.ranks
-        self._queues: dict[Stream, deque[tuple[int, Stream, Bytes, Callable[[], None] | None]]] = {
-            stream: deque() for stream in sorted(Stream)
-        }
-        self._inflight_bytes = self._num_inflight = 0
-        self._is_closed = False
 
     @property
     def has_inflight(self) -> bool:
         """True while a write is in flight."""
-        return self._num_inflight > 0
+        return self.queue.num_inflight > 0
 
-    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
+    def write(self, rank: int, stream: Stream, buffer: Bytes, done: Done) -> None:
         """See `Transport.write`."""
-        if self._is_closed:
-            return
-        if self._inflight_bytes < self.limit_bytes:  # implies that the queues are empty
-            self._start(rank, stream, buffer, done)
-        else:
-            self._queues[ONE_SIDED.get(stream, stream)].append((rank, stream, buffer, done))
+        start = partial(self._start, rank, stream, buffer)
+        self.queue.add(buffer.size, start, done, priority=ONE_SIDED.get(stream, stream))
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         """See `Transport.read`."""
@@ -78,35 +69,19 @@ class Streams:
             self._windows.cancel_reads(stream)
         self._requests.cancel(lambda then: isinstance(then, partial) and then.func is _count and then.args[1] is stream)
 
-    def close(self) -> None:
-        """Drop queued writes and ignore new ones."""
-        self._is_closed = True
-        for queue in self._queues.values():
-            queue.clear()
-
-    def _start(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
-        self._inflight_bytes += buffer.size
-        self._num_inflight += 1
-        on_matched = partial(self._on_matched, rank, buffer, done)
+    def _start(self, rank: int, stream: Stream, buffer: Bytes, then: Callable[..., None]) -> None:
+        if rank in self._local_peers.ranks:
+            self.local[rank] += 1
+            then = partial(self._on_local_match, rank, then)
         if self._windows is not None and stream in ONE_SIDED:
-            self._windows.write(rank, stream, buffer, on_matched)
+            self._windows.write(rank, stream, buffer, then)
         else:
-            self._requests.add(self._comm.Issend(buffer, rank, stream), on_matched)
-        if rank in self._local_ranks:
-            self.num_local += 1
-            self._local_peers.notify(rank)
+            self._requests.add(self._comm.Issend(buffer, rank, stream), then)
+        self._local_peers.notify(rank)
 
-    def _on_matched(
-        self, rank: int, buffer: Bytes, done: Callable[[], None] | None, _: MPI.Status | None = None
-    ) -> None:
-        self._inflight_bytes -= buffer.size
-        self._num_inflight -= 1
-        self.num_local -= rank in self._local_ranks
-        for queue in self._queues.values():
-            while queue and self._inflight_bytes < self.limit_bytes:
-                self._start(*queue.popleft())
-        if done is not None:
-            done()
+    def _on_local_match(self, rank: int, then: Done, *_: object) -> None:
+        self.local -= Counter([rank])
+        then()
 
 
 def _count(done: Callable[[int], None], _: Stream, status: MPI.Status) -> None:

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import enum
 
-__all__ = ["NOTICE_TAG", "NUM_BODIES", "ONE_SIDED", "Stream", "Tag"]
+__all__ = ["NOTICE_TAG", "ONE_SIDED", "Stream", "Tag"]
 
 
 class Tag(enum.IntEnum):
-    """The type of a message. Bodies use a separate communicator, with tags from 0."""
+    """The type of a message. Its body has the same tag on a separate communicator."""
 
     CONTROL = 10
     PUSH = 11
     RESPONSE = 12
     BULK = 13
     RELEASE = 16
-    """Sequence numbers of the messages whose bodies the receiver has released."""
+    """The numbers of the messages whose bodies the receiver has released."""
     PROBE = 17
     """A network measurement, before messaging starts."""
     REQUEST = 18
@@ -24,18 +24,14 @@ class Tag(enum.IntEnum):
     """A local rank's progress through its gradient."""
 
 
-NUM_BODIES = 32_000
-"""Maximum number of bodies that one sender has in flight, each with its own tag."""
-
-
-NOTICE_TAG = NUM_BODIES
+NOTICE_TAG = 32
 """Tag of the message that announces a piece in a server's window."""
 
 
 class Stream(enum.IntEnum):
     """Streams, the most urgent first; they share the bodies' communicator. ``RACK_*`` are the hop within a rack."""
 
-    RACK_RESPONSE = NUM_BODIES + 1
+    RACK_RESPONSE = NOTICE_TAG + 1
     RESPONSE = enum.auto()
     RACK_PUSH = enum.auto()
     RACK_PUT = enum.auto()

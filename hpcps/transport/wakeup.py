@@ -89,15 +89,11 @@ class PeerWakeups:
     """
 
     def __init__(self, pipes: Mapping[int, tuple[int, int]]) -> None:
+        self.ranks = frozenset(pipes)
         self._write_fds = {
             rank: os.open(f"/proc/{process}/fd/{write_fd}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             for rank, (process, write_fd) in pipes.items()
         }
-
-    @property
-    def ranks(self) -> frozenset[int]:
-        """The ranks that can be notified."""
-        return frozenset(self._write_fds)
 
     def notify(self, rank: int) -> None:
         """Wake a rank; do nothing if it is on another host or has exited."""

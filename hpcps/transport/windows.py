@@ -10,6 +10,7 @@ Only workers flush, and only to servers; there are no gets. Progress thread only
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
@@ -20,14 +21,15 @@ import numpy as np
 from mpi4py import MPI
 
 from hpcps.core.units import KiB, MiB, format_bytes
-from hpcps.transport.base import Bytes
-from hpcps.transport.chunking import pieces
+from hpcps.transport.base import Array, Bytes, Done
+from hpcps.transport.chunking import PacedQueue, pieces
 from hpcps.transport.requests import Requests
 from hpcps.transport.tags import NOTICE_TAG, Stream
+from hpcps.transport.timeline import nothing
 from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.world import World, gather_texts
 
-__all__ = ["NUM_SLOTS", "Slots", "Windows", "open_windows"]
+__all__ = ["NUM_SLOTS", "Windows", "open_windows"]
 
 NUM_SLOTS = 8
 """Slots per worker on each server."""
@@ -37,21 +39,15 @@ _MIN_SLOT_BYTES = 64 * KiB
 _MAX_SLOT_BYTES = 2 * MiB
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Slots:
-    """The windows of a job, one for each slot number. In each, a server has ``slot_bytes`` for every worker."""
-
-    windows: Sequence[MPI.Win]
-    workers: tuple[int, ...]
-    servers: tuple[int, ...]
-    slot_bytes: int
-
-
-def open_windows(world: World, workers: Sequence[int]) -> Slots | str:
-    """Allocate the slots and lock them until shutdown, or return the reason for failure, on all ranks. Collective."""
-    servers = tuple(sorted(set(range(world.size)) - set(workers)))
+def _layout(world: World, workers: Sequence[int]) -> tuple[list[int], int]:
+    """Return the servers, and the bytes that each has for one worker in one window."""
     fitting = _SERVER_BYTES // (NUM_SLOTS * len(workers)) // _MIN_SLOT_BYTES * _MIN_SLOT_BYTES
-    slot_bytes = min(_MAX_SLOT_BYTES, max(_MIN_SLOT_BYTES, fitting))
+    return sorted(set(range(world.size)) - set(workers)), min(_MAX_SLOT_BYTES, max(_MIN_SLOT_BYTES, fitting))
+
+
+def open_windows(world: World, workers: Sequence[int]) -> list[MPI.Win] | str:
+    """Allocate and lock a window for each slot number, or return the reason for failure, on all ranks. Collective."""
+    servers, slot_bytes = _layout(world, workers)
     window_bytes = slot_bytes * len(workers)
     if problem := _first_problem(world, _shared_memory_problem(world, servers, NUM_SLOTS * window_bytes)):
         return problem
@@ -66,7 +62,7 @@ def open_windows(world: World, workers: Sequence[int]) -> Slots | str:
     for window in windows:
         for server in _locked_by(world.rank, servers):
             window.Lock(server, MPI.LOCK_SHARED, MPI.MODE_NOCHECK)
-    return Slots(windows=windows, workers=tuple(workers), servers=servers, slot_bytes=slot_bytes)
+    return windows
 
 
 def _allocate(world: World, num_bytes: int) -> MPI.Win:
@@ -98,30 +94,20 @@ def _shared_memory_problem(world: World, servers: Sequence[int], server_bytes: i
 
 @dataclass(slots=True, eq=False)
 class _Piece:
-    data: Bytes
-    notice: np.ndarray[tuple[int], np.dtype[np.int64]]
+    window: MPI.Win
+    notice: Array
     """Stream, size in bytes, and whether this is the last piece of its buffer."""
-    done: Callable[[], None] | None
+    done: Done
+    on_match: Callable[..., None]
     is_put: bool = False
-
-
-@dataclass(slots=True, eq=False)
-class _Outbound:
-    """A worker's pieces for one server, and how many have been put, announced and matched since the start."""
-
-    waiting: deque[_Piece] = field(default_factory=deque)
-    inflight: deque[_Piece] = field(default_factory=deque)
-    num_started: int = 0
-    num_announced: int = 0
-    num_matched: int = 0
 
 
 @dataclass(slots=True, eq=False)
 class _Inbound:
     """A server's view of one worker."""
 
-    slots: Sequence[Bytes]
-    notice: np.ndarray[tuple[int], np.dtype[np.int64]] = field(default_factory=lambda: np.zeros(3, np.int64))
+    offset: int
+    notice: Array = field(default_factory=lambda: np.zeros(3, np.int64))
     reads: dict[int, deque[tuple[Bytes, Callable[[int], None]]]] = field(default_factory=lambda: defaultdict(deque))
     has_notice: bool = False
     num_copied: int = 0
@@ -133,57 +119,46 @@ class Windows:
     """One rank's endpoint of the one-sided streams.
 
     Args:
-        slots: the opened windows.
-        comm: carries the notices.
+        windows: the result of `open_windows`.
+        world: its data communicator carries the notices.
+        workers: world ranks of the workers.
         requests: this rank's pending MPI requests.
         local_peers: the ranks of this host, which need an explicit wakeup.
         call: schedules a function on the progress thread.
+
+    Attributes:
+        queues: by server, the pieces whose notice is not matched yet.
     """
 
-    slots: Slots
-    comm: MPI.Intracomm
+    windows: Sequence[MPI.Win]
+    world: World
+    workers: Sequence[int]
     _: KW_ONLY
     requests: Requests
     local_peers: PeerWakeups
-    call: Callable[[Callable[[], None]], None]
+    call: Callable[[Done], None]
 
     def __post_init__(self) -> None:
+        self._servers, self._slot_bytes = _layout(self.world, self.workers)
         self._is_closing = False
-        self._out: dict[int, _Outbound] = {}
+        self.queues = {server: PacedQueue(NUM_SLOTS - 1) for server in self._servers}
+        self._turns = {server: itertools.cycle(self.windows) for server in self._servers}
+        self._unannounced: dict[int, deque[_Piece]] = defaultdict(deque)
         self._in: dict[int, _Inbound] = {}
-        self._num_open = self._num_local = 0
-        """Pieces whose notice is not matched yet: in total, and to servers on this host."""
-        if self.comm.rank in self.slots.servers:
-            memories = [np.asarray(window.tomemory()).view(np.uint8) for window in self.slots.windows]
-            for place, worker in enumerate(self.slots.workers):
-                self._in[worker] = _Inbound(
-                    [each[place * self.slots.slot_bytes :][: self.slots.slot_bytes] for each in memories]
-                )
+        if self.world.rank in self._servers:
+            self._memories = [np.asarray(window.tomemory()).view(np.uint8) for window in self.windows]
+            for index, worker in enumerate(self.workers):
+                self._in[worker] = _Inbound(index * self._slot_bytes)
                 self._post_receive(worker)
         else:
-            self._offset = self.slots.workers.index(self.comm.rank) * self.slots.slot_bytes
-            self._out = {server: _Outbound() for server in self.slots.servers}
+            self._offset = self.workers.index(self.world.rank) * self._slot_bytes
 
-    @property
-    def has_inflight(self) -> bool:
-        """True until the servers have matched all notices."""
-        return self._num_open > 0
-
-    @property
-    def is_polled(self) -> bool:
-        """True while this rank waits for a server on its own host; such a match triggers no wakeup."""
-        return self._num_local > 0
-
-    def write(self, server: int, stream: Stream, buffer: Bytes, done: Callable[[], None] | None) -> None:
+    def write(self, server: int, stream: Stream, buffer: Bytes, done: Done) -> None:
         """Queue a buffer for a server's next read of a stream, and call ``done`` once it is in the slots."""
-        parts = pieces(buffer, self.slots.slot_bytes)
-        for number, part in enumerate(parts, 1):
-            is_last = number == len(parts)
-            notice = np.array([stream, part.size, is_last], np.int64)
-            self._out[server].waiting.append(_Piece(part, notice, done if is_last else None))
-        self._num_open += len(parts)
-        self._num_local += len(parts) * (server in self.local_peers.ranks)
-        self._start(server)
+        *firsts, last = pieces(buffer, self._slot_bytes)
+        for part in (*firsts, last):
+            notice = np.array([stream, part.size, part is last], np.int64)
+            self.queues[server].add(1, partial(self._put, server, part, notice, done if part is last else nothing))
 
     def read(self, worker: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         """See `Transport.read`."""
@@ -205,43 +180,29 @@ class Windows:
     def free(self) -> None:
         """Free the windows. Collective, once no rank has pieces in flight: a server needs its lock until then."""
         self._in.clear()
-        for window in self.slots.windows:
-            for server in _locked_by(self.comm.rank, self.slots.servers):
+        for window in self.windows:
+            for server in _locked_by(self.world.rank, self._servers):
                 window.Unlock(server)
             window.Free()
 
     # --- worker ----------------------------------------------------------------------------------------
 
-    def _start(self, server: int) -> None:
-        peer = self._out[server]
-        while peer.waiting and peer.num_started < max(0, peer.num_matched - 1) + NUM_SLOTS:
-            piece = peer.waiting.popleft()
-            window = self.slots.windows[peer.num_started % NUM_SLOTS]
-            peer.num_started += 1
-            peer.inflight.append(piece)
-            put = window.Rput([piece.data, MPI.BYTE], server, (self._offset, piece.data.size, MPI.BYTE))
-            self.requests.add(put, partial(self._on_put, server, piece))
+    def _put(self, server: int, part: Bytes, notice: Array, done: Done, on_match: Callable[..., None]) -> None:
+        piece = _Piece(next(self._turns[server]), notice, done, on_match)
+        self._unannounced[server].append(piece)
+        put = piece.window.Rput([part, MPI.BYTE], server, (self._offset, part.size, MPI.BYTE))
+        self.requests.add(put, partial(self._on_put, server, piece))
 
     def _on_put(self, server: int, piece: _Piece, _: MPI.Status) -> None:
         """Flush and announce pieces in order; Rput completion is only local, and may be out of order."""
-        peer = self._out[server]
         piece.is_put = True
-        while peer.inflight and peer.inflight[0].is_put:
-            first = peer.inflight.popleft()
-            self.slots.windows[peer.num_announced % NUM_SLOTS].Flush(server)
-            peer.num_announced += 1
-            notice = self.comm.Issend([first.notice, MPI.INT64_T], server, NOTICE_TAG)
-            self.requests.add(notice, partial(self._on_match, server, peer.num_announced))
+        queue = self._unannounced[server]
+        while queue and queue[0].is_put:
+            first = queue.popleft()
+            first.window.Flush(server)
+            self.requests.add(self.world.data.Issend([first.notice, MPI.INT64_T], server, NOTICE_TAG), first.on_match)
             self.local_peers.notify(server)
-            if first.done is not None:
-                first.done()
-
-    def _on_match(self, server: int, count: int, _: MPI.Status) -> None:
-        peer = self._out[server]
-        peer.num_matched = max(peer.num_matched, count)
-        self._num_open -= 1
-        self._num_local -= server in self.local_peers.ranks
-        self._start(server)
+            first.done()
 
     # --- server ----------------------------------------------------------------------------------------
 
@@ -250,7 +211,7 @@ class Windows:
             self._in[worker].has_notice = True
             self._copy_out(worker)
 
-        self.requests.add(self.comm.Irecv([self._in[worker].notice, MPI.INT64_T], worker, NOTICE_TAG), on_notice)
+        self.requests.add(self.world.data.Irecv([self._in[worker].notice, MPI.INT64_T], worker, NOTICE_TAG), on_notice)
 
     def _copy_out(self, worker: int) -> None:
         """Copy the announced piece out if its read is posted; until then the worker's later pieces wait."""
@@ -265,8 +226,8 @@ class Windows:
         slot = peer.num_copied % NUM_SLOTS
         filled = peer.filled_bytes + size
         if reads:
-            self.slots.windows[slot].Sync()
-            reads[0][0][peer.filled_bytes : filled] = peer.slots[slot][:size]
+            self.windows[slot].Sync()
+            reads[0][0][peer.filled_bytes : filled] = self._memories[slot][peer.offset : peer.offset + size]
         peer.has_notice = False
         peer.filled_bytes = 0 if is_last else filled
         peer.num_copied += 1

@@ -1,34 +1,52 @@
-"""Batches of MPI requests."""
+"""Polling of MPI requests."""
 
 from __future__ import annotations
 
-import gc
-import weakref
-from functools import partial
+import time
+from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from mpi4py import MPI
+from mpi_ranks import Ranks
 
-pytestmark = pytest.mark.mpi
+from hpcps.transport import requests as module
 
 
-def test_a_sent_buffer_is_freed_without_a_garbage_collection():
-    from mpi4py import MPI
+def wait_for(path: Path) -> None:
+    """Wait without an MPI call, which would receive."""
+    while not path.exists():
+        time.sleep(0.001)
 
-    from hpcps.transport.requests import Requests
 
-    requests = Requests()
-    body = np.zeros(6, np.uint8)
-    is_alive = weakref.ref(body)
-    sizes = []
-    gc.disable()
-    try:
-        sends = (partial(MPI.COMM_SELF.Isend, piece, MPI.PROC_NULL) for piece in np.split(body, 3))
-        requests.add_batch(sends, lambda kept=body: sizes.append(kept.size), max_inflight=2)
-        del body
-        while not sizes:
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("num_tests_before", [0, 1])
+def test_a_poll_that_reports_nothing_has_received_nothing(
+    ranks: Ranks, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_tests_before: int
+) -> None:
+    """A message arrives during a poll. Once MPI has read it from the socket, no wakeup announces it any more."""
+    folder = Path(ranks.comm.bcast(str(tmp_path)))
+    received, statuses, tests = np.zeros(1), [], []
+
+    def test_some(*arguments: object) -> list[int] | None:
+        if len(tests) == num_tests_before:
+            (folder / "polling").touch()
+            wait_for(folder / "sent")
+        tests.append(MPI.Request.Testsome(*arguments))
+        return tests[-1]
+
+    is_silent = False
+    if ranks.rank == 0:
+        wait_for(folder / "polling")
+        ranks.comm.Send(np.ones(1), 1)
+        (folder / "sent").touch()
+    elif ranks.rank == 1:
+        spied = SimpleNamespace(**vars(MPI) | {"Request": SimpleNamespace(Testsome=test_some)})
+        monkeypatch.setattr(module, "MPI", spied)
+        requests = module.Requests()
+        requests.add(ranks.comm.Irecv(received, 0), statuses.append)
+        is_silent = not requests.poll() and received.any()
+        while not statuses:
             requests.poll()
-        assert sizes == [6]
-        assert is_alive() is None
-    finally:
-        gc.enable()
+    ranks.agree("a poll has received a message without reporting it" * bool(is_silent))

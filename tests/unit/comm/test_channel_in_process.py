@@ -62,14 +62,18 @@ def numbers(message: Message) -> list[float]:
 
 
 def test_frames_arrive_intact_under_delay_loss_and_duplicates(faulty: Job) -> None:
-    """In any order, some of them twice; the sender may change its payload at once."""
+    """In any order, some of them twice; the sender may change its payload once it has left."""
     num_frames = 60
     payload = np.zeros(7)
-    for number in range(num_frames):
-        payload[:] = number
-        handle = faulty.workers[0].push(1, b"%d" % number, payload[: number % 8].view(np.uint8))
-        faulty.workers[0].wait(lambda handle=handle: handle.done, "the payload")  # type: ignore[misc]
-        payload[:] = np.nan
+
+    def send() -> None:
+        for number in range(num_frames):
+            payload[:] = number
+            handle = faulty.workers[0].push(1, b"%d" % number, payload[: number % 8].view(np.uint8))
+            faulty.workers[0].wait(lambda handle=handle: handle.done, "the payload")  # type: ignore[misc]
+            payload[:] = np.nan
+
+    sent = ThreadPoolExecutor(1).submit(send)
     heads: list[bytes] = []
     while len(set(heads)) < num_frames:
         for push in gather(faulty.servers[1], Push, bool):
@@ -77,6 +81,7 @@ def test_frames_arrive_intact_under_delay_loss_and_duplicates(faulty: Job) -> No
             assert (push.source, numbers(push)) == (2, [float(number)] * min(number % 8, 7))
             heads.append(push.head)
             push.release()
+    sent.result()
     assert len(heads) > num_frames, "no frame arrived twice, so this says little"
     counters = faulty.workers[0].counters
     sizes = [len(b"%d" % number) + 8 * min(number % 8, 7) for number in range(num_frames)]

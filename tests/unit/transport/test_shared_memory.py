@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from hpcps.transport.shared_memory import Buffers, SharedMemory
+from hpcps.transport.shared_memory import SharedMemory
 
 
 def test_payloads_of_ever_new_sizes_use_the_same_memory() -> None:
@@ -18,12 +18,12 @@ def test_payloads_of_ever_new_sizes_use_the_same_memory() -> None:
             made.append(num_bytes)
             return super().allocate(num_bytes)
 
-    buffers, rng = Buffers(Counting()), random.Random(3)
+    memory, rng = Counting(), random.Random(3)
     for _ in range(600):
         size = rng.randrange(1, 1_500_000)
-        buffer = buffers.take(size)
-        assert buffer.size >= size
-        buffers.give(buffer)
+        buffer, give_back = memory.borrow(size)
+        assert buffer.size == size
+        give_back()
     assert sum(made) < 4 * 1_500_000
 
 
