@@ -250,7 +250,7 @@ class CheckpointClient(LoopHooks):
             loop = self.loop
             interrupts.install()
             loop.leave_epochs(lambda epoch: epoch.exited)
-            self.before_request()
+            self.before_assignment()
             loop.worker.flow.send_waypoint(f"begins epoch {number + 1}")
             decision = self._query(is_final=False)
             loop.num_loaders = max(loop.num_loaders, self._found.first_loader)
@@ -406,7 +406,7 @@ class CheckpointClient(LoopHooks):
     def wrap_worker_init(self, init: WorkerInit | None) -> WorkerInit | None:
         return IgnoreFirstTerm(init) if self.config.dir else init
 
-    def before_request(self) -> None:
+    def before_assignment(self) -> None:
         if interrupts.name:
             rank = self._client.rank
             self._client.control.send_to_coordinator(StopRequest(rank=rank, reason=f"{interrupts.name} at rank {rank}"))

@@ -141,6 +141,10 @@ class Saver(CheckpointHook):
         decision = self._offer(_Save(position=position, in_pass=in_pass), steps_ahead)
         return decision.path, decision.exits
 
+    def limit_plan(self, num_batches: int, length: int) -> int:
+        """End a plan at the next checkpoint. A single process advances the one in progress only between two plans."""
+        return 1 if self.saving or self._stopping else self._schedule.limit_batches(num_batches, length)
+
     def poll(self) -> None:
         """Advance the checkpoint in progress, and begin the final one once all workers wait for it."""
         if self._current is not None and next(self._current[1], "done"):

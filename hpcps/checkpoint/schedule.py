@@ -63,6 +63,10 @@ class Schedule:
         """True once the interval has passed."""
         return self.is_outdated or (num_batches >= self._due_batches if self._every_steps else now_s >= self._due_s)
 
+    def limit_batches(self, num_batches: int, length: int) -> int:
+        """Return how many of the next ``length`` batches precede a checkpoint that is due by batches; at least 1."""
+        return max(1, min(length, self._due_batches - num_batches)) if self._every_steps else length
+
     def replica_is_due(self, num_batches: int, now_s: float) -> bool:
         """True if it is time for an in-memory checkpoint."""
         return now_s >= self._replica_due_s and num_batches != self._replica_batches
@@ -78,7 +82,7 @@ class Schedule:
         self._replica_due_s = math.inf if failed else now_s + pause_s
 
     def note_safe_point(self, now_s: float) -> None:
-        """Record the time of a safe point, to estimate the duration of a step."""
+        """Record the time of a safe point, to estimate the time to the next ones."""
         self._longest_gap_s = max(self._longest_gap_s, now_s - self._last_point_s)
         self._last_point_s = now_s
         self._first_point_s, self._num_points = min(self._first_point_s, now_s), self._num_points + 1

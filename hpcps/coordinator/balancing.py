@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 
 from hpcps.coordinator.batch_sizes import BatchSizer, Progress
-from hpcps.coordinator.batches import Batch, Loader
+from hpcps.coordinator.batches import Loader
 from hpcps.coordinator.costs import Costs, CostTerms
 from hpcps.coordinator.lead_tracker import LeadTracker
 from hpcps.coordinator.regrouping import Regrouping
@@ -17,7 +17,7 @@ from hpcps.core.config import RunConfig
 from hpcps.core.events import LinksEvent
 from hpcps.policy.cost_model import WorkerFacts
 from hpcps.policy.partition import smallest_cap
-from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.batch_messages import StepReport
 
 __all__ = ["Balancing", "Links"]
 
@@ -59,7 +59,7 @@ class Balancing:
         sizes = np.maximum(1, np.rint(loader.global_batch * speeds / speeds.sum())).astype(int)
         return WorkerFacts.of(self._workers, self.speeds.fit.lines, sizes.tolist())
 
-    def record(self, request: AssignmentRequest) -> None:
+    def record(self, request: StepReport) -> None:
         """Record the times and limits that a worker reports."""
         self._links.record(request.rank, request.links)
         timed = self.costs.record(request)
@@ -87,7 +87,7 @@ class Balancing:
         for loader in loaders:
             self.sizer.rebalance(loader, self._regrouping.grouping, step=step)
 
-    def terms_of(self, loader: Loader, batch: Batch) -> list[CostTerms | None]:
+    def terms_of(self, loader: Loader, parts: Sequence[Mapping[int, int]]) -> list[CostTerms | None]:
         """For each group, the terms by which its members divide a batch whose samples have costs."""
         is_fitted = loader.trains and self._config.heterogeneous and self.speeds.known
         lines = self.speeds.lines
@@ -98,11 +98,11 @@ class Balancing:
         return [
             self.costs.terms(
                 loader.costs,
-                list(part.counts.values()),
-                fits=[fits[rank] for rank in part.counts] if is_fitted and len(part.counts) > 1 else (),
-                caps=[smallest_cap(self._config.partition.max_batch_size, caps[rank]) for rank in part.counts],
+                list(counts.values()),
+                fits=[fits[rank] for rank in counts] if is_fitted and len(counts) > 1 else (),
+                caps=[smallest_cap(self._config.partition.max_batch_size, caps[rank]) for rank in counts],
             )
-            for part in batch.parts
+            for counts in parts
         ]
 
 

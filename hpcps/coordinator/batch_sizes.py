@@ -22,7 +22,7 @@ from hpcps.core.layout import Grouping
 from hpcps.policy.capacity import Lines
 from hpcps.policy.partition import Sizes, Split, equal_batch_sizes, even_within, split_batch, varied_batch_sizes
 from hpcps.policy.shapes import few_shapes
-from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+from hpcps.protocol.batch_messages import LoaderOpen, StepReport
 from hpcps.protocol.control import Done
 
 __all__ = ["BatchSizer", "Progress"]
@@ -61,7 +61,7 @@ class Progress:
     s_star: float = 1.0
     staleness: int = 0
 
-    def add(self, report: AssignmentRequest | Done) -> None:
+    def add(self, report: StepReport | Done) -> None:
         """Add the samples and logged metrics that a worker reports."""
         self.num_samples += report.num_samples
         for name, total, weight in zip(report.logged, report.sums, report.weights, strict=True):

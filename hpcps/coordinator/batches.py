@@ -1,165 +1,83 @@
-"""The global batches of a loader. Every worker takes part in every batch; sizes and groups are decided elsewhere.
+"""The loaders of a job, their epochs, and the plans that split their batches. Sizes and groups are decided elsewhere.
 
-A pass is one epoch of one loader. The first worker to reach a batch creates it from the next samples of the epoch, with
-the local batch sizes of that moment. The others get their parts of the same batch when they reach it, which may be much
-later if groups do not wait for each other. All scripts therefore count the same steps, and their schedules and step
-limits end together.
+A *pass* is one epoch of one loader. A *plan* splits its next batches, all with the same local batch sizes and groups.
+Each plan begins at the sample where the previous one ends, and is never changed, so every sample counts once. Every
+worker takes part in every batch, although it may reach it much later if groups do not wait for each other. All scripts
+therefore count the same steps, and their schedules and step limits end together.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import deque
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeAlias
 
-from hpcps.coordinator.costs import CostTerms
 from hpcps.core.layout import Grouping
-from hpcps.errors import version_error
-from hpcps.protocol.batch_messages import Slice
+from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment, StepReport
 
-__all__ = ["Batch", "Loader", "Part", "Pass"]
+__all__ = ["Loader", "Pass", "Plan"]
 
 MAX_USED_SIZES = 64
 """Bounds the memory of a run that rebalances often; its shapes are cheap, so the record is not needed."""
-_MAX_TEMPLATES = 6
-"""A probe cycles through up to this many splits."""
+
+Plan: TypeAlias = Mapping[int, BatchAssignment]
+"""Each worker's part, by world rank."""
 
 
-@dataclass(slots=True, kw_only=True)
-class Part:
-    """One group's part of a batch.
-
-    Args:
-        starts: first sample of each member, including members without samples.
-        counts: local batch size of each member.
-        share_frac: the group's fraction of the batch's samples.
-        terms: if samples have costs, what the members need to divide the group's samples among themselves.
-    """
-
-    starts: dict[int, int]
-    counts: dict[int, int]
-    share_frac: float
-    terms: CostTerms | None = None
-    num_samples: int = field(init=False)
-    """Samples of all members."""
-
-    def __post_init__(self) -> None:
-        self.num_samples = sum(self.counts.values())
-
-
-@dataclass(slots=True)
-class Batch:
-    """A global batch.
-
-    Args:
-        grouping: the groups that process it.
-        start: its first sample.
-        parts: one per group, in group order. Consecutive batches with the same split share this list.
-        num_waiting: workers that have not finished it.
-    """
-
-    grouping: Grouping
-    start: int
-    parts: list[Part]
-    num_waiting: int
-    checkpoint_dir: str = ""
-    """Directory to which a checkpoint is saved before this batch; empty: none."""
-    ends: bool = False
-    """The job ends after that checkpoint."""
-    shift: int = 0
-    """Added to the starts in ``parts``, which are those of the first batch with this split."""
-    begun: set[int] = field(default_factory=set)
-    """Indices of the groups in which a member has been assigned this batch."""
-    size: int = 0
-    """Samples of all groups."""
-
-    def slice_of(self, rank: int) -> Slice:
-        """A worker's samples."""
-        group = self.grouping.group_of(rank)
-        part = self.parts[group.index]
-        shift = self.shift
-        start = part.starts[rank] + shift
-        group_start = part.starts[group.workers[0]] + shift
-        return Slice(start, part.counts[rank], part.num_samples, group_start, self.start, part.share_frac, self.size)
-
-    def part_of(self, rank: int) -> Part:
-        """The part of a worker's group."""
-        return self.parts[self.grouping.group_of(rank).index]
-
-
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class Pass:
-    """One epoch of one loader. Batches that all workers have finished are dropped."""
+    """One epoch of one loader."""
 
     num_samples: int
     offset: int = 0
-    """Training batches created in earlier passes."""
+    """Training batches of earlier passes."""
     cursor: int = 0
-    """Samples assigned so far."""
-    batches: deque[Batch] = field(default_factory=deque)
-    first: int = 0
-    """Index of the first batch in ``batches``."""
-    grouping: Grouping | None = None
-    """The grouping of the newest batch."""
-    assigned: dict[int, int] = field(default_factory=dict)
-    """Batches assigned to each worker."""
-    done: dict[int, int] = field(default_factory=dict)
-    """Batches that each worker has finished."""
-    requested: dict[int, int] = field(default_factory=dict)
-    """Batches that each worker's script has requested."""
+    """Samples in the plans so far."""
+    num_made: int = 0
+    """Batches in the plans so far."""
+    due: int = 0
+    """The next plan is made when a worker looks ahead to this batch."""
+    step_s: float = math.inf
+    """The time of a batch, by the latest report."""
+    members: dict[int, StepReport] = field(default_factory=dict)
+    """The workers that get the plans, with their latest reports."""
     ended: set[int] = field(default_factory=set)
-    """Workers that have been notified of the end of the pass."""
-    left: dict[int, int] = field(default_factory=dict)
-    """Workers whose script left the pass early, with their batch count at that time. Their later parts are skipped."""
-    first_left: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """By group index: the lowest such batch count, and the worker that has it."""
-    leased: dict[int, int] = field(default_factory=dict)
-    """For each worker that has held a lease, the index of the batch after its last lease."""
-
-    @property
-    def num_made(self) -> int:
-        """Batches created so far."""
-        return self.first + len(self.batches)
+    """Workers that have been told that no further plan follows."""
+    started: set[int] = field(default_factory=set)
+    """Workers that have finished a batch, and so cannot enter the pass again."""
+    caught_up: set[int] = field(default_factory=set)
+    """Workers that have finished the newest plan."""
+    plans: list[Plan] = field(default_factory=list)
+    """For workers that enter late; empty once all have started."""
+    groupings: list[Grouping] = field(default_factory=list)
+    """Those of the plans, without repetitions."""
+    exits: dict[tuple[int, int], int] = field(default_factory=dict)
+    """By generation and group: the fewest batches after which a member has left."""
+    left_after: int = 0
+    """The most batches after which a worker has left; 0: none has. The later batches may never be trained on."""
 
     @property
     def exhausted(self) -> bool:
-        """True once every sample is assigned."""
+        """True once every sample is in a plan."""
         return self.cursor >= self.num_samples
 
-    def grouping_at(self, index: int, newest: Grouping) -> Grouping:
-        """The grouping of a batch, or ``newest`` if the batch does not exist yet."""
-        return self.batches[index - self.first].grouping if index < self.num_made else newest
-
-    def batch_at(self, index: int) -> Batch:
-        """A batch that has been created, and that some worker has not finished."""
-        return self.batches[index - self.first]
-
-    def assign(self, rank: int, index: int) -> Batch:
-        """Assign a batch to a worker that has reached it.
-
-        Raises:
-            ProtocolError: it is not the worker's next batch.
-        """
-        due = self.assigned.get(rank, 0)
-        if index != due:
-            raise version_error(f"cannot give rank {rank} batch {index}: it is out of turn, need {due}", rank=rank)
-        self.assigned[rank] = index + 1
-        return self.batch_at(index)
-
-    def finish(self, rank: int, done: int) -> None:
-        """Record that a worker has finished ``done`` batches, and drop the batches that all workers have finished."""
-        for index in range(self.done.get(rank, 0), min(done, self.num_made)):
-            self.batches[index - self.first].num_waiting -= 1
-            self.done[rank] = index + 1
-        while self.batches and self.batches[0].num_waiting <= 0:
-            self.batches.popleft()
-            self.first += 1
-
-    def leave(self, rank: int, after: int) -> None:
-        """Record that a worker takes no more batches."""
-        self.finish(rank, self.num_made)
-        self.left[rank] = after
+    def note(self, report: StepReport) -> None:
+        """Record the position of a worker, and the length of the epoch if it knows that better."""
+        rank = report.rank
+        last = self.members.get(rank, report)
+        if rank not in self.ended:
+            self.members[rank] = report
+        if report.done > last.done:  # batches without a step, as those that a script skips, predict no later ones
+            elapsed_s = report.sent_s - last.sent_s
+            self.step_s = elapsed_s / (report.done - last.done) if report.step and elapsed_s > 0 else math.inf
+        if report.done:
+            self.started.add(rank)
+        if report.done >= self.num_made:
+            self.caught_up.add(rank)
+        if report.length and (report.length < STREAM_SAMPLES or not self.num_made):
+            self.num_samples = report.length
 
 
 @dataclass(slots=True)
@@ -185,8 +103,6 @@ class Loader:
     """The splits of the full global batches so far, up to `MAX_USED_SIZES` of them."""
     last_sizes: tuple[int, ...] = ()
     """The split of the latest one."""
-    templates: dict[tuple[int, ...], Batch] = field(default_factory=dict)
-    """By split, a recent full batch whose parts later ones share."""
     wanted_since: int | None = None
     """The global step since which sizes with new shapes have been wanted."""
     review_step: int | None = None
@@ -194,7 +110,7 @@ class Loader:
     passes: dict[int, Pass] = field(default_factory=dict)
     """By epoch."""
     newest: dict[int, int] = field(default_factory=dict)
-    """The newest epoch that each worker has requested."""
+    """The newest epoch that each worker has entered."""
     opened: int = -1
     """The loader's next epoch at the start of the script's current epoch; -1: the script does not mark its epochs."""
     resume_at: tuple[int, int] = (0, 0)
@@ -202,10 +118,10 @@ class Loader:
     num_repeated: int = 0
     """Loader epochs before the resume position that the script is about to start again."""
 
-    def enter(self, rank: int, epoch: int, *, num_workers: int, offset: int) -> Pass:
-        """Return the pass of an epoch that a worker requests, and drop the passes that all workers have finished."""
+    def enter(self, rank: int, epoch: int, *, num_workers: int, offset: int) -> Pass | None:
+        """Return the pass of an epoch; None if it has been dropped, because all workers have gone on to later ones."""
         if self.newest.get(rank, -1) >= epoch:
-            return self.pass_of(epoch)
+            return self.passes.get(epoch)
         self.newest.pop(rank, None)
         self.newest[rank] = epoch  # the workers that are behind come first, which ends the search below at once
         for old in [old for old, pass_ in self.passes.items() if len(pass_.ended) == num_workers]:
@@ -228,77 +144,23 @@ class Loader:
         """Training epochs of the loader before ``epoch`` that the script would repeat if it restarted its own epoch."""
         return epoch - self.opened if self.trains and self.opened >= 0 else 0
 
-    def undo_peek(self, rank: int, epoch: int) -> int:
-        """Undo a worker's peek at the first batches of an epoch. They are kept for it if another worker has any.
-
-        Returns: the number of discarded batches, which must be created again.
-        """
-        pass_ = self.passes[epoch]
-        pass_.assigned.pop(rank, None)
-        pass_.ended.discard(rank)
-        self.newest[rank] = epoch - 1
-        if pass_.assigned:
-            return 0
-        del self.passes[epoch]
-        return pass_.num_made
-
-    def pass_of(self, epoch: int) -> Pass:
-        """The pass of a requested epoch. A dropped one is empty, so a prefetching worker learns of its end."""
-        return self.passes.get(epoch) or Pass(0)
-
-    def make(
-        self, pass_: Pass, grouping: Grouping, wanted: Mapping[int, int], *, least: int, caps: Sequence[int] = ()
-    ) -> Batch:
-        """Create the next batch of a pass. A final short batch is split in the same proportions as a full one.
+    def split(self, pass_: Pass, wanted: Sequence[int], *, least: int, caps: Sequence[int]) -> tuple[list[int], int]:
+        """Return the local batch sizes of a pass's next batch, and how many batches may have them.
 
         Args:
             pass_: a pass with samples left.
-            grouping: the groups.
-            wanted: each worker's local batch size for a full batch.
+            wanted: the sizes for a full batch. A final short batch is split in the same proportions.
             least: the minimum local batch size; if it is 2 or more, a tail too small for it joins the previous batch.
             caps: each worker's maximum size, 0: none. Such a tail goes to the workers that have room for it.
         """
         left = pass_.num_samples - pass_.cursor
-        sizes = list(wanted.values())
-        total = sum(wanted.values())
-        start = pass_.cursor
-        is_tail = total > left or (least > 1 and 0 < left - total < least * len(wanted))
-        if is_tail:
-            sizes = _within(_split_tail(sizes, left, least=least), caps)
-        elif tuple(sizes) != self.last_sizes:
-            self.last_sizes = tuple(sizes)
-            if len(self.used_sizes) < MAX_USED_SIZES:
-                self.used_sizes.add(self.last_sizes)
-        num_waiting = len(wanted) - len(pass_.left)
-        template = self.templates.get(self.last_sizes)
-        if template is not None and template.grouping is grouping and not (is_tail or self.costs):
-            batch = Batch(grouping, start, template.parts, num_waiting, shift=start - template.start)
-        else:
-            parts = _cut(grouping, dict(zip(wanted, sizes, strict=True)), start=start)
-            batch = Batch(grouping, start, parts, num_waiting)
-            if not is_tail:
-                self.templates[self.last_sizes] = batch
-            if len(self.templates) > _MAX_TEMPLATES:
-                del self.templates[next(iter(self.templates))]
-        batch.size = sum(sizes)
-        pass_.cursor += batch.size
-        pass_.batches.append(batch)
-        pass_.grouping = grouping
-        return batch
-
-
-def _cut(grouping: Grouping, counts: Mapping[int, int], *, start: int) -> list[Part]:
-    """Lay out the groups' parts from sample ``start`` on."""
-    parts = []
-    total = sum(counts.values())
-    for group in grouping.groups:
-        starts = {}
-        own = {}
-        for rank in group.workers:
-            starts[rank], own[rank] = start, counts[rank]
-            start += counts[rank]
-        parts.append(Part(starts=starts, counts=own, share_frac=sum(own.values()) / total))
-    return parts
+        total = sum(wanted)
+        if total > left or (least > 1 and 0 < left - total < least * len(wanted)):
+            return _within(_split_tail(wanted, left, least=least), caps), 1
+        self.last_sizes = tuple(wanted)
+        if len(self.used_sizes) < MAX_USED_SIZES:
+            self.used_sizes.add(self.last_sizes)
+        return list(wanted), max(1, (left - max(total, least * len(wanted))) // total)
 
 
 def _split_tail(wanted: Sequence[int], total: int, *, least: int) -> list[int]:

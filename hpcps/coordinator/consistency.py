@@ -1,6 +1,6 @@
 """Checks that all workers have the same data and the same control flow, so that a mistake raises instead of hanging.
 
-A worker that skips a collective or leaves an epoch early would leave the others waiting forever. Each worker therefore
+A worker that skips a collective would leave the others waiting forever. Each worker therefore
 describes its loaders and numbers its collective operations, and the coordinator compares each description with the
 first one that arrived. No worker waits for this comparison. It shows which ranks differ, but not which one is right.
 """
@@ -8,13 +8,12 @@ first one that arrived. No worker waits for this comparison. It shows which rank
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
-from hpcps.coordinator.batches import Loader, Pass
-from hpcps.errors import DataError, early_exit_error
-from hpcps.protocol.batch_messages import AssignmentRequest, ControlFlowCheck, LoaderOpen, LongWait, PositionReport
+from hpcps.coordinator.batches import Loader
+from hpcps.errors import DataError
+from hpcps.protocol.batch_messages import ControlFlowCheck, LoaderOpen, LongWait
 
-__all__ = ["ControlFlow", "check_early_exit", "check_same_data"]
+__all__ = ["ControlFlow", "check_same_data"]
 
 
 def check_same_data(message: LoaderOpen, known: Loader) -> None:
@@ -37,29 +36,6 @@ def check_same_data(message: LoaderOpen, known: Loader) -> None:
             " split, and read the same files",
             rank=message.rank,
         )
-
-
-def check_early_exit(request: AssignmentRequest | PositionReport, pass_: Pass) -> None:
-    """Members of a group make each step together, so they must leave an epoch after the same batch.
-
-    Raises:
-        DataError: one member continues after another has left.
-    """
-    leaves = isinstance(request, AssignmentRequest) and request.leaves
-    pass_.requested[request.rank] = request.done + (not leaves)
-    if pass_.grouping is None or not (leaves or pass_.first_left):
-        return
-    group = pass_.grouping.group_of(request.rank)
-    after, leaver = pass_.first_left.get(group.index, (math.inf, -1))
-    others: Sequence[int] = () if leaves else (request.rank,)
-    if leaves and request.done < after:
-        after, leaver = pass_.first_left[group.index] = request.done, request.rank
-        others = group.workers
-    if after >= pass_.num_made and pass_.exhausted:
-        return
-    for other in others:
-        if other not in pass_.left and pass_.requested.get(other, 0) > after:
-            raise early_exit_error(other, leaver=leaver, num_batches=after)
 
 
 class ControlFlow:

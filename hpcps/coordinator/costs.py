@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import msgspec
 import numpy as np
 
 from hpcps.coordinator.speeds import Report
@@ -18,9 +17,9 @@ from hpcps.core.events import CostsEvent
 from hpcps.errors import DataError, version_error
 from hpcps.policy.capacity import Floats, History
 from hpcps.policy.learn_cost import learn_weights
-from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import LoaderOpen, StepReport
 
-__all__ = ["CostTerms", "Costs", "CostTermsCache"]
+__all__ = ["CostTerms", "Costs"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,41 +30,6 @@ class CostTerms:
     unit_s: list[float]
     caps: list[int]
     weights: list[float]
-
-    def attach(self, assignment: BatchAssignment, *, start: int, member: int, again: bool) -> BatchAssignment:
-        """Turn an assignment into one that gives a member the group's first sample and these terms.
-
-        Args:
-            assignment: the remaining fields.
-            start: first sample of the group.
-            member: index of the worker in its group.
-            again: the worker's previous assignment for this loader had the same terms, so they are omitted.
-        """
-        assignment = msgspec.structs.replace(assignment, start=start, member=member)
-        if again:
-            return assignment
-        return msgspec.structs.replace(
-            assignment, fixed_s=self.fixed_s, unit_s=self.unit_s, caps=self.caps, cost_weights=self.weights
-        )
-
-
-class CostTermsCache:
-    """A worker's cache of the last cost terms that it received, for assignments that omit them."""
-
-    def __init__(self) -> None:
-        self._last: dict[int, BatchAssignment] = {}
-        """By loader: the last assignment that had terms."""
-
-    def fill(self, assignment: BatchAssignment) -> BatchAssignment:
-        """Return the assignment with the terms that apply to it."""
-        if assignment.fixed_s:
-            self._last[assignment.loader] = assignment
-        last = self._last.get(assignment.loader)
-        if last is None or assignment.end:
-            return assignment
-        return msgspec.structs.replace(
-            assignment, fixed_s=last.fixed_s, unit_s=last.unit_s, caps=last.caps, cost_weights=last.cost_weights
-        )
 
 
 class Costs:
@@ -144,7 +108,7 @@ class Costs:
             weights=self.weights if costs == self._learned else [],
         )
 
-    def record(self, request: AssignmentRequest) -> Sequence[float]:
+    def record(self, request: StepReport) -> Sequence[float]:
         """Return the work and the seconds of a worker's finished steps in turn, under the current weights.
 
         Raises:

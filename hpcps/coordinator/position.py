@@ -24,7 +24,7 @@ class CheckpointHook:
         return False
 
     def before_batch(self, position: Position, in_pass: tuple[int, int], steps_ahead: int) -> tuple[str, bool]:
-        """All workers will be between two steps before a new batch.
+        """All workers will be between two steps before the first batch of a new plan.
 
         Args:
             position: the job's position before that batch.
@@ -35,6 +35,10 @@ class CheckpointHook:
             Where the workers save there (empty: they do not), and whether the job then exits.
         """
         return "", False
+
+    def limit_plan(self, num_batches: int, length: int) -> int:
+        """Shorten a plan that follows ``num_batches`` batches, so that it ends where a checkpoint may be due."""
+        return length
 
     def on_pass_left(self, in_pass: tuple[int, int], ranks: Sequence[int]) -> None:
         """These workers will not reach the remaining batches of a loader's epoch."""

@@ -1,4 +1,4 @@
-"""Computes a job's progress and bottleneck from the workers' requests to the first server, and feeds the displays."""
+"""Computes a job's progress and bottleneck from the workers' reports to the first server, and feeds the displays."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import numpy as np
 from hpcps.coordinator.batch_sizes import Progress
 from hpcps.core.config import RunConfig
 from hpcps.core.events import ProgressEvent
-from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.batch_messages import StepReport
 from hpcps.telemetry.console import Console
 from hpcps.telemetry.diagnosis import BALANCED_FRAC, STEP_FIELDS, Diagnosis, Evidence, Finding
 from hpcps.telemetry.displays import Display
@@ -69,7 +69,7 @@ class ProgressMeter:
         between ends of steps, so it is correct even if a step takes longer than the progress interval.
         """
 
-    def count(self, request: AssignmentRequest) -> None:
+    def count(self, request: StepReport) -> None:
         """Record the steps that a worker reported."""
         rank = request.rank
         if rank not in self._counts:  # the time that its samples took is unknown

@@ -1,6 +1,6 @@
 """Decides when a new grouping of the workers may start.
 
-A new grouping starts for all workers at the same batch, one that is not assigned yet. Each worker finishes the earlier
+A new grouping starts for all workers at the same batch, the first of a new plan. Each worker finishes the earlier
 batches and then waits for the others. All reach that batch, because all take part in every batch. Only a script that
 leaves a pass early or alternates between two loaders could skip it; in that case the groups stay as they are.
 
@@ -74,10 +74,8 @@ class Regrouping:
         self._fixed = False
         self._inside: dict[int, tuple[int, int]] = {}
         """The loader and epoch of each worker that is inside a pass."""
-        self._given = dict.fromkeys(workers, 0)
-        """Batches assigned to each worker under the newest grouping."""
-        self._known_generation = dict.fromkeys(workers, 0)
-        """The generation that each worker knows."""
+        self.num_batches = 0
+        """Batches in the plans of the newest grouping; the coordinator counts them."""
         self.batches_per_step = 1
         """The largest number of batches that a script has accumulated into one step."""
 
@@ -102,7 +100,7 @@ class Regrouping:
             known: the speeds are known or irrelevant.
         """
         is_ready = (known or self._config.sync_mode == "async") and (self._given_size or not self._is_local)
-        if is_ready and not self._is_formed and not any(self._given.values()):
+        if is_ready and not self._is_formed and not self.num_batches:
             self._adopt(self._decide(facts(), 0))
             self._is_formed = True
 
@@ -116,7 +114,7 @@ class Regrouping:
     def resume(self, groups: Sequence[Sequence[int]], period: int) -> None:
         """Continue with the groups of local steps that a checkpoint has, unless the settings ask for others."""
         fits = not self._given_size or self._given_size in map(len, groups)
-        if self._is_local and fits and not self._is_formed and not any(self._given.values()):
+        if self._is_local and fits and not self._is_formed and not self.num_batches:
             period = self._config.fixed_period or period
             grouping = Grouping.of(groups, generation=self.grouping.generation + 1, period=period)
             self._is_measured = True
@@ -125,7 +123,7 @@ class Regrouping:
             )
 
     def enter(self, rank: int, loader: int, epoch: int, *, batches_per_step: int = 1) -> None:
-        """Record that a worker requests a batch.
+        """Record that a worker trains in a pass.
 
         Args:
             rank: the worker.
@@ -148,22 +146,6 @@ class Regrouping:
             if self._config.sync_mode == "hybrid":
                 reason = "the script reads two loaders at once"
                 self._report(GroupingFixedEvent(generation=self.grouping.generation, reason=reason))
-
-    def assign(self, rank: int, generation: int, *, num_batches: int = 1) -> bool:
-        """Record that a worker is assigned batches; True if the groups must be sent with them."""
-        if generation == self._decision.grouping.generation:
-            self._given[rank] += num_batches
-        return self.announce(rank, generation)
-
-    def announce(self, rank: int, generation: int) -> bool:
-        """Record that a generation is announced to a worker; True if the worker does not know its groups yet."""
-        known = self._known_generation[rank]
-        self._known_generation[rank] = generation
-        return known != generation
-
-    def reannounce(self, rank: int) -> None:
-        """Send the groups to a worker again, because it may have missed them."""
-        self._known_generation[rank] = -1
 
     def is_in_other_pass(self, rank: int, loader: int, epoch: int) -> bool:
         """True if a worker is inside another pass, and so may only be peeking at this one."""
@@ -191,7 +173,7 @@ class Regrouping:
             index: index of the batch in its pass.
             early: returns facts from the first few steps, once there are enough.
         """
-        num_steps = min(self._given.values())
+        num_steps = self.num_batches
         before = self.grouping
         if self._fixed or num_steps == 0 or index % self.batches_per_step:
             return False
@@ -251,7 +233,7 @@ class Regrouping:
         """Start a new generation of the same groups, with all clocks at the same step."""
         grouping = dataclasses.replace(self.grouping, generation=self.grouping.generation + 1)
         self._decision = dataclasses.replace(self._decision, grouping=grouping)
-        self._given = dict.fromkeys(self._given, 0)
+        self.num_batches = 0
         self._report(RowsEvent(generation=grouping.generation, reason=self._restart_reason))
 
     def _adopt(self, decision: GroupingDecision, *, is_news: bool = False) -> None:
@@ -267,7 +249,7 @@ class Regrouping:
         self._is_formed = True
         self._decision = decision
         self._next_check = 0
-        self._given = dict.fromkeys(self._given, 0)
+        self.num_batches = 0
         self._report(
             GroupingEvent(
                 generation=decision.grouping.generation,

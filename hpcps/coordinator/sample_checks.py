@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from hpcps.errors import DataError
-from hpcps.protocol.order_messages import SampleSketch
+from hpcps.protocol.order_messages import SAME_ORDER, OrderDigest, SampleSketch
 from hpcps.protocol.sample_numbers import differing_fields
 
 __all__ = ["SampleChecks"]
@@ -29,6 +29,23 @@ class SampleChecks:
         """By place and by rank, until all workers have reported."""
         self._own_batches: dict[bytes, int] = {}
         """The first rank with each digest."""
+        self._orders: dict[tuple[int, int, int], list[OrderDigest]] = defaultdict(list)
+        """By loader, epoch and first batch, until all workers have reported."""
+
+    def check_order(self, message: OrderDigest) -> None:
+        """Raise `DataError` if another worker's sampler has drawn other batches."""
+        place = message.loader, message.epoch, message.first
+        arrived = self._orders[place]
+        arrived.append(message)
+        if len(arrived) == self._num_workers:
+            del self._orders[place]
+        if message.digest != arrived[0].digest:
+            raise DataError(
+                f"cannot split the batches of loader {message.loader}: in epoch {message.epoch + 1} the sampler of rank"
+                f" {message.rank} yields other indices than that of rank {arrived[0].rank}, need the same;"
+                f" {SAME_ORDER}",
+                rank=message.rank,
+            )
 
     def check(self, sketch: SampleSketch) -> None:
         """Raise `DataError` if another worker has other samples at the same place, or the same own batches."""

@@ -34,16 +34,15 @@ from hpcps.core.events import (
 from hpcps.core.layout import Roles, Route
 from hpcps.errors import version_error
 from hpcps.protocol.batch_messages import (
-    AssignmentRequest,
     BarrierEnter,
     ControlFlowCheck,
     LoaderOpen,
     LocalStepsSupport,
     LongWait,
     Pause,
-    PositionReport,
     RowMigrationRequest,
     StepDropped,
+    StepReport,
 )
 from hpcps.protocol.control import (
     DecisionReport,
@@ -56,7 +55,7 @@ from hpcps.protocol.control import (
 )
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import encode_control
-from hpcps.protocol.order_messages import OrderDigest, OrderLength, SampleSketch
+from hpcps.protocol.order_messages import OrderDigest, SampleSketch
 from hpcps.telemetry.event_log import EventLog
 
 __all__ = ["CoordinatorService"]
@@ -64,7 +63,7 @@ __all__ = ["CoordinatorService"]
 logger = logging.getLogger(__name__)
 
 _SLICE_S = 0.002
-"""Time after which batch requests give way to the pushes that have arrived meanwhile."""
+"""Time after which reports give way to the pushes that have arrived meanwhile."""
 _STALE_STEPS = 3
 """The mean staleness, in steps, that deserves a hint. By default a worker has at most two steps in flight."""
 
@@ -110,7 +109,7 @@ class CoordinatorService:
         self._deferred: list[ServerLoad | DrainTo] = []
         """Messages that could start a migration, held back while a checkpoint is in progress."""
         self._own_messages: list[ControlMessage] = []
-        self._requests: deque[AssignmentRequest] = deque()
+        self._reports: deque[StepReport] = deque()
         self._samples = SampleChecks(len(roles.workers))
         self._logged_sizes: set[bool] = set()
         """The console shows the first sizes of the warm-up (True), and the first after it (False)."""
@@ -162,15 +161,15 @@ class CoordinatorService:
         if len(self._done) == len(self.roles.workers):
             self._show_progress(is_last=True)
 
-    def enqueue(self, request: AssignmentRequest) -> None:
-        """Keep a request for `serve_requests`. Workers ask ahead, so it can wait for the pushes that steps wait for."""
-        self._requests.append(request)
+    def enqueue(self, report: StepReport) -> None:
+        """Keep a report for `serve_reports`. Workers look ahead, so it can wait for the pushes that steps wait for."""
+        self._reports.append(report)
 
-    def serve_requests(self, *, yields: bool = False) -> None:
-        """Handle the queued requests; with ``yields``, only for `_SLICE_S` once other events have arrived."""
+    def serve_reports(self, *, yields: bool = False) -> None:
+        """Handle the queued reports; with ``yields``, only for `_SLICE_S` once other events have arrived."""
         end_s = time.monotonic() + _SLICE_S
-        while self._requests:
-            self._on_batch_message(self._requests.popleft())
+        while self._reports:
+            self._on_batch_message(self._reports.popleft())
             if yields and self._channel.num_events and time.monotonic() > end_s:
                 return
 
@@ -236,17 +235,15 @@ class CoordinatorService:
 
     def _on_batch_message(self, message: ControlMessage) -> None:
         responses: list[Response] = []
-        if isinstance(message, AssignmentRequest):
-            responses = self.state.on_request(message)
+        if isinstance(message, StepReport):
+            responses = self.state.on_report(message)
             self._progress.count(message)
         elif isinstance(message, LoaderOpen):
             self.state.on_loader(message)
         elif isinstance(message, LocalStepsSupport):
             self.state.on_local_steps(message)
-        elif isinstance(message, (OrderLength, OrderDigest)):
-            self.state.on_order(message)
-        elif isinstance(message, PositionReport):
-            responses = self.state.on_position(message)
+        elif isinstance(message, OrderDigest):
+            self._samples.check_order(message)
         elif isinstance(message, ControlFlowCheck):
             self._control_flow.check(message)
         elif isinstance(message, LongWait):

@@ -10,13 +10,13 @@ from hpcps.core.config import PartitionConfig
 from hpcps.errors import PlanError
 from hpcps.policy.partition import equal_batch_sizes, even_within, smallest_cap
 from hpcps.policy.shapes import Multiples, default_multiple
-from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+from hpcps.protocol.batch_messages import LoaderOpen, StepReport
 
 __all__ = ["SizeLimits"]
 
 
 class _Reported(NamedTuple):
-    """The fields of a worker's latest `AssignmentRequest` that restrict its sizes."""
+    """The fields of a worker's latest `StepReport` that restrict its sizes."""
 
     max_samples: int = 0
     awaits_memory: bool = False
@@ -47,7 +47,7 @@ class SizeLimits:
         """Assume of the workers that have not reported yet that their memory is limited."""
         self._unreported = self._unreported._replace(awaits_memory=True)
 
-    def record(self, request: AssignmentRequest) -> bool:
+    def record(self, request: StepReport) -> bool:
         """Record a worker's limits; True if they have changed."""
         before = self._reported.get(request.rank)
         shape_cost_s = request.shape_cost_s if self._config.multiple != 1 else 0.0

@@ -1,51 +1,52 @@
-"""Assigns samples to workers: one cursor per epoch, one local batch size per worker, one grouping for the job.
+"""Publishes how the batches are split: one cursor per epoch, one local batch size per worker, one grouping for the job.
 
-Runs on the first server. Every decision is made here once and sent to the workers in batch assignments, so no two ranks
-can decide differently. Reads no clock: the workers report their step times. See `batches`, `balancing`, `regrouping`,
-`lead_tracker`, `backlog`, `leases`, `assignments`, `position` and `consistency` for the parts.
+    worker        enters an epoch      reports, two batches before the plan ends      ...      reports
+    coordinator        plan: these sizes for batches 0 to 63        plan: 64 to 127                 end
 
-A request costs the same whatever the number of workers. Work over all workers is done only when a batch is created.
+Runs on the first server. Every decision is made here once, and a plan goes to all workers of its epoch, so no two ranks
+can decide differently. A worker computes its slice of each batch from the plan, and never passes the last published
+batch. New sizes, new groups and checkpoints therefore begin with a plan, at the same batch for all.
+
+Reads no clock: the workers report their step times. A report costs the same whatever the number of workers. Work over
+all workers is done only when a plan is made.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from hpcps.coordinator.assignments import Assignments
-from hpcps.coordinator.backlog import Backlog
+from msgspec.structs import replace
+
 from hpcps.coordinator.balancing import Balancing
-from hpcps.coordinator.batches import Batch, Loader, Pass
-from hpcps.coordinator.consistency import check_early_exit, check_same_data
-from hpcps.coordinator.lead_tracker import Beside, LeadTracker
-from hpcps.coordinator.leases import Leases
-from hpcps.coordinator.orders import Orders
+from hpcps.coordinator.batches import Loader, Pass, Plan
+from hpcps.coordinator.consistency import check_same_data
+from hpcps.coordinator.lead_tracker import LeadTracker
+from hpcps.coordinator.plan_length import WORKERS_PER_STEP, PlanLength
 from hpcps.coordinator.position import CheckpointHook, LoaderPositions, Position
 from hpcps.coordinator.regrouping import Regrouping
 from hpcps.coordinator.speeds import Report
-from hpcps.core.config import RunConfig
+from hpcps.core.config import MAX_PLAN_BATCHES, RunConfig
 from hpcps.core.layout import Grouping
 from hpcps.errors import version_error
 from hpcps.policy.cost_model import ClusterFacts
 from hpcps.protocol.batch_messages import (
     PROMPT_BATCHES,
     STREAM_SAMPLES,
-    AssignmentRequest,
     BarrierEnter,
     BarrierLeave,
     BatchAssignment,
+    EarlyExit,
     LoaderOpen,
     LocalStepsSupport,
-    PositionReport,
-    PositionRequest,
     RowMigrationRequest,
     StepDropped,
+    StepReport,
 )
-from hpcps.protocol.order_messages import OrderDigest, OrderLength
 
 __all__ = ["Coordinator", "Response"]
 
-Response = tuple[int, BatchAssignment | BarrierLeave | PositionRequest | StepDropped]
+Response = tuple[int, BatchAssignment | BarrierLeave | EarlyExit | StepDropped]
 """The destination's world rank, and the message."""
 
 _MAX_PROBE_WARMUPS = 10
@@ -66,19 +67,19 @@ class Coordinator:
         self._workers = tuple(workers)
         self._regrouping = Regrouping(config, workers, report=report)
         self._single_group = self._regrouping.grouping
-        self._leads = LeadTracker(workers)
+        self._leads = LeadTracker()
         self._loaders: dict[int, Loader] = {}
-        self._assignments = Assignments()
-        self._leases = Leases(config, workers)
-        self._orders = Orders(len(workers))
+        self._length = PlanLength(config, len(workers))
+        self._phases = {rank: index // WORKERS_PER_STEP for index, rank in enumerate(workers)}
+        self._wanted: dict[Pass, StepReport] = {}
+        """The passes for which a plan is due, each with the report of its leading worker."""
         self._barriers: dict[int, set[int]] = {}
         self._dropped: dict[int, tuple[int, int, float]] = {}
         """By a group's first worker: generation, number and position of the last gradient that a member dropped."""
         self._ssp = config.staleness.ssp
-        self._backlog = Backlog()
         self._responses: list[Response] = []
         self.num_batches = 0
-        """Global training batches created so far, including those of earlier attempts."""
+        """Global training batches in the plans so far, including those of earlier attempts."""
         self._positions = LoaderPositions(self._loaders)
         self.checkpoint_hook = CheckpointHook()
         self._interleaves = False
@@ -136,82 +137,85 @@ class Coordinator:
         known_speeds = self._speeds.known or not self._config.heterogeneous
         self._regrouping.begin(lambda: self._balancing.facts(loader, step=self.num_batches), known=known_speeds)
 
-    def on_order(self, message: OrderLength | OrderDigest) -> None:
-        """A worker describes what its sampler drew; see `Orders`."""
-        if isinstance(message, OrderDigest):
-            self._orders.check(message)
-            return
-        self._orders.on_length(message)
-        if self._loaders[message.loader].trains:
-            self.progress.epoch_total = message.num_samples
-
-    def on_request(self, request: AssignmentRequest) -> list[Response]:
-        """A worker requests a batch and reports its finished steps, which may also release waiting workers.
+    def on_report(self, report: StepReport) -> list[Response]:
+        """A worker reports its position and its finished steps. Returns the plans that are due.
 
         Raises:
             DataError: the script reads two loaders at once while the groups are not yet formed.
         """
-        loader = self._loaders.get(request.loader)
+        rank = report.rank
+        loader = self._loaders.get(report.loader)
         if loader is None:
             raise version_error(
-                f"cannot give rank {request.rank} a batch of loader {request.loader}: it never opened that one",
-                rank=request.rank,
+                f"cannot give rank {rank} a batch of loader {report.loader}: it never opened that one", rank=rank
             )
-        if request.leaves:
-            self._report_absent(request, loader.pass_of(request.epoch))
-        self._take_report(request)
-        pass_ = loader.enter(request.rank, request.epoch, num_workers=len(self._workers), offset=self.num_batches)
-        self._orders.resize(request, pass_)
-        pass_.finish(request.rank, request.done)
-        if request.leaves and not request.done:
-            return self._take_back(request, loader)
-        slowest = self._leads.slowest
+        self._record(report, loader)
+        pass_ = loader.enter(rank, report.epoch, num_workers=len(self._workers), offset=self.num_batches)
+        if pass_ is None:
+            return []
+        if rank not in pass_.members and rank not in pass_.ended:
+            self._responses += [(rank, plan[rank]) for plan in pass_.plans]
+        pass_.note(report)
+        if loader.trains and rank in pass_.members:
+            if report.done:  # the script does more than peek at the first batch
+                self._regrouping.enter(rank, report.loader, report.epoch, batches_per_step=report.batches_per_step)
+            self._leads.finish(rank, pass_.offset + report.done, index=pass_.offset + report.index)
+        if report.leaves:
+            self._leave(report, loader, pass_)
+        elif pass_.exhausted and report.index >= pass_.num_made:
+            self._end(report, pass_)
+        elif report.index >= max(pass_.due, self._wanted.get(pass_, report).index):
+            self._wanted[pass_] = report
+        return self._publish_due()
+
+    def _record(self, report: StepReport, loader: Loader) -> None:
+        progress = self.progress
+        progress.add(report)
         if loader.trains:
-            if request.done:  # the script does more than peek at the first batch
-                self._regrouping.enter(
-                    request.rank, request.loader, request.epoch, batches_per_step=request.batches_per_step
-                )
-            self._leads.finish(request.rank, pass_.offset + request.done)
-            check_early_exit(request, pass_)
-        if request.leaves:
-            self._end_leases(request, pass_)
-            pass_.leave(request.rank, request.done)
-        if not (self._backlog.is_empty and self._respond(request)):
-            self._backlog.add(request)
-        return self._respond_to_all(wake_all=self._leads.slowest != slowest)
+            progress.epoch = max(progress.epoch, report.epoch)
+            progress.epoch_total = report.epoch_samples or progress.epoch_total
+        progress.num_epochs = max(progress.num_epochs, report.num_epochs)
+        progress.staleness = max(progress.staleness, report.staleness)
+        self._length.note_memory(report, step=self.num_batches)
+        self._balancing.record(report)
 
-    def on_position(self, report: PositionReport) -> list[Response]:
-        """A worker that holds a lease reports its position, which may release waiting workers."""
-        pass_ = self._loaders[report.loader].pass_of(report.epoch)
-        check_early_exit(report, pass_)
-        self._leads.finish(report.rank, pass_.offset + report.done)
-        return self._respond_to_all()
+    def _end(self, report: StepReport, pass_: Pass) -> None:
+        """Send a worker its last message of a pass, unless it has that."""
+        rank = report.rank
+        if pass_.members.pop(rank, None) is not None:
+            pass_.ended.add(rank)
+            end = BatchAssignment(loader=report.loader, epoch=report.epoch, index=pass_.num_made, end=True)
+            self._responses.append((rank, end))
+            if self._loaders[report.loader].trains:
+                self._regrouping.leave(rank, report.loader, report.epoch)
+                self._leads.leave(rank)
 
-    def _end_leases(self, request: AssignmentRequest, pass_: Pass) -> None:
-        """When the first worker leaves a pass, uncount the batches that only leases held, and ask where the others are.
+    def _leave(self, report: StepReport, loader: Loader, pass_: Pass) -> None:
+        """A worker leaves a pass early. After a mere peek it gets the plans again; unused ones are made anew."""
+        rank = report.rank
+        absent: Sequence[int] = [rank]
+        self._end(report, pass_)
+        if not report.done:
+            pass_.ended.discard(rank)
+            loader.newest[rank] -= loader.newest[rank] == report.epoch
+            if not (pass_.members or pass_.ended):
+                del loader.passes[report.epoch]
+                self.num_batches -= loader.trains * pass_.num_made
+                absent = self._workers
+        elif loader.trains:  # from now on, only the batches that a script has got count
+            self.num_batches += max(pass_.left_after, report.done) - (pass_.left_after or pass_.num_made)
+            pass_.left_after = max(pass_.left_after, report.done)
+            self._tell_groups(report, pass_)
+        self.checkpoint_hook.on_pass_left((report.loader, report.epoch), absent)
 
-        One that continues would otherwise wait for its group without a word.
-        """
-        if pass_.leased and not pass_.left:
-            self.num_batches -= max(0, pass_.num_made - request.index)
-            self._leads.rewind(self.num_batches)
-            self._request_positions(request.loader, request.epoch, pass_)
-
-    def _request_positions(self, loader: int, epoch: int, pass_: Pass) -> None:
-        ask = PositionRequest(loader=loader, epoch=epoch)
-        self._responses += [(rank, ask) for rank in pass_.leased if rank not in pass_.ended]
-
-    def _take_back(self, request: AssignmentRequest, loader: Loader) -> list[Response]:
-        """A worker only peeked at the first batches of an epoch; it gets them again when it trains on them."""
-        asked = self._backlog.withdraw(request)
-        num_made = loader.undo_peek(request.rank, request.epoch)
-        if loader.trains:
-            self.num_batches -= num_made
-            self._leads.rewind(self.num_batches)
-            self._leads.leave(request.rank)
-            self._regrouping.reannounce(request.rank)
-        ends = [self._assignments.of_end(each, self.grouping, with_groups=False) for each in (*asked, request)]
-        return [*((request.rank, end) for end in ends), *self._respond_to_all()]
+    def _tell_groups(self, report: StepReport, pass_: Pass) -> None:
+        """Tell a worker's group that it has left. A member that trains on would otherwise wait for it forever."""
+        notice = EarlyExit(loader=report.loader, epoch=report.epoch, leaver=report.rank, num_batches=report.done)
+        for grouping in pass_.groupings:
+            group = grouping.group_of(report.rank)
+            if report.done < pass_.exits.get((grouping.generation, group.index), STREAM_SAMPLES):
+                pass_.exits[grouping.generation, group.index] = report.done
+                self._responses += [(rank, notice) for rank in group.workers if rank != report.rank]
 
     def on_dropped(self, message: StepDropped) -> list[Response]:
         """A worker dropped a step. A group's first such message goes to the other members, which must drop it too."""
@@ -227,22 +231,16 @@ class Coordinator:
     def set_ssp(self, steps: int) -> list[Response]:
         """Limit how many steps a group may be ahead of the slowest one.
 
-        A bound that returns counts from now on. Otherwise a group that is far ahead would wait for the slowest one to
-        catch up, while the slowest one may wait for that group's push to a window.
-
         Args:
             steps: the bound; 0: none. The initial bound is ``staleness.ssp``.
 
         Returns:
-            Assignments for workers that no longer have to wait.
+            The plans that no longer have to wait.
         """
         if steps and not self._ssp:
-            for index, loader in self._loaders.items():
-                for epoch, pass_ in loader.passes.items():
-                    self._request_positions(index, epoch, pass_)
-            self._leads.reset_leads()
+            self._leads.reset()
         self._ssp = steps
-        return self._respond_to_all()
+        return self._publish_due()
 
     def position(self, loaders: list[list[int]] | None = None) -> Position:
         """The job's position, with these loader positions or else between two epochs of all workers."""
@@ -271,192 +269,166 @@ class Coordinator:
         seen = (epoch * total + cursor for epoch, cursor, total, _ in position["loaders"] if total < STREAM_SAMPLES)
         self.progress.num_samples = max([position["num_samples"], *seen])
 
-    def _report_absent(self, request: AssignmentRequest, pass_: Pass) -> None:
-        """A worker leaves an epoch. If it only peeked and no other worker has batches, these are discarded for all."""
-        is_discarded = not request.done and pass_.assigned.keys() <= {request.rank}
-        ranks = self._workers if is_discarded else [request.rank]
-        self.checkpoint_hook.on_pass_left((request.loader, request.epoch), ranks)
-
-    def _is_safe_point(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
-        """True if all workers reach the next batch of a pass between two steps, with no other loader in use."""
-        rank = request.rank
-        others = (each for each in self._loaders.values() if each is not loader and each.trains)
-        passes = (each for other in others for each in other.passes.values())
-        self._interleaves |= any(each.assigned.get(rank, 0) > 1 and rank not in each.ended for each in passes)
-        # Never before the first batch: a worker that only peeks would wait alone, and interleaving shows only later.
-        is_between_steps = request.done > 0 and pass_.num_made % self._regrouping.batches_per_step == 0
-        return is_between_steps and not self._interleaves
-
     def on_row_migration(self, message: RowMigrationRequest) -> None:
         """Start a new generation of groups; embedding rows migrate at such a change."""
         if message.generation == self.grouping.generation:  # otherwise a change is already under way
             self._regrouping.request_restart(message.reason)
 
-    def _respond_to_all(self, *, wake_all: bool = True) -> list[Response]:
-        """Respond to every request that need not wait; one response may release further requests."""
-        if not self._backlog.is_empty:
-            self._backlog.wake(None if wake_all else ())
-            self._backlog.serve(self._respond)
-        responses = self._responses
-        self._responses = []
-        return responses
-
-    def _respond(self, request: AssignmentRequest) -> bool:
-        """Give a worker its part of a batch; False while it has to wait for slower workers."""
-        loader = self._loaders[request.loader]
-        rank = request.rank
-        index = request.index
-        pass_ = loader.pass_of(request.epoch)
-        num_made = pass_.num_made
-        if not request.leaves and index < pass_.leased.get(rank, 0):
-            return True  # a lease covers it
-        if rank not in pass_.left and pass_.assigned.get(rank, 0) < min(index, num_made):
-            return False  # its earlier requests come first
-        if rank in pass_.left or (index >= num_made and pass_.exhausted):
-            self._responses.append((rank, self._end(request, pass_)))
-            return True
-        if index > num_made or (self._ssp and loader.trains and not self._may_take(request, pass_)):
-            return False
-        if index == num_made:
-            if self._awaits_reports(loader, pass_, request):
-                return False
-            self._create_batch(loader, pass_, request)
-        batch = pass_.assign(rank, index)
-        lease = list[Batch]()
-        with_groups = False
-        if loader.trains:
-            group = batch.grouping.group_of(rank)
-            if group.index not in batch.begun:
-                batch.begun.add(group.index)
-                self._backlog.wake(group.workers if len(group.workers) > 1 else ())
-            if self._leases.are_used(loader) and not (self._ssp or loader.costs):
-                lease = self._lease(loader, pass_, request, batch)
-            with_groups = self._regrouping.assign(rank, batch.grouping.generation, num_batches=1 + len(lease))
-            self._leads.assign(rank, pass_.offset + index, num_following=len(lease))
-        self._responses.append((rank, self._assignments.of_batch(request, batch, with_groups=with_groups, lease=lease)))
-        return True
-
-    def _awaits_reports(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> bool:
-        """True if the next batch should wait for the straggler's latest time, which is about to be sent."""
-        if not loader.trains or self.num_batches >= PROMPT_BATCHES or self._speeds.known:
-            return False
-        if loader.is_script:
-            is_prompt = not loader.is_even
-        else:  # the group has stepped, and `TrainingLoop.request_ahead` has requested nothing in advance
-            is_prompt = bool(request.step) and request.done == request.index and self._regrouping.may_split_at_uplink
-        return is_prompt and bool(pass_.batches)  # some worker has not reported the previous one
-
-    def _lease(self, loader: Loader, pass_: Pass, request: AssignmentRequest, first: Batch) -> list[Batch]:
-        """Assign a worker the batches after the requested one, up to a checkpoint or a change of groups."""
-        if pass_.left or self._interleaves or first.ends:
-            return []
-        lease: list[Batch] = []
-        wanted = self._leases.num_following(request, step=pass_.offset + request.index)
-        group = first.grouping.group_of(request.rank).index
-        after = request.index + 1 - pass_.first
-        for at in range(after, after + wanted):
-            if at == len(pass_.batches):
-                if pass_.exhausted or self.checkpoint_hook.saving:  # the next checkpoint would be skipped
-                    break
-                self._create_batch(loader, pass_, request)
-            batch = pass_.batches[at]
-            if batch.grouping is not first.grouping or batch.checkpoint_dir or batch.ends:
-                break
-            batch.begun.add(group)
-            lease.append(batch)
-        if lease:
-            pass_.assigned[request.rank] = pass_.leased[request.rank] = request.index + 1 + len(lease)
-        return lease
-
-    def _may_take(self, request: AssignmentRequest, pass_: Pass) -> bool:
-        """True unless the worker is too far ahead. It always gets a batch that another member of its group has."""
-        grouping = pass_.grouping_at(request.index, self.grouping)
-        group = grouping.group_of(request.rank)
-        if request.index < pass_.num_made and group.index in pass_.batch_at(request.index).begun:
-            return True
-        return self._leads.may_take(
-            pass_.offset + request.index,
-            ahead=self._ssp + request.num_prefetched,
-            beside=Beside(grouping, group, self._barriers.values()),
-        )
-
-    def _end(self, request: AssignmentRequest, pass_: Pass) -> BatchAssignment:
-        """End a pass for a worker."""
-        rank = request.rank
-        grouping = self._single_group
-        pass_.ended.add(rank)
-        with_groups = False
-        if self._loaders[request.loader].trains:
-            grouping = pass_.grouping or self.grouping
-            slowest = self._leads.slowest
-            with_groups = self._regrouping.announce(rank, grouping.generation)
-            self._regrouping.leave(rank, request.loader, request.epoch)
-            self._leads.leave(rank)
-            if self._leads.slowest != slowest:
-                self._backlog.wake()
-        return self._assignments.of_end(request, grouping, with_groups=with_groups)
-
     def on_barrier(self, message: BarrierEnter) -> list[Response]:
         """A worker reached a barrier; the last one releases it. Workers at a barrier hold no other worker back."""
         arrived = self._barriers.setdefault(message.index, set())
         arrived.add(message.rank)
+        self._leads.pause(message.rank)
         if len(arrived) == len(self._workers):
             del self._barriers[message.index]
-            self._leads.reset_leads()
+            self._leads.reset()
             self._responses += [(rank, BarrierLeave(index=message.index)) for rank in self._workers]
-        return self._respond_to_all()
+        return self._publish_due()
 
-    def _take_report(self, request: AssignmentRequest) -> None:
-        progress = self.progress
-        progress.add(request)
-        if self._loaders[request.loader].trains:
-            progress.epoch = max(progress.epoch, request.epoch)
-        progress.num_epochs = max(progress.num_epochs, request.num_epochs)
-        progress.staleness = max(progress.staleness, request.staleness)
-        self._leases.note_memory(request, step=self.num_batches)
-        self._balancing.record(request)
+    # --- plans -----------------------------------------------------------------------------------------
+
+    def _publish_due(self) -> list[Response]:
+        """Publish the plans that are due and need not wait, and return all unsent messages."""
+        for pass_, lead in list(self._wanted.items()):
+            while pass_.members and pass_.due <= lead.index and not pass_.exhausted:
+                if self._must_wait(pass_, lead):
+                    break
+                self._publish(pass_, lead)
+            else:
+                del self._wanted[pass_]
+        responses = self._responses
+        self._responses = []
+        return responses
+
+    @property
+    def _bounds_leads(self) -> bool:
+        return self._ssp > 0 and len(self.grouping.groups) > 1
+
+    def _must_wait(self, pass_: Pass, lead: StepReport) -> bool:
+        """True if the next plan is too far ahead of the slowest worker, or should wait for a straggler's time."""
+        loader = self._loaders[lead.loader]
+        if not loader.trains:
+            return False
+        if self._bounds_leads and self._leads.lead_of(pass_.offset + pass_.num_made) > self._ssp + lead.num_prefetched:
+            return True
+        if self.num_batches >= PROMPT_BATCHES or self._speeds.known or pass_.left_after or not pass_.num_made:
+            return False
+        if loader.is_script:
+            is_prompt = not loader.is_even
+        else:  # the group has stepped, and `TrainingLoop.assignments` does not look ahead
+            is_prompt = bool(lead.step) and lead.done == lead.index and self._regrouping.may_split_at_uplink
+        return is_prompt and len(pass_.caught_up) < len(self._workers)
+
+    def _publish(self, pass_: Pass, lead: StepReport) -> None:
+        """Make the next plan of a pass, and send it to the workers that have entered the pass."""
+        loader = self._loaders[lead.loader]
+        step = self.num_batches
+        is_beside = self._regrouping.is_in_other_pass(lead.rank, lead.loader, lead.epoch)
+        reaches_all = loader.trains and not is_beside and not self._is_split()
+        if loader.trains:
+            self._review(loader, pass_, may_regroup=reaches_all)
+        grouping = self.grouping if loader.trains else self._single_group
+        if is_new := not pass_.groupings or pass_.groupings[-1].generation != grouping.generation:
+            pass_.groupings.append(grouping)
+        wanted, caps = self._sizer.next_batch(loader, grouping, pass_, step=step)
+        sizes, most = loader.split(pass_, wanted, least=loader.trains * self._sizer.min_batch_size, caps=caps)
+        location, exits = self._offer_checkpoint(loader, pass_, lead) if reaches_all else ("", False)
+        if self._config.capacity.purpose.stops_script and loader.trains and not is_beside and self._is_probed(loader):
+            exits = loader.is_even or pass_.num_made % self._regrouping.batches_per_step == 0
+        length = 1 if location or exits else min(most, self._max_length(loader, pass_, lead))
+        first = BatchAssignment(
+            loader=lead.loader,
+            epoch=lead.epoch,
+            index=pass_.num_made,
+            num_batches=length,
+            batch_start=pass_.cursor,
+            batch_count=sum(sizes),
+            generation=grouping.generation,
+            groups=list(map(list, grouping.ranks)) if is_new and grouping.generation else [],
+            period=grouping.period,
+            checkpoint_location=location,
+            exits=exits,
+        )
+        plan = self._divide(first, grouping, dict(zip(self._workers, sizes, strict=True)))
+        pass_.cursor += length * first.batch_count
+        pass_.num_made += length
+        # Among staggered reports, one that comes a step early saves all other workers a second one.
+        pass_.due = pass_.num_made - (length > 1 and len(self._workers) > WORKERS_PER_STEP)
+        pass_.caught_up.clear()
+        pass_.plans.append(plan)
+        if len(pass_.started) == len(self._workers):
+            pass_.plans.clear()
+        self.num_batches += length if loader.trains and not pass_.left_after else 0
+        self._regrouping.num_batches += length * loader.trains
+        self._responses += [(rank, plan[rank]) for rank in pass_.members]
+        if pass_.exhausted:
+            for report in [each for each in pass_.members.values() if each.index >= pass_.num_made]:
+                self._end(report, pass_)
+
+    def _review(self, loader: Loader, pass_: Pass, *, may_regroup: bool) -> None:
+        """Choose new sizes and groups for the next plan, if they are due."""
+        step = self.num_batches
+        self._balancing.review(self._loaders.values(), self._leads, step=step)
+        if may_regroup and self._regrouping.consider(
+            lambda: self._balancing.facts(loader, step=step),
+            measured=self._speeds.measured,
+            index=pass_.num_made,
+            early=lambda: self._balancing.early_facts(loader),
+        ):
+            self._balancing.resize([loader], step=step)
+
+    def _max_length(self, loader: Loader, pass_: Pass, lead: StepReport) -> int:
+        """The most batches for the next plan. It ends between two steps, and where a checkpoint is due."""
+        if not loader.trains:
+            return MAX_PLAN_BATCHES
+        length = self._length.decide(pass_, loader.last_sizes, done=lead.done, step=self.num_batches)
+        takes_turns = loader.global_batch < len(self._workers) and not self._speeds.known
+        if self._bounds_leads or (takes_turns and self._config.heterogeneous):
+            return 1
+        length = self.checkpoint_hook.limit_plan(self.num_batches, length)
+        spare = (pass_.num_made + length) % self._regrouping.batches_per_step
+        return length - spare if spare < length else length
+
+    def _divide(self, first: BatchAssignment, grouping: Grouping, sizes: Mapping[int, int]) -> Plan:
+        """Give each worker consecutive samples of a plan's first batch, group by group."""
+        loader = self._loaders[first.loader]
+        parts = [{rank: sizes[rank] for rank in group.workers} for group in grouping.groups]
+        terms = self._balancing.terms_of(loader, parts) if loader.costs else [None] * len(parts)
+        stop = first.index + first.num_batches
+        start = first.batch_start
+        plan = {}
+        for counts, own in zip(parts, terms, strict=True):
+            total = sum(counts.values())
+            part = replace(first, group_start=start, group_count=total, batch_frac=total / first.batch_count)
+            if own is not None:
+                part = replace(part, fixed_s=own.fixed_s, unit_s=own.unit_s, caps=own.caps, cost_weights=own.weights)
+            for member, (rank, count) in enumerate(counts.items()):
+                report_at = stop - self._phases[rank] % first.num_batches
+                begin = part.group_start if own else start
+                plan[rank] = replace(part, start=begin, count=count, member=member, report_at=report_at)
+                start += count
+        return plan
+
+    def _training_passes(self) -> Iterable[tuple[Loader, Pass]]:
+        return ((loader, each) for loader in self._loaders.values() if loader.trains for each in loader.passes.values())
 
     def _is_split(self) -> bool:
         """True while a worker is in a pass that others left early; those would never join new groups formed there."""
-        passes = (pass_ for loader in self._loaders.values() if loader.trains for pass_ in loader.passes.values())
-        return any(pass_.left and len(pass_.ended) < len(self._workers) for pass_ in passes)
+        return any(each.left_after and len(each.ended) < len(self._workers) for _, each in self._training_passes())
+
+    def _offer_checkpoint(self, loader: Loader, pass_: Pass, lead: StepReport) -> tuple[str, bool]:
+        """Ask the hook, if all workers reach the next plan between two steps, with no other loader in use."""
+        others = (each for other, each in self._training_passes() if other is not loader)
+        self._interleaves |= any(lead.rank in each.members and each.members[lead.rank].index > 0 for each in others)
+        # Never before the first batch: a worker that only peeks would wait alone, and interleaving shows only later.
+        if self._interleaves or not lead.done or pass_.num_made % self._regrouping.batches_per_step:
+            return "", False
+        position = self.position(self._positions.before_batch(lead.loader, lead.epoch, pass_))
+        return self.checkpoint_hook.before_batch(position, (lead.loader, lead.epoch), pass_.num_made - lead.done)
 
     def _is_probed(self, loader: Loader) -> bool:
         """True once all speeds are measured, or never will be because some workers get no samples."""
         if wanted := self._config.capacity.purpose.num_batches:
-            per_request = self._regrouping.batches_per_step if loader.is_even else 1  # such a loader counts steps
-            return self.num_batches * per_request >= wanted
+            per_report = self._regrouping.batches_per_step if loader.is_even else 1  # such a loader counts steps
+            return self.num_batches * per_report >= wanted
         return self._speeds.measured or self.num_batches >= _MAX_PROBE_WARMUPS * self._config.capacity.settle_steps
-
-    def _create_batch(self, loader: Loader, pass_: Pass, request: AssignmentRequest) -> None:
-        """Create the next batch of a pass, for the first worker that requests it."""
-        grouping = self._single_group
-        least = 0
-        beside = False
-        if loader.trains:
-            self._balancing.review(self._loaders.values(), self._leads, step=self.num_batches)
-            least = self._sizer.min_batch_size
-            beside = self._regrouping.is_in_other_pass(request.rank, request.loader, request.epoch)
-            if not (beside or self._is_split()) and self._regrouping.consider(
-                lambda: self._balancing.facts(loader, step=self.num_batches),
-                measured=self._speeds.measured,
-                index=pass_.num_made,
-                early=lambda: self._balancing.early_facts(loader),
-            ):
-                self._balancing.resize([loader], step=self.num_batches)
-            grouping = self.grouping
-        sizes, caps = self._sizer.next_batch(loader, grouping, pass_, step=self.num_batches)
-        save = ""
-        ends = False
-        if loader.trains and not (beside or self._is_split()) and self._is_safe_point(loader, pass_, request):
-            position = self.position(self._positions.before_batch(request.loader, request.epoch, pass_))
-            in_pass = request.loader, request.epoch
-            save, ends = self.checkpoint_hook.before_batch(position, in_pass, pass_.num_made - request.done)
-        if self._config.capacity.purpose.stops_script and loader.trains and not beside and self._is_probed(loader):
-            ends = loader.is_even or pass_.num_made % self._regrouping.batches_per_step == 0
-        batch = loader.make(pass_, grouping, dict(zip(self._workers, sizes, strict=True)), least=least, caps=caps)
-        batch.checkpoint_dir = save
-        batch.ends = ends
-        self.num_batches += loader.trains
-        if loader.costs:
-            self._assignments.set_terms(request.loader, batch, self._balancing.terms_of(loader, batch))

@@ -29,7 +29,7 @@ __all__ = [
     "LAUNCH_VARIABLE",
     "LogConfig",
     "MAX_PERIOD",
-    "MAX_LEASE_STEPS",
+    "MAX_PLAN_BATCHES",
     "MergeConfig",
     "NUM_COMPARED_STEPS",
     "PartitionConfig",
@@ -425,18 +425,20 @@ class CommConfig(Section, frozen=True, kw_only=True):
         require(fits, "comm.shard_bytes", self.shard_bytes, "0 or at least 1024", "raise it")
 
 
-MAX_LEASE_STEPS = 32
-"""Half of the batches that a worker draws ahead from a script's sampler, so a lease never passes an unknown end."""
+MAX_PLAN_BATCHES = 64
+"""Half of the batches that a worker draws ahead from a script's sampler, so a plan never passes an unknown end."""
 
 
 class DataConfig(Section, frozen=True, kw_only=True):
     """Batch prefetching and model buffers."""
 
-    prefetch_steps: Annotated[Count, "batch assignments that a worker requests in advance"] = 2
+    prefetch_steps: Annotated[
+        Count, "batches by which the coordinator's plan is published ahead of the leading worker"
+    ] = 2
     lease_steps: Annotated[
         int,
-        Meta(ge=0, le=MAX_LEASE_STEPS),
-        "most batches that one assignment covers; 0: one for every 16 workers; 1: workers request every batch",
+        Meta(ge=0, le=MAX_PLAN_BATCHES),
+        "most training batches that one plan covers; 0: more with short, steady steps and with many workers",
     ] = 0
     buffers: Annotated[
         Literal["mean", "first", "none"],

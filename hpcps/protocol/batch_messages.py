@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, NamedTuple
-
-from msgspec import Meta, field
+from msgspec import field
 
 from hpcps.protocol.control_base import ControlMessage, Finite, Natural, NonNegative, Sender, check_lengths
 
@@ -12,7 +10,7 @@ __all__ = [
     "PROMPT_BATCHES",
     "STREAM_SAMPLES",
     "RowMigrationRequest",
-    "AssignmentRequest",
+    "StepReport",
     "BarrierEnter",
     "BarrierLeave",
     "BatchAssignment",
@@ -21,9 +19,7 @@ __all__ = [
     "LongWait",
     "Pause",
     "PauseEnd",
-    "PositionReport",
-    "PositionRequest",
-    "Slice",
+    "EarlyExit",
     "StepDropped",
     "ControlFlowCheck",
 ]
@@ -31,19 +27,8 @@ __all__ = [
 STREAM_SAMPLES = 2**62
 """The ``num_samples`` of a dataset of unknown length."""
 PROMPT_BATCHES = 12
-"""The first batches of a DDP script. Each is split once all workers have requested it, and proposed at once."""
-
-
-class Slice(NamedTuple):
-    """The fields of a `BatchAssignment` that differ between the batches of a lease."""
-
-    start: Natural
-    count: Natural  # type: ignore[assignment]
-    group_count: Natural
-    group_start: Natural
-    batch_start: Natural
-    batch_frac: Annotated[float, Meta(ge=0, le=1)]
-    batch_count: Natural = 0
+"""The first batches of a DDP script. Each is split once all workers have reported the previous one,
+and proposed at once."""
 
 
 class LoaderOpen(ControlMessage, frozen=True, kw_only=True):
@@ -75,14 +60,18 @@ class LoaderOpen(ControlMessage, frozen=True, kw_only=True):
     is_script: bool = False
 
 
-class AssignmentRequest(ControlMessage, frozen=True, kw_only=True):
-    """Worker to coordinator: a request for a batch, with the measurements since the previous request.
+class StepReport(ControlMessage, frozen=True, kw_only=True):
+    """Worker to coordinator: its position, with the measurements since its previous report.
+
+    A worker reports when it enters or leaves an epoch, once in each plan, and while it lacks the plan for ``index``.
 
     Args:
         rank: world rank of the worker.
         loader: index of the loader.
         epoch: the epoch, from 0.
-        index: the batch within the epoch, from 0.
+        index: the furthest batch of the epoch, from 0, whose plan the worker needs soon.
+        length: positions in the epoch if a sampler draws it, ``STREAM_SAMPLES`` until its end is known; 0: no sampler.
+        epoch_samples: samples at these positions, for the progress line; 0: unknown.
         num_epochs: epochs of the whole job; 0: unknown.
         timed: flattened (work, seconds) pairs of finished steps. Work is the number of samples or, if costs are
             known, their cost in units of a mean sample. It is 0 for a step that compiled or autotuned.
@@ -97,7 +86,8 @@ class AssignmentRequest(ControlMessage, frozen=True, kw_only=True):
         awaits_memory: its memory will be measured, so its local batch must not grow until ``max_samples`` is known.
         shape_cost_s: time that it spends on compilation or autotuning for a new local batch size; 0: negligible.
         micro_batch: size of the micro-batches into which the worker splits its local batch; 0: it does not split it.
-        done: batches of this epoch that the worker has finished; with ``leaves``, those that its script requested.
+        done: batches of this epoch that the worker has finished; with ``leaves``, those that its script got,
+            or 0 if it only peeked.
         num_prefetched: batches that its DataLoader workers prefetch before they yield the first one.
         leaves: the worker takes no more batches: its script left the epoch early, or its dataset is exhausted.
         batches_per_step: largest number of batches that its script accumulated into one step.
@@ -111,12 +101,14 @@ class AssignmentRequest(ControlMessage, frozen=True, kw_only=True):
     loader: Natural
     epoch: Natural
     index: Natural
-    num_epochs: Natural
-    timed: list[NonNegative]
-    logged: list[str]
-    sums: list[float]
-    weights: list[NonNegative]
-    staleness: Natural
+    length: Natural = 0
+    epoch_samples: Natural = 0
+    num_epochs: Natural = 0
+    timed: list[NonNegative] = field(default_factory=list)
+    logged: list[str] = field(default_factory=list)
+    sums: list[float] = field(default_factory=list)
+    weights: list[NonNegative] = field(default_factory=list)
+    staleness: Natural = 0
     num_samples: Natural = 0
     sent_s: NonNegative = 0.0
     step: list[NonNegative] = field(default_factory=list)
@@ -139,13 +131,17 @@ class AssignmentRequest(ControlMessage, frozen=True, kw_only=True):
 
 
 class BatchAssignment(ControlMessage, frozen=True, kw_only=True):
-    """Coordinator to worker: the worker's slice of the epoch's permutation for one batch.
+    """Coordinator to worker: the worker's part of a *plan*, which splits consecutive batches of an epoch alike.
+
+    The fields describe the first batch. The worker derives an assignment for each of the others.
 
     Args:
         loader: index of the loader.
         epoch: epoch of the batch.
         index: the batch within the epoch.
-        end: the epoch is over for this worker; of the fields below, only the grouping is valid.
+        num_batches: batches of the plan.
+        report_at: the worker reports when it looks ahead to this batch.
+        end: the last message of the epoch for this worker; the fields below are not valid.
         start: position of the worker's first sample in the permutation.
         count: the local batch size; with 0, the worker steps on arbitrary samples with zero weight.
         group_count: samples of the whole group in this batch.
@@ -154,17 +150,16 @@ class BatchAssignment(ControlMessage, frozen=True, kw_only=True):
         batch_count: samples of the global batch.
         batch_frac: the group's fraction of the global batch.
         generation: generation of the grouping that this batch belongs to.
-        groups: the groups of that generation as lists of world ranks; empty if the worker already has them.
+        groups: the groups of that generation as lists of world ranks; empty in generation 0, and on the wire
+            after the generation's first plan in an epoch.
         fixed_s: if samples have costs, the fixed step time of each group member. ``start`` is then the group's first
-            sample, and each member selects its own among the ``group_count`` samples by cost. Empty if this field
-            and the cost fields below equal those of the worker's previous assignment from this loader.
+            sample, and each member selects its own among the ``group_count`` samples by cost.
         unit_s: likewise, the time that a sample of mean cost adds for each member.
         caps: likewise, the largest local batch size of each member, 0: no limit; empty: no limits.
         member: index of the worker in its group.
         cost_weights: if costs are learned, the weight of each feature in units of a mean sample; empty: not yet known.
         checkpoint_location: directory to save a checkpoint to before this batch; empty: no checkpoint.
         exits: the job exits after that checkpoint.
-        lease: the worker's slices of the following batches, which need no requests and get no assignments.
         period: the period of the grouping's local steps; 0: none.
         group_runs: replaces ``groups`` on the wire; see `hpcps.protocol.control_wire`.
     """
@@ -174,13 +169,15 @@ class BatchAssignment(ControlMessage, frozen=True, kw_only=True):
     loader: Natural
     epoch: Natural
     index: Natural
-    end: bool
-    start: Natural
-    count: Natural
-    group_count: Natural
-    batch_frac: NonNegative
-    generation: Natural
-    groups: list[list[Natural]]
+    num_batches: Natural = 1
+    report_at: Natural = 0
+    end: bool = False
+    start: Natural = 0
+    count: Natural = 0
+    group_count: Natural = 0
+    batch_frac: NonNegative = 0.0
+    generation: Natural = 0
+    groups: list[list[Natural]] = field(default_factory=list)
     group_start: Natural = 0
     batch_start: Natural = 0
     batch_count: Natural = 0
@@ -191,27 +188,19 @@ class BatchAssignment(ControlMessage, frozen=True, kw_only=True):
     cost_weights: list[Finite] = field(default_factory=list)
     checkpoint_location: str = ""
     exits: bool = False
-    lease: list[Slice] = field(default_factory=list)
     period: Natural = 0
     group_runs: list[list[Natural]] = field(default_factory=list)
 
 
-class PositionRequest(ControlMessage, frozen=True, kw_only=True):
-    """Coordinator to the workers that hold a lease: report every batch, for a bound on leads or an early exit."""
+class EarlyExit(ControlMessage, frozen=True, kw_only=True):
+    """Coordinator to the members of a group: the worker ``leaver`` has left an epoch after ``num_batches`` batches."""
 
     sender = Sender.COORDINATOR
 
     loader: Natural
     epoch: Natural
-
-
-class PositionReport(ControlMessage, frozen=True, kw_only=True):
-    """Worker to coordinator: the ``done`` of the last `AssignmentRequest` that its lease made unnecessary."""
-
-    rank: Natural
-    loader: Natural
-    epoch: Natural
-    done: Natural
+    leaver: Natural
+    num_batches: Natural
 
 
 class ControlFlowCheck(ControlMessage, frozen=True, kw_only=True):

@@ -217,7 +217,7 @@ class ClockSync(ControlMessage, frozen=True, kw_only=True):
 
 
 class Done(ControlMessage, frozen=True, kw_only=True):
-    """Worker to every server: its last message, with the measurements that no `AssignmentRequest` has carried."""
+    """Worker to every server: its last message, with the measurements that no `StepReport` has carried."""
 
     rank: Natural
     num_samples: Natural = 0

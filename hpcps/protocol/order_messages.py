@@ -4,31 +4,13 @@ from __future__ import annotations
 
 from hpcps.protocol.control_base import ControlMessage, Natural
 
-__all__ = ["SAME_ORDER", "OrderDigest", "OrderLength", "SampleSketch"]
+__all__ = ["SAME_ORDER", "OrderDigest", "SampleSketch"]
 
 SAME_ORDER = (
     "give every worker the same sampler, seed its generator identically or leave it unset, and call set_epoch on all"
     " workers"
 )
 """The remedy for orders that differ."""
-
-
-class OrderLength(ControlMessage, frozen=True, kw_only=True):
-    """Worker to coordinator, before it requests the batches concerned: where an epoch ends.
-
-    Args:
-        rank: world rank of the worker.
-        loader: index of the loader.
-        epoch: the epoch, from 0.
-        length: positions to assign; ``STREAM_SAMPLES``: the end is not known yet.
-        num_samples: samples at these positions, for the progress line; 0: unknown.
-    """
-
-    rank: Natural
-    loader: Natural
-    epoch: Natural
-    length: Natural
-    num_samples: Natural
 
 
 class OrderDigest(ControlMessage, frozen=True, kw_only=True):

@@ -14,10 +14,9 @@ from typing import Any, TypeVar
 
 from hpcps.comm.channel import BulkMessage, Channel, Control, PullResponse, RequestHandle
 from hpcps.comm.tracing import WorkerTraces
-from hpcps.coordinator.costs import CostTermsCache
 from hpcps.core.layout import Roles
 from hpcps.errors import version_error
-from hpcps.protocol.batch_messages import BarrierLeave, BatchAssignment, StepDropped
+from hpcps.protocol.batch_messages import BarrierLeave, StepDropped
 from hpcps.protocol.control import (
     ClockSync,
     RegisterResponse,
@@ -61,8 +60,6 @@ class ControlClient:
         self._roles = roles
         self._on_response = on_response
         self._traces = traces
-        self._assignments: dict[tuple[int, int, int], BatchAssignment] = {}
-        self._terms = CostTermsCache()
         self._refusals: list[str] = []
         self._barriers_left = 0
         self._states: dict[int, bytes] = {}
@@ -73,7 +70,6 @@ class ControlClient:
         self.on_long_wait: Callable[[], None] = lambda: None
         """Runs once in each long `wait`."""
         self._handlers: dict[type, Callable[[Any], object]] = dict.fromkeys((RouteChange, StepDropped), on_news)
-        self.register(BatchAssignment, self._on_assignment)
         self.register(BarrierLeave, self._on_barrier)
         self.register(RegisterResponse, lambda response: self._refusals.append(response.refusal))
         self.register(StateResponse, lambda state: self._states.update({state.key: state.body}))
@@ -172,16 +168,6 @@ class ControlClient:
         self._refusals = []
         return refusals
 
-    def wait_assignment(self, loader: int, epoch: int, index: int) -> BatchAssignment:
-        """Wait for the batch assignment that responds to a request."""
-        key = (loader, epoch, index)
-        self.wait(f"batch {index} of epoch {epoch}", until=lambda: key in self._assignments)
-        return self._assignments.pop(key)
-
-    def peek_assignment(self, loader: int, epoch: int, index: int) -> BatchAssignment | None:
-        """Return an assignment if it has arrived, without taking it."""
-        return self._assignments.get((loader, epoch, index))
-
     def wait_states(self, keys: Collection[int]) -> dict[int, bytes]:
         """Wait until the servers have responded to the downloads or uploads of some shards."""
         self.wait("the servers to send or take the state of shards", until=lambda: self._states.keys() >= set(keys))
@@ -199,9 +185,6 @@ class ControlClient:
         return self._channel.num_events >= num_events or (
             handles is not None and all(handle.done for handle in handles)
         )
-
-    def _on_assignment(self, message: BatchAssignment) -> None:
-        self._assignments[message.loader, message.epoch, message.index] = self._terms.fill(message)
 
     def _on_barrier(self, message: BarrierLeave) -> None:
         self._barriers_left = max(self._barriers_left, message.index)

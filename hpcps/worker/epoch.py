@@ -1,13 +1,15 @@
-"""A worker's position in one epoch of a loader: batches requested, assigned, yielded and done.
+"""A worker's position in one epoch of a loader: batches published, assigned, yielded and done.
 
 All workers of a group iterate over the same batches. A worker that leaves an epoch early completes the step that it has
-begun and reports its position; the coordinator checks that the rest of its group leaves at the same batch.
+begun and reports its position; the rest of its group must leave at the same batch.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.batch_work import BatchWork
@@ -17,7 +19,7 @@ __all__ = ["Epoch"]
 
 @dataclass(slots=True, eq=False)
 class Epoch:
-    """One epoch, with ``num_requested >= num_assigned >= num_yielded >= num_done`` batches.
+    """One epoch, with ``num_published >= num_assigned >= num_yielded >= num_done`` batches.
 
     Args:
         loader: index of the loader.
@@ -25,18 +27,15 @@ class Epoch:
         trains: False for evaluation.
         lookahead: batches that are read, e.g. by DataLoader workers, before the first one is yielded.
         first_index: its batches that an earlier attempt has trained on; the counts exclude them.
-        num_assigned: includes the assignments that mark the end of the epoch.
+        length: its positions, and the samples at those, if a sampler draws them; see `StepReport`.
+        end: the coordinator's last message, once it has arrived.
         gradients_before: gradients that the script had computed when it got the latest batch.
         exited: the script left its loop before the end.
         trained_last: it had computed a gradient of the latest batch when it left.
         peeked: it only inspected the first batch, so the next iteration repeats this epoch.
         peeked_before: this epoch is such a repetition.
-        regroupings: the assignments that announce new groups.
-        waited_s: time spent waiting for assignments.
-        lease: the latest assignment that covers following batches too.
-        unreported_done: ``num_done`` at the latest request, if the lease made that unnecessary.
-        reports_all: the coordinator wants every request, also within the lease.
-        leave_index: the index of the request with which the worker left the epoch.
+        regroupings: the first plan of each generation of groups.
+        waited_s: time spent waiting for plans.
     """
 
     loader: int
@@ -44,7 +43,9 @@ class Epoch:
     trains: bool = True
     lookahead: int = 0
     first_index: int = 0
-    num_requested: int = 0
+    length: tuple[int, int] = (0, 0)
+    end: BatchAssignment | None = None
+    num_published: int = 0
     num_assigned: int = 0
     num_yielded: int = 0
     num_done: int = 0
@@ -55,55 +56,48 @@ class Epoch:
     peeked_before: bool = False
     regroupings: list[BatchAssignment] = field(default_factory=list)
     waited_s: float = 0.0
-    lease: BatchAssignment | None = None
-    unreported_done: int | None = None
-    reports_all: bool = False
-    leave_index: int | None = None
+    _plans: deque[BatchAssignment] = field(default_factory=deque)
+    _reports_at: deque[int] = field(default_factory=deque)
     _queue: deque[tuple[BatchAssignment, BatchWork | None]] = field(default_factory=deque)
 
-    def request(self) -> int:
-        """Count a request and return the index of its batch."""
-        self.num_requested += 1
-        return self.num_requested - 1
+    def on_plan(self, plan: BatchAssignment) -> None:
+        """Keep a message of the coordinator."""
+        if plan.end:
+            self.end = plan
+            return
+        self._reports_at.append(plan.report_at)
+        self.num_published = plan.index + plan.num_batches
+        if plan.groups:
+            self.regroupings.append(plan)
+        elif self.regroupings:
+            plan = replace(plan, groups=self.regroupings[-1].groups)
+        self._plans.append(plan)
 
-    def on_assignment(self, assignment: BatchAssignment, *, waited_s: float) -> None:
-        """Count an assignment that has arrived."""
-        self.num_assigned += 1
-        if assignment.groups:
-            self.regroupings.append(assignment)
-        self.note_lease(assignment)
-        self.waited_s += waited_s
+    def take_report(self, index: int) -> bool:
+        """Return whether a report is due, now that the worker looks ahead to this batch."""
+        is_due = index >= self.num_published
+        while self._reports_at and self._reports_at[0] <= index:
+            self._reports_at.popleft()
+            is_due = True
+        return is_due and self.end is None
 
-    def note_lease(self, assignment: BatchAssignment | None) -> None:
-        """Keep the current or next assignment if it covers following batches."""
-        if assignment is not None and assignment.lease:
-            self.lease = assignment
-
-    def is_leased(self, index: int) -> bool:
-        """Whether the lease covers a batch."""
-        return self.lease is not None and self.lease.index < index <= self.lease.index + len(self.lease.lease)
-
-    def next_leased(self) -> BatchAssignment | None:
-        """Return the next assignment if the lease covers it. A request to leave always gets a response."""
-        lease = self.lease
+    def next_assignment(self) -> BatchAssignment | None:
+        """Return this worker's slice of batch ``num_assigned``, or the end; None if neither is published yet."""
+        plans = self._plans
         index = self.num_assigned
-        if lease is None or not self.is_leased(index) or index == self.leave_index:
-            return None
-        return BatchAssignment(
-            loader=self.loader,
-            epoch=self.number,
+        while plans and index >= plans[0].index + plans[0].num_batches:
+            plans.popleft()
+        if not plans:
+            return self.end
+        plan = plans[0]
+        shift = (index - plan.index) * plan.batch_count
+        return replace(
+            plan,
             index=index,
-            end=False,
-            **lease.lease[index - lease.index - 1]._asdict(),
-            generation=lease.generation,
-            groups=[],
-            period=lease.period,
+            start=plan.start + shift,
+            group_start=plan.group_start + shift,
+            batch_start=plan.batch_start + shift,
         )
-
-    @property
-    def has_open_requests(self) -> bool:
-        """True while assignments are outstanding."""
-        return self.num_assigned < self.num_requested
 
     def add(self, assignment: BatchAssignment, work: BatchWork | None) -> None:
         """Queue a batch whose local samples and their cost are known."""

@@ -109,8 +109,8 @@ class LoopHooks:
         """Return the function that DataLoader workers run at start in place of ``init``."""
         return init
 
-    def before_request(self) -> None:
-        """Run before the worker requests a batch assignment."""
+    def before_assignment(self) -> None:
+        """Run before the worker takes the assignment of a batch."""
 
     def before_batch(self, assignment: BatchAssignment) -> None:
         """Run before the script gets a training batch."""

@@ -42,7 +42,7 @@ LINK_STEPS = 10
 
 
 class Observation(NamedTuple):
-    """The measurements since the last report; see ``AssignmentRequest``."""
+    """The measurements since the last report; see ``StepReport``."""
 
     link_s: list[float]
     links: list[float]
@@ -81,6 +81,8 @@ class Observer:
         self._max_samples = self._below_failure = 0
         """The caps from the peaks and from an out-of-memory error; 0: none."""
         self._link_s: list[float] = []
+        self.ran_out_of_memory = False
+        """A batch since the last report did not fit."""
 
     def watch_memory(self, meter: MemoryMeter, num_failures: Callable[[], int] = lambda: 0) -> None:
         """Measure peak memory for new batch sizes, and ever more rarely for known ones.
@@ -102,16 +104,12 @@ class Observer:
         self._max_samples = 0
         self._padded_peaks.clear()
 
-    @property
-    def ran_out_of_memory(self) -> bool:
-        """True once a batch did not fit."""
-        return self._below_failure > 0
-
     def miss_batch(self, num_samples: int) -> None:
         """Record a batch without a gradient. If it ran out of memory, lower the cap on the local batch size."""
         before = self._failures
         self._failures = self._num_failures()
         if self._failures > before and num_samples > 1:
+            self.ran_out_of_memory = True
             self._below_failure = int(FITS_FRAC * num_samples)
             logger.warning("%d samples do not fit in memory: at most %d from now on", num_samples, self._below_failure)
 
@@ -176,6 +174,7 @@ class Observer:
         )
         self._link_s = []
         self._links = []
+        self.ran_out_of_memory = False
         return observation
 
     def _fit_padded(self, total_bytes: int) -> None:

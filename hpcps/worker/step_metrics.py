@@ -157,7 +157,7 @@ class StepMetrics:
 
     @property
     def ran_out_of_memory(self) -> bool:
-        """True once a batch did not fit; from then on, the cap should reach the coordinator without delay."""
+        """True if a batch since the last report did not fit; the coordinator needs the new cap at once."""
         return self._observer.ran_out_of_memory
 
     def miss_batch(self) -> None:
@@ -345,7 +345,7 @@ class StepMetrics:
             self._weights[name] = self._weights.get(name, 0.0) + self._batch.weight
 
     def take(self) -> dict[str, Any]:
-        """Return the measurements since the last call, as fields of an ``AssignmentRequest``."""
+        """Return the measurements since the last call, as fields of a ``StepReport``."""
         self.loader_use.check()
         names = list(self._sums)
         observed = self._observer.take(has_stepped=self.num_steps > 0)

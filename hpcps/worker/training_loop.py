@@ -1,4 +1,4 @@
-"""A worker's training loop: opens and ends epochs, fetches batch assignments, and changes groups.
+"""A worker's training loop: opens and ends epochs, follows the coordinator's plans, and changes groups.
 
     Job, DistributedLoader, DistributedOptimizer ──▶ TrainingLoop ──▶ Steps ──▶ WorkerContext
 
@@ -12,22 +12,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import Any
-
-import msgspec
 
 from hpcps.core.config import RunConfig
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import Device
-from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import (
-    AssignmentRequest,
-    BatchAssignment,
-    LoaderOpen,
-    PositionReport,
-    PositionRequest,
-)
+from hpcps.errors import DataError, early_exit_error
+from hpcps.protocol.batch_messages import BatchAssignment, EarlyExit, LoaderOpen, StepReport
 from hpcps.telemetry.event_log import EventLog
 from hpcps.worker.batch_work import BatchWork
 from hpcps.worker.client import Array, WorkerClient
@@ -40,9 +31,9 @@ __all__ = ["TrainingLoop"]
 logger = logging.getLogger(__name__)
 
 _UPLINK_PREFETCH_STEPS = 8
-"""With local steps across racks: an assignment may queue behind a shard that takes several steps on the uplink."""
+"""With local steps across racks: a plan may queue behind a shard that takes several steps on the uplink."""
 _UNSPLIT_STEPS = 2
-"""Across racks, nothing is requested in advance during the first steps, so that groups can form right after them."""
+"""Across racks, a worker does not look ahead during the first steps, so that groups can form right after them."""
 
 
 class TrainingLoop:
@@ -88,9 +79,10 @@ class TrainingLoop:
         self.location = ""
         self._epochs = worker.batch.open_epochs
         self._warned_peek = False
-        self._latest_groups: tuple[int, list[list[int]]] = -1, []
-        """Generation and groups of the latest regrouping that an assignment announced."""
-        client.control.register(PositionRequest, self._report_position)
+        self._exits: dict[tuple[int, int], list[EarlyExit]] = {}
+        """By loader and epoch, which this worker may not have begun yet."""
+        client.control.register(BatchAssignment, self._on_plan)
+        client.control.register(EarlyExit, self._on_exit)
 
     # --- epochs ----------------------------------------------------------------------------------------
 
@@ -138,88 +130,70 @@ class TrainingLoop:
         """Return the position in its order at which an epoch starts: 0, unless the job resumes in it."""
         return max((hook.first_position(epoch.loader, epoch.number) for hook in self.hooks), default=0)
 
-    @property
-    def _wants_local_steps_across_racks(self) -> bool:
-        """Whether groups with local steps have formed, or may form, on both sides of an uplink."""
-        return self.client.has_racks and self.config.wants_local_steps
-
-    @property
-    def max_prefetch_steps(self) -> int:
-        """The most assignments that this worker ever requests in advance."""
-        return max(self.config.data.prefetch_steps, _UPLINK_PREFETCH_STEPS * self._wants_local_steps_across_racks)
-
-    def request_ahead(self, epoch: Epoch, *, depth: int = 0) -> None:
-        """Request the next batch of an epoch, and more until ``depth`` (0: the setting) are requested in advance."""
-        depth = depth or self.config.data.prefetch_steps
-        if epoch.trains and self._wants_local_steps_across_racks:
-            if self.client.grouping.period:
-                depth = self.max_prefetch_steps
-            elif self.metrics.num_steps < _UNSPLIT_STEPS:
+    def assignments(self, epoch: Epoch) -> Iterator[BatchAssignment]:
+        """Yield this worker's slice of each batch of an epoch."""
+        while True:
+            splits_at_uplink = self.client.has_racks and epoch.trains and self.config.wants_local_steps
+            depth = self.config.data.prefetch_steps
+            if splits_at_uplink and self.client.grouping.period:
+                depth = max(depth, _UPLINK_PREFETCH_STEPS)
+            elif splits_at_uplink and self.metrics.num_steps < _UNSPLIT_STEPS:
                 depth = 1
-        for _ in range(max(1, depth - (epoch.num_requested - epoch.num_assigned))):
-            self.request_assignment(epoch)
+            self.look_ahead(epoch, depth=depth)
+            if (assignment := self.wait_assignment(epoch)).end:
+                return
+            epoch.num_assigned += 1
+            yield assignment
 
-    def request_assignment(self, epoch: Epoch, *, leaves_after: int | None = None) -> None:
-        """Request the next batch of an epoch, with the measurements since the last request, unless a lease covers it.
-
-        With ``leaves_after``, the worker leaves the epoch after that many batches instead.
-        """
+    def look_ahead(self, epoch: Epoch, *, depth: int) -> None:
+        """Report to the coordinator if that is due, so that it publishes the next ``depth`` batches in time."""
         for hook in self.hooks:
-            hook.before_request()
-        index = epoch.request()
-        epoch.unreported_done = None
-        epoch.note_lease(self.client.control.peek_assignment(epoch.loader, epoch.number, epoch.num_assigned))
-        if leaves_after is not None:
-            epoch.leave_index = index
-        elif epoch.is_leased(index) and not (epoch.reports_all or self.metrics.ran_out_of_memory):
-            epoch.unreported_done = epoch.num_done
-            return
-        self.client.control.send_to_coordinator(
-            AssignmentRequest(
-                rank=self.client.rank,
-                loader=epoch.loader,
-                epoch=epoch.number,
-                index=index,
-                num_epochs=self.num_epochs,
-                done=epoch.num_done if leaves_after is None else leaves_after,
-                num_prefetched=epoch.lookahead,
-                leaves=leaves_after is not None,
-                **self.metrics.take(),
-            )
-        )
+            hook.before_assignment()
+        self.client.control.process()
+        index = epoch.num_assigned + depth - 1
+        if epoch.take_report(index) or self.metrics.ran_out_of_memory:
+            self._report(epoch, index=index, done=epoch.num_done)
 
-    def take_assignment(self, epoch: Epoch) -> BatchAssignment:
-        """Wait for the next batch assignment of an epoch."""
+    def wait_assignment(self, epoch: Epoch) -> BatchAssignment:
+        """Return the next assignment of an epoch, or its end. Waits only if the plan is late."""
+        while (assignment := epoch.next_assignment()) is None:
+            self._wait(epoch, lambda: epoch.next_assignment() is not None)
+        return assignment
+
+    def _wait(self, epoch: Epoch, until: Callable[[], bool]) -> None:
         began_s = time.monotonic()
-        assignment = epoch.next_leased()
-        if assignment is None:
-            with self.metrics.waiting():
-                assignment = self.client.control.wait_assignment(epoch.loader, epoch.number, epoch.num_assigned)
-        if assignment.groups:
-            self._latest_groups = assignment.generation, assignment.groups
-        elif self.client.grouping.generation < assignment.generation == self._latest_groups[0]:
-            # The groups came with another assignment, possibly of an epoch that the script only peeked at.
-            assignment = msgspec.structs.replace(assignment, groups=self._latest_groups[1])
-        epoch.on_assignment(assignment, waited_s=time.monotonic() - began_s)
-        return assignment
+        with self.metrics.waiting():
+            self.client.control.wait(f"batch {epoch.num_assigned} of epoch {epoch.number}", until=until)
+        epoch.waited_s += time.monotonic() - began_s
 
-    def preview_assignment(self, epoch: Epoch) -> BatchAssignment:
-        """Wait for the next batch assignment of an epoch, and leave it for `take_assignment`."""
-        control = self.client.control
-        peek = partial(control.peek_assignment, epoch.loader, epoch.number, epoch.num_assigned)
-        control.process()
-        while (assignment := epoch.next_leased() or peek()) is None:
-            with self.metrics.waiting():
-                control.wait(f"batch {epoch.num_assigned} of epoch {epoch.number}", until=lambda: peek() is not None)
-        return assignment
+    def _report(self, epoch: Epoch, **position: Any) -> None:
+        report = StepReport(
+            rank=self.client.rank,
+            loader=epoch.loader,
+            epoch=epoch.number,
+            length=epoch.length[0],
+            epoch_samples=epoch.length[1],
+            num_epochs=self.num_epochs,
+            num_prefetched=epoch.lookahead,
+            **position,
+            **self.metrics.take(),
+        )
+        self.client.control.send_to_coordinator(report)
 
-    def _report_position(self, request: PositionRequest) -> None:
+    def _on_plan(self, plan: BatchAssignment) -> None:
+        epoch = next(each for each in self._epochs if (each.loader, each.number) == (plan.loader, plan.epoch))
+        epoch.on_plan(plan)
+
+    def _on_exit(self, notice: EarlyExit) -> None:
+        self._exits.setdefault((notice.loader, notice.epoch), []).append(notice)
         for epoch in self._epochs:
-            if (epoch.loader, epoch.number) == (request.loader, request.epoch):
-                epoch.reports_all, done = True, epoch.unreported_done
-                if done is not None:
-                    report = PositionReport(rank=self.client.rank, loader=epoch.loader, epoch=epoch.number, done=done)
-                    self.client.control.send_to_coordinator(report)
+            self._check_exits(epoch)
+
+    def _check_exits(self, epoch: Epoch) -> None:
+        """Raise `DataError` if the script has got a batch that a member of its group has left out."""
+        for notice in self._exits.get((epoch.loader, epoch.number), ()):
+            if epoch.num_yielded > notice.num_batches and notice.leaver in self.client.group.workers:
+                raise early_exit_error(self.client.rank, leaver=notice.leaver, num_batches=notice.num_batches)
 
     def begin_batch(
         self, epoch: Epoch, assignment: BatchAssignment, *, fetch_s: float, work: BatchWork | None = None
@@ -229,6 +203,7 @@ class TrainingLoop:
         nested = any(each.trains and each.num_yielded > each.num_done > 0 for each in self._epochs if each is not epoch)
         if not nested:
             self.adopt(assignment)
+        self._check_exits(epoch)
         for hook in self.hooks:
             hook.before_batch(assignment)
         self.metrics.record_batch()
@@ -255,10 +230,14 @@ class TrainingLoop:
 
     def end_epoch(self, epoch: Epoch) -> None:
         """End an epoch, and adopt the regroupings that the script did not reach: the other workers wait for that."""
-        while epoch.has_open_requests:
-            self.take_assignment(epoch)
         if epoch in self._epochs:
+            if epoch.exited or epoch.end is None or epoch.num_yielded < epoch.num_published:
+                done = 0 if epoch.peeked else max(1, epoch.num_yielded)
+                self._report(epoch, index=epoch.num_assigned, done=done, leaves=True)
+                self._wait(epoch, lambda: epoch.end is not None)
+            epoch.num_assigned = epoch.num_published
             self._epochs.remove(epoch)
+            self._exits.pop((epoch.loader, epoch.number), None)
         if epoch.trains and not epoch.peeked:
             for assignment in epoch.regroupings:
                 if assignment.generation > self.client.grouping.generation:
@@ -299,7 +278,6 @@ class TrainingLoop:
             if epoch.num_yielded > epoch.num_done:
                 self.stepper.end_batch(epoch.gradients_before)
             self.batch.left_after = epoch.num_yielded
-        self.request_assignment(epoch, leaves_after=0 if epoch.peeked else epoch.num_yielded)
         self.end_epoch(epoch)
 
     def _has_trained(self, epoch: Epoch) -> bool:

@@ -26,7 +26,7 @@ MAY_IMPORT = {
     "comm": "transport telemetry.event_log protocol exchange",
     "coordinator": "policy telemetry compression.rules protocol comm.channel comm.tracing",
     "worker": "kernels policy transport.base transport.link transport.probe telemetry compression protocol exchange"
-    " comm.channel comm.tracing coordinator.costs",
+    " comm.channel comm.tracing",
     "server": "kernels policy telemetry compression protocol comm.channel comm.tracing coordinator.service"
     " coordinator.progress_meter",
     "torch.nested": "",
@@ -112,9 +112,9 @@ GATED = """
     protocol.order_messages
     compression.rules
     coordinator.batch_sizes coordinator.batches coordinator.cluster_facts coordinator.consistency coordinator.costs
-    coordinator.lead_tracker coordinator.orders coordinator.position
-    coordinator.assignments coordinator.pauses coordinator.merge_waits
-    coordinator.backlog coordinator.balancing coordinator.leases
+    coordinator.lead_tracker coordinator.plan_length coordinator.position
+    coordinator.pauses coordinator.merge_waits
+    coordinator.balancing
     coordinator.regrouping coordinator.router coordinator.speeds coordinator.state_machine
     worker.epoch worker.state_machine server.actions server.arrivals server.shard_state
     server.state_machine checkpoint.messages

@@ -16,7 +16,7 @@ BUDGETS = {
     "cli": 2970,
     "comm": 480,
     "compression": 380,
-    "coordinator": 2410,
+    "coordinator": 2100,
     "core": 2120,
     "ddp": 4400,
     "demo": 150,
@@ -28,13 +28,13 @@ BUDGETS = {
     "kernels": 1380,
     "launch": 1540,
     "policy": 1830,
-    "protocol": 720,
+    "protocol": 710,
     "runtime": 2060,
     "server": 1460,
     "telemetry": 2090,
-    "torch": 12300,
+    "torch": 12270,
     "transport": 2000,
-    "worker": 4060,
+    "worker": 4030,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

@@ -16,7 +16,7 @@ Control messages are counted in the last steps of the run. Gradient messages are
 shard route and rings, for a model of 128 MiB, links of 25 Gb/s and two servers.
 
 These also grow with the job and are not simulated: each step's summary allreduce, the exchange plan and start-up
-records that every rank receives, the sums within one of several groups, the batch requests with ``cost=``, and the
+records that every rank receives, the sums within one of several groups, the plans with ``cost=``, and the
 search for racks.
 
     python tests/bench/scale.py [--workers 100,1000,1024,10000] [--modes sync,hybrid,async] [--runs N] [--store]

@@ -1,4 +1,4 @@
-"""Each sample of each epoch goes to one worker once, for any speeds, sizes, modes, groupings and order of requests.
+"""Each sample of each epoch goes to one worker once, for any speeds, sizes, modes, groupings and order of reports.
 
 No worker waits forever: the simulated cluster fails when none can make progress.
 """
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from hpcps.coordinator.regrouping import Facts, Regrouping
 from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
+from hpcps.core.config import CapacityConfig, DataConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
 from hpcps.core.layout import Grouping
 from hpcps.policy.grouping import GroupingDecision
 from hpcps.protocol.batch_messages import LoaderOpen
@@ -56,6 +56,7 @@ def job(
         partition=PartitionConfig(min_batch_size=min_batch_size),
         grouping=GroupingConfig(hold_steps=1),
         staleness=StalenessConfig(ssp=ssp),
+        data=DataConfig(lease_steps=rng.choice([0, 1, 3, 16])),
     )
     workers = [Worker(rank + 1, unit_s=0.01 / speeds[rank]) for rank in range(num_workers)]
     made = Coordinator(config, [worker.rank for worker in workers], report=lambda event: None)
@@ -115,7 +116,7 @@ def test_every_sample_of_an_epoch_is_handed_out_once(
         min_batch_size=min_batch_size,
         group_size=group_size,
     )
-    cluster = Cluster(made, workers, ahead=ahead, num_epochs=2, rng=rng, barrier=barrier)
+    cluster = Cluster(made, workers, ahead=ahead, num_epochs=2, rng=rng, barrier=barrier, is_timed=True)
     cluster.run()
     check(cluster, num_samples)
 
@@ -134,7 +135,9 @@ def regroup_at_random(
     rng = random.Random(seed)
     made, workers = job(rng, num_workers=num_workers, num_samples=num_samples, batch=batch, mode="hybrid", ssp=ssp)
     form_any_groups(made._regrouping, rng, rng.choice([0.05, 0.3, 1.0]))
-    cluster = Cluster(made, workers, ahead=ahead, num_epochs=3, rng=rng, barrier=barrier, leave_at=leave_at)
+    cluster = Cluster(
+        made, workers, ahead=ahead, num_epochs=3, rng=rng, barrier=barrier, leave_at=leave_at, is_timed=True
+    )
     cluster.run()
     return cluster
 

@@ -6,14 +6,13 @@ import random
 
 import numpy as np
 import pytest
+from asking import Coordinator
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hpcps.coordinator.costs import CostTermsCache
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.policy.assign import assign_samples
-from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen, StepReport
 from hpcps.protocol.control_wire import decode_control, encode_control
 
 
@@ -23,11 +22,10 @@ class Member:
     def __init__(self, rank: int, costs: np.ndarray, least: int) -> None:
         self.rank, self.index, self.ended = rank, 0, False
         self.used: list[int] = []
-        self._terms = CostTermsCache()
         self._costs, self._least = costs, least
 
     def step(self, made: Coordinator) -> None:
-        request = AssignmentRequest(
+        request = StepReport(
             rank=self.rank,
             loader=0,
             epoch=0,
@@ -43,7 +41,6 @@ class Member:
         assert rank == self.rank
         order = decode_control(encode_control(response))  # what it says after the wire
         assert isinstance(order, BatchAssignment)
-        order = self._terms.fill(order)
         self.index += 1
         self.ended = order.end
         if not order.end:

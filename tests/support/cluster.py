@@ -1,6 +1,6 @@
 """A model of the workers of a job and of their coordinator, in simulated time.
 
-Workers ask ahead, members of a group make each step together, all change groups together, and some meet at barriers or
+Workers look ahead, members of a group make each step together, all change groups together, and some meet at barriers or
 leave an epoch early. Nobody may be left waiting. No arrays, no threads.
 """
 
@@ -11,20 +11,20 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from hpcps.coordinator.state_machine import Coordinator, Response
-from hpcps.protocol.batch_messages import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment
+from hpcps.protocol.batch_messages import BarrierEnter, BarrierLeave, BatchAssignment, StepReport
+from hpcps.worker.epoch import Epoch
 
 __all__ = ["Cluster", "Worker"]
 
 
 @dataclass
 class Worker:
-    """Asks ahead and steps as a loader does."""
+    """Reports and steps as a loader does."""
 
     rank: int
     unit_s: float
     epoch: int = 0
-    index: int = 0
-    asked: int = 0
+    plans: Epoch = field(default_factory=lambda: Epoch(0, 0))
     state: str = "begins"
     """begins, wants an assignment, regroups, steps, meets (at a barrier), is done"""
     ready_s: float = 0.0
@@ -32,7 +32,6 @@ class Worker:
     num_steps: int = 0
     generation: int = 0
     groups: list[list[int]] = field(default_factory=list)
-    assignments: dict[tuple[int, int], BatchAssignment] = field(default_factory=dict)
     timed: list[float] = field(default_factory=list)
     new_groupings: list[BatchAssignment] = field(default_factory=list)
     """Assignments that announced groups which the worker has not joined yet."""
@@ -41,7 +40,7 @@ class Worker:
 
     @property
     def assignment(self) -> BatchAssignment | None:
-        return self.assignments.get((self.epoch, self.index))
+        return self.plans.end if self.plans.exited else self.plans.next_assignment()
 
     @property
     def group(self) -> list[int]:
@@ -54,12 +53,13 @@ class Cluster:
     Args:
         made: the coordinator.
         workers: their speeds.
-        ahead: batches that each asks for ahead.
+        ahead: batches that each looks ahead.
         num_epochs: of the job.
         rng: for all that is random.
         barrier: workers meet between epochs.
         leave_at: by epoch, batches after which all scripts leave it.
         noise: of a step's time.
+        is_timed: reports carry the time, so that plans may cover several batches.
         on_step: called after each step of a group.
     """
 
@@ -74,23 +74,24 @@ class Cluster:
         barrier: bool = False,
         leave_at: Sequence[int] = (),
         noise: float = 0.05,
+        is_timed: bool = False,
         on_step: Callable[[Cluster], None] = lambda cluster: None,
     ) -> None:
         self.made, self.ahead, self.num_epochs, self.rng = made, ahead, num_epochs, rng
         self.barrier, self.leave_at = barrier, dict(enumerate(leave_at))
-        self.noise, self.on_step = noise, on_step
+        self.noise, self.on_step, self.is_timed = noise, on_step, is_timed
         self.workers = {worker.rank: worker for worker in workers}
         self.used: dict[int, list[int]] = {epoch: [] for epoch in range(num_epochs)}
         self.lengths: dict[int, set[int]] = {epoch: set() for epoch in range(num_epochs)}
         """Batches that the workers had of each epoch."""
-        self.num_steps = self.num_regroupings = 0
+        self.num_steps = self.num_regroupings = self.longest_plan = 0
         for worker in workers:
             worker.groups = [sorted(self.workers)]
 
     def run(self) -> None:
         while any(worker.state != "is done" for worker in self.workers.values()):
             able = [worker for worker in self.workers.values() if self.can_go(worker)]
-            assert able, f"all wait: {[(w.rank, w.state, w.epoch, w.index) for w in self.workers.values()]}"
+            assert able, f"all wait: {[(w.rank, w.state, w.epoch, w.plans.num_done) for w in self.workers.values()]}"
             first = min(able, key=lambda worker: (worker.ready_s, self.rng.random()))
             self.go(first)
 
@@ -106,8 +107,7 @@ class Cluster:
     def go(self, worker: Worker) -> None:
         if worker.state == "begins":
             worker.state = "wants"
-            while worker.asked < self.ahead:
-                self.ask(worker)
+            self.look_ahead(worker)
         elif worker.state == "regroups":
             self.regroup()
         elif worker.state == "steps":
@@ -119,8 +119,8 @@ class Cluster:
         """An assignment has arrived for the current batch."""
         assignment = worker.assignment
         assert assignment is not None
-        assert assignment.generation >= worker.generation, "sent back to an older grouping"
-        if worker.new_groupings and worker.new_groupings[0].generation <= assignment.generation:
+        assert assignment.end or assignment.generation >= worker.generation, "sent back to an older grouping"
+        if worker.new_groupings and (assignment.end or worker.new_groupings[0].generation <= assignment.generation):
             worker.state = "regroups"
         elif assignment.end:
             self.end_pass(worker)
@@ -131,7 +131,7 @@ class Cluster:
 
     def end_pass(self, worker: Worker) -> None:
         self.lengths[worker.epoch].add(worker.num_steps)
-        worker.epoch, worker.index, worker.asked = worker.epoch + 1, 0, 0
+        worker.epoch, worker.plans = worker.epoch + 1, Epoch(0, worker.epoch + 1)
         worker.state = "is done" if worker.epoch == self.num_epochs else "begins"
         if self.barrier and worker.state == "begins":
             worker.state = "meets"
@@ -154,7 +154,7 @@ class Cluster:
         """The members of a group make one step together: parts of one batch."""
         self.num_steps += 1
         now_s = max(worker.ready_s for worker in members)
-        assignments = [worker.assignments.pop((worker.epoch, worker.index)) for worker in members]
+        assignments = [worker.assignment for worker in members]
         assert len({(each.epoch, each.index, each.group_count, each.batch_frac) for each in assignments}) == 1
         ends = [assignment.start + assignment.count for assignment in assignments]
         assert ends[:-1] == [assignment.start for assignment in assignments[1:]], "not one batch"
@@ -163,48 +163,35 @@ class Cluster:
         for worker, assignment in zip(members, assignments, strict=True):
             self.used[worker.epoch] += range(assignment.start, assignment.start + assignment.count)
             worker.ready_s = now_s
-            worker.index += 1
+            worker.plans.num_assigned = worker.plans.num_done = assignment.index + 1
             worker.num_steps += 1
             worker.state = "wants"
             if assignment.count:
-                worker.timed = [float(assignment.count), worker.compute_s]
+                worker.timed += [float(assignment.count), worker.compute_s]
         self.on_step(self)
         for worker in members:
-            leaves = worker.index == self.leave_at.get(worker.epoch)
-            if leaves:
-                worker.assignments = {
-                    name: assignment for name, assignment in worker.assignments.items() if name[0] != worker.epoch
-                }
-                worker.index = worker.asked
-            self.ask(worker, leaves=leaves)
+            worker.plans.exited = worker.plans.num_done == self.leave_at.get(worker.epoch)
+            self.look_ahead(worker)
 
-    def ask(self, worker: Worker, *, leaves: bool = False) -> None:
-        done = self.leave_at[worker.epoch] if leaves else worker.index
-        request = AssignmentRequest(
-            rank=worker.rank,
-            loader=0,
-            epoch=worker.epoch,
-            index=worker.asked,
-            num_epochs=self.num_epochs,
-            timed=worker.timed,
-            logged=[],
-            sums=[],
-            weights=[],
-            staleness=0,
-            done=done,
-            leaves=leaves,
-        )
-        worker.timed = []
-        worker.asked += 1
-        self.hand_out(self.made.on_request(request))
+    def look_ahead(self, worker: Worker) -> None:
+        plans = worker.plans
+        index = plans.num_assigned + self.ahead - 1
+        if plans.take_report(index) or plans.exited:
+            times = {"sent_s": worker.ready_s, "step": [1.0]} if self.is_timed else {}
+            place = {"loader": 0, "epoch": worker.epoch, "index": index, "done": plans.num_done, "leaves": plans.exited}
+            report = StepReport(rank=worker.rank, timed=worker.timed, **place, **times)
+            worker.timed = []
+            self.hand_out(self.made.on_report(report))
 
     def hand_out(self, responses: list[Response]) -> None:
         for rank, response in responses:
             worker = self.workers[rank]
             if isinstance(response, BarrierLeave):
                 worker.state = "begins"
-            else:
-                worker.assignments[response.epoch, response.index] = response
-                worker.seen.append(response.generation)
-                if response.groups:
+            elif isinstance(response, BatchAssignment):
+                assert response.epoch == worker.epoch and worker.plans.end is None
+                worker.plans.on_plan(response)
+                worker.seen += [] if response.end else [response.generation]
+                self.longest_plan = max(self.longest_plan, response.num_batches)
+                if response.generation > max([worker.generation, *(each.generation for each in worker.new_groupings)]):
                     worker.new_groupings.append(response)

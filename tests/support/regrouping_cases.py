@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from asking import Coordinator
 from ranks import as_read
 
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig, StalenessConfig
-from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+from hpcps.protocol.batch_messages import LoaderOpen, StepReport
 
 Events = list[tuple[str, dict[str, object]]]
 
@@ -55,8 +55,8 @@ def request(
     held: int = 0,
     leaves: bool = False,
     batches_per_step: int = 1,
-) -> AssignmentRequest:
-    return AssignmentRequest(
+) -> StepReport:
+    return StepReport(
         rank=rank,
         loader=loader,
         epoch=epoch,

@@ -1,4 +1,4 @@
-"""The real coordinator of a job whose workers are numbers: they request batches and report emulated step times."""
+"""The real coordinator of a job whose workers are numbers: they follow its plans and report emulated step times."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from hpcps.coordinator.service import CoordinatorService
 from hpcps.core.config import RunConfig
 from hpcps.core.events import OptimizerEvent, TopologyEvent
 from hpcps.core.layout import Roles, TensorSpec
-from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen, StepReport
 from hpcps.protocol.control import DecisionReport, ServerFacts
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
 from hpcps.telemetry.event_log import EventLog
@@ -41,7 +41,6 @@ class Worker:
     now_s: float = 0.0
     timed: list[float] = field(default_factory=list)
     step: list[float] = field(default_factory=list)
-    inbox: list[BatchAssignment] = field(default_factory=list)
     last: BatchAssignment | None = None
 
 
@@ -86,9 +85,6 @@ class SimulatedJob:
         for rank in self.workers:
             opened = LoaderOpen(rank=rank, loader=0, num_samples=num_batches * batch, global_batch=batch, trains=True)
             self.tell(rank, opened)
-        for _ in range(config.data.prefetch_steps - 1):
-            for worker in self.workers.values():
-                self.request(worker)
 
     def send(self, rank: int, data: bytes) -> None:
         """The channel's side."""
@@ -99,13 +95,14 @@ class SimulatedJob:
         self._timed(self._handle, rank, encode_control(message))
         for to, data in self._sent:
             self.num_messages.update((to, 0))
-            self.workers[to].inbox.append(_DECODER.decode(data))
+            self.workers[to].epoch.on_plan(_DECODER.decode(data))
         self._sent.clear()
 
     def step(self) -> None:
-        """Every worker requests a batch ahead and trains on its next one."""
+        """Every worker looks ahead, and then trains on its next batch."""
         for worker in self.workers.values():
-            self.request(worker)
+            self.look_ahead(worker)
+        for worker in self.workers.values():
             self.train(worker)
         now_s = self.workers[NUM_SERVERS].now_s
         if now_s >= self._shown_s + self.config.log.progress_s:
@@ -124,12 +121,10 @@ class SimulatedJob:
         self.busy_s += time.perf_counter() - began_s
         return result
 
-    def request(self, worker: Worker) -> None:
+    def look_ahead(self, worker: Worker) -> None:
         epoch = worker.epoch
-        if worker.inbox and not epoch.is_leased(epoch.num_assigned):
-            epoch.note_lease(worker.inbox[0])
-        if not epoch.is_leased(index := epoch.request()):
-            request = AssignmentRequest(
+        if epoch.take_report(index := epoch.num_assigned + self.config.data.prefetch_steps - 1):
+            request = StepReport(
                 rank=worker.rank, loader=0, epoch=0, index=index, num_epochs=1, done=epoch.num_done, staleness=0,
                 timed=worker.timed, step=worker.step, num_samples=round(sum(worker.timed[::2])), sent_s=worker.now_s,
                 logged=["loss"], sums=[1.0], weights=[1.0], link_s=[0.01] * (len(worker.timed) // 2),
@@ -139,9 +134,8 @@ class SimulatedJob:
 
     def train(self, worker: Worker) -> None:
         epoch = worker.epoch
-        assignment = epoch.next_leased() or worker.inbox.pop(0)
-        epoch.on_assignment(assignment, waited_s=0.0)
-        epoch.num_done += 1
+        assignment = epoch.next_assignment()
+        epoch.num_assigned = epoch.num_done = assignment.index + 1
         worker.last, count = assignment, assignment.count
         seconds = (FIXED_S + SAMPLE_S * count / worker.speed) * math.exp(self._random.gauss(0, NOISE_FRAC))
         worker.now_s += seconds

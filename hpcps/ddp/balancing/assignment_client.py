@@ -1,4 +1,4 @@
-"""The coordinator's view of a DDP script: one batch assignment per trained batch, in exchange for measurements.
+"""The coordinator's view of a DDP script: its plans assign each trained batch, and it gets the measurements.
 
 An assignment only proposes how many samples this worker should compute, so DDP scripts and native scripts use the same
 estimate of speeds.
@@ -24,7 +24,7 @@ class LoaderSize(NamedTuple):
 
 
 class AssignmentClient:
-    """One worker's requests. All workers must make the same calls.
+    """One worker's reports. All workers must make the same calls.
 
     Attributes:
         shape: the loader size of the latest batch; None before the first.
@@ -47,15 +47,12 @@ class AssignmentClient:
     def proposal(self) -> int:
         """The local batch size that the coordinator proposes for `shape`; 0 before the first batch.
 
-        At the start of a job it is the response to the latest `advance`, so that a straggler is relieved one step
+        At the start of a job it is the one that follows the latest `advance`, so that a straggler is relieved one step
         sooner.
         """
         if self.shape is None or not self.shape.is_balanced or self._num_batches > PROMPT_BATCHES:
             return self._size
-        epoch = self._epochs[self.shape]
-        if not epoch.has_open_requests:  # the job has closed
-            return self._size
-        upcoming = self._loop.preview_assignment(epoch)
+        upcoming = self._loop.wait_assignment(self._epochs[self.shape])
         return self._size if upcoming.end else upcoming.count
 
     def count_batch(self) -> None:
@@ -85,12 +82,12 @@ class AssignmentClient:
                 loop.exit_loop(self._epochs[self.shape])
             self.shape = shape
             self._begin_epoch(shape)
-        while (assignment := loop.take_assignment(self._epochs[shape])).end:
+        while (assignment := loop.wait_assignment(self._epochs[shape])).end:
             loop.end_epoch(self._epochs[shape])
             self._begin_epoch(shape)
         epoch = self._epochs[shape]
-        epoch.num_done, epoch.num_yielded = epoch.num_assigned, epoch.num_assigned + 1  # the next one is requested now
-        loop.request_ahead(epoch, depth=1)
+        epoch.num_assigned = epoch.num_done = epoch.num_yielded = assignment.index + 1
+        loop.look_ahead(epoch, depth=1)
         self._size = assignment.count
         self._num_batches += 1
         loop.adopt(assignment)
@@ -107,4 +104,4 @@ class AssignmentClient:
         epoch = loop.begin_epoch(self._loaders[shape], self._epochs.get(shape), trains=True, lookahead=0)
         self._epochs[shape] = epoch
         loop.metrics.epoch = epoch.number
-        loop.request_assignment(epoch)
+        loop.look_ahead(epoch, depth=1)

@@ -203,7 +203,4 @@ def _after_queued_callbacks(callback: Callable[[], None]) -> None:
 
 def _assignment(index: int, size: int, num_workers: int) -> BatchAssignment:
     """Describe a batch for the step metrics."""
-    return BatchAssignment(
-        loader=0, epoch=0, index=index, end=False, start=0, count=size, group_count=size * num_workers, batch_frac=1.0,
-        generation=0, groups=[],
-    )  # fmt: skip
+    return BatchAssignment(loader=0, epoch=0, index=index, count=size, group_count=size * num_workers, batch_frac=1.0)

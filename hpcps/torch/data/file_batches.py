@@ -258,11 +258,9 @@ class FileBatches:
             ) from error
 
     def _read(self, epoch: Epoch, readers: _Readers, collate: Callable[[Table], Any]) -> Iterator[Batch]:
-        loop = self._loop
         fillers = None
         try:
-            loop.request_ahead(epoch)
-            while not (assignment := loop.take_assignment(epoch)).end:
+            for assignment in self._loop.assignments(epoch):
                 began_s = time.monotonic()
                 runs = partial(self._runs, readers.order, assignment)
                 work = None
@@ -278,7 +276,6 @@ class FileBatches:
                 epoch.add(assignment, work)
                 if assignment.count or self._train:
                     yield collate(table), time.monotonic() - began_s
-                loop.request_ahead(epoch)
         finally:
             readers.close()
 

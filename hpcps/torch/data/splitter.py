@@ -16,9 +16,10 @@ from dataclasses import KW_ONLY, InitVar, dataclass, field
 from functools import partial
 from typing import Any
 
+from hpcps.core.config import MAX_PLAN_BATCHES
 from hpcps.errors import DataError
 from hpcps.protocol.batch_messages import STREAM_SAMPLES, BatchAssignment
-from hpcps.protocol.order_messages import OrderDigest, OrderLength
+from hpcps.protocol.order_messages import OrderDigest
 from hpcps.runtime.job import Job
 from hpcps.torch.data.costs import SampleCosts, SampleIndices
 from hpcps.torch.data.epochs import Batch, EpochRunner, Reader, Rows
@@ -32,8 +33,8 @@ __all__ = ["ONE_TO_ONE", "JobSplitter"]
 ONE_TO_ONE = "write loader = DataLoader(dataset, batch_sampler=sampler), and filter or merge batches inside the loop"
 """The remedy for a loader whose batches are not those of the sampler."""
 
-_MARGIN_BATCHES = 64
-"""Batches that are drawn beyond the requested ones: the coordinator must know of a short last batch to merge it."""
+_MARGIN_BATCHES = 2 * MAX_PLAN_BATCHES
+"""Batches that are drawn beyond the prefetched ones: the coordinator must know of a short last batch to merge it."""
 
 
 @dataclass(slots=True)
@@ -49,8 +50,6 @@ class _Reading:
     num_loaded: int = 0
     """Batches that it has returned."""
     has_ended: bool = False
-    length: int = -1
-    """The length of the order that the coordinator knows."""
 
 
 @dataclass(eq=False, repr=False)
@@ -182,11 +181,8 @@ class JobSplitter:
             )
 
     def _assignments(self, reading: _Reading) -> Iterator[BatchAssignment]:
-        """Yield the assignments of an epoch, requesting them ahead of their use."""
-        loop = self._loop
-        epoch = reading.epoch
-        loop.request_ahead(epoch)
-        while not (assignment := loop.take_assignment(epoch)).end:
+        """Yield the assignments of an epoch."""
+        for assignment in self._loop.assignments(reading.epoch):
             self._draw_ahead(reading, assignment.batch_start)
             yield assignment
             if (num_ahead := reading.num_sampled - reading.num_loaded) > reading.lookahead:
@@ -195,7 +191,6 @@ class JobSplitter:
                     f" {reading.lookahead}; if it prefetches n batches write sampler.iterate(loader, lookahead=n), else"
                     f" {ONE_TO_ONE}"
                 )
-            loop.request_ahead(epoch)
 
     def _local_indices(self, reading: _Reading, nominal: BatchAssignment) -> SampleIndices:
         """Queue a batch in its epoch, and return the indices of this worker's samples."""
@@ -215,23 +210,9 @@ class JobSplitter:
     def _draw_ahead(self, reading: _Reading, position: int) -> None:
         """Draw the batches after a position, so that the coordinator knows the end before it assigns beyond it."""
         order = reading.order
-        epoch = reading.epoch
-        client = self._loop.client
-        if not isinstance(order, DrawnOrder):
-            return
-        order.draw_ahead(position, self._loop.max_prefetch_steps + _MARGIN_BATCHES)
-        if order.length != reading.length:
-            reading.length = order.length
-            num_samples = order.num_samples if order.length < STREAM_SAMPLES else 0
-            client.control.send_to_coordinator(
-                OrderLength(
-                    rank=client.rank,
-                    loader=epoch.loader,
-                    epoch=epoch.number,
-                    length=order.length,
-                    num_samples=num_samples,
-                )
-            )
+        if isinstance(order, DrawnOrder):
+            order.draw_ahead(position, self._loop.config.data.prefetch_steps + _MARGIN_BATCHES)
+            reading.epoch.length = order.length, order.num_samples if order.length < STREAM_SAMPLES else 0
 
     def _report_digests(self, reading: _Reading) -> None:
         order = reading.order

@@ -47,21 +47,17 @@ class Stream:
         self, loop: TrainingLoop, epoch: Epoch, *, collate: Callable[[list[Any]], Any], min_size: int
     ) -> Iterator[Batch]:
         """Yield this worker's batches, until fewer than ``min_size`` samples are left for a global batch."""
-        loop.request_ahead(epoch)
-        while True:
-            nominal = loop.take_assignment(epoch)
+        for nominal in loop.assignments(epoch):
             began_s = time.monotonic()
             min_length = nominal.batch_start + min_size
             assignment, samples = self._take_checked(nominal, through=min_length)
             if self.ends_before(min_length - 1):
                 if self._check is not None:
                     self._check.flush()
-                loop.request_assignment(epoch, leaves_after=epoch.num_yielded + 1)
                 return
             epoch.add(assignment, None)
             if samples or epoch.trains:
                 yield collate(samples or self.spare), time.monotonic() - began_s
-            loop.request_ahead(epoch)
 
     def _take_checked(self, assignment: BatchAssignment, *, through: int) -> tuple[BatchAssignment, list[Any]]:
         if (check := self._check) is None:

@@ -8,12 +8,12 @@ from typing import Any
 
 import msgspec
 import pytest
+from asking import Coordinator
 from ranks import as_read
 
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import PlanError
-from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen, StepReport
 
 Events = list[tuple[str, dict[str, object]]]
 
@@ -35,7 +35,7 @@ class Job:
 
     def ask(self, rank: int, **facts: Any) -> None:
         index = len(self.orders[rank])
-        request = AssignmentRequest(
+        request = StepReport(
             rank=rank,
             loader=0,
             epoch=0,

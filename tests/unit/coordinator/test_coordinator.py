@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections import defaultdict
 
 import pytest
+from asking import Coordinator
 from ranks import as_read
 
 from hpcps.coordinator.consistency import ControlFlow
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.protocol.batch_messages import (
-    AssignmentRequest,
     BarrierEnter,
     BarrierLeave,
     BatchAssignment,
     ControlFlowCheck,
+    EarlyExit,
     LoaderOpen,
     StepDropped,
+    StepReport,
 )
 
 Events = list[tuple[str, dict[str, object]]]
@@ -55,8 +55,8 @@ def opened(rank: int, *, num_samples: int = 20, batch: int = 8, trains: bool = T
     return LoaderOpen(rank=rank, loader=loader, num_samples=num_samples, global_batch=batch, trains=trains)
 
 
-def request(rank: int, index: int, *, done: int = 0, leaves: bool = False, epoch: int = 0) -> AssignmentRequest:
-    return AssignmentRequest(
+def request(rank: int, index: int, *, done: int = 0, leaves: bool = False, epoch: int = 0) -> StepReport:
+    return StepReport(
         rank=rank,
         loader=0,
         epoch=epoch,
@@ -75,7 +75,7 @@ def request(rank: int, index: int, *, done: int = 0, leaves: bool = False, epoch
 def ask(
     made: Coordinator, rank: int, index: int, *, epoch: int = 0, timed: tuple[float, ...] = (), loader: int = 0
 ) -> BatchAssignment:
-    request = AssignmentRequest(
+    request = StepReport(
         rank=rank,
         loader=loader,
         epoch=epoch,
@@ -161,17 +161,22 @@ def test_requests_in_advance_get_the_same_batches() -> None:
     ] + [0, 0]
 
 
-def test_batches_that_all_workers_have_finished_are_released() -> None:
+def test_a_plan_goes_to_all_workers_and_is_kept_for_those_that_have_not_started() -> None:
     made = coordinator((1, 2), num_samples=400, batch=8)
-    for index in range(20):
-        made.on_request(request(1, index, done=max(0, index - 1)))
-    pass_ = made._loaders[0].passes[0]
-    assert (pass_.first, len(pass_.batches)) == (0, 20), "worker 2 has none of them yet"
-    for index in range(18):
-        made.on_request(request(2, index, done=max(0, index - 1)))
-    assert (pass_.first, len(pass_.batches), pass_.num_made) == (16, 4, 20)
-    with pytest.raises(ProtocolError, match="cannot give rank 2 batch 17: it is out of turn, need 18"):
-        ask(made, 2, 17)
+    assert [(rank, plan.index) for rank, plan in made.on_report(request(1, 2, done=1))] == [(1, 0), (1, 1), (1, 2)]
+    assert [(rank, plan.index) for rank, plan in made.on_report(request(2, 0))] == [(2, 0), (2, 1), (2, 2)]
+    assert made.on_report(request(2, 2, done=1)) == []
+    assert [(rank, plan.start) for rank, plan in made.on_report(request(2, 3, done=2))] == [(1, 24), (2, 28)]
+    assert made._loaders[0].passes[0].plans == []
+
+
+def test_a_late_report_of_an_epoch_that_all_have_ended_is_only_counted() -> None:
+    made = coordinator((1, 2), num_samples=8)
+    for epoch in (0, 1):
+        for rank in (1, 2):
+            assert ask(made, rank, 1, epoch=epoch).end
+    assert list(made._loaders[0].passes) == [1]
+    assert made.on_report(request(1, 1, done=1, leaves=True)) == []
 
 
 def test_an_unopened_loader_is_refused() -> None:
@@ -189,9 +194,8 @@ def test_every_worker_has_a_part_in_every_batch_in_any_request_order() -> None:
         next_index[rank] += 1
         if not assignment.end:
             parts[rank].append((assignment.start, assignment.count))
-            first = next_index[rank] == 1
             assert (assignment.batch_frac, assignment.generation) == (0.5, 1)
-            assert assignment.groups == ([[1], [2]] if first else []), "a worker receives its grouping once"
+            assert assignment.groups == [[1], [2]]
     assert parts == {1: [(0, 4), (8, 4), (16, 2)], 2: [(4, 4), (12, 4), (18, 2)]}
 
 
@@ -211,20 +215,17 @@ def test_a_group_without_samples_in_a_tail_has_no_part_of_the_update() -> None:
     assert [assignment.end for assignment in assignments[2]] == [False, False, True]
 
 
-def test_a_worker_that_leaves_a_loop_alone_is_named() -> None:
+@pytest.mark.parametrize(("mode", "told"), [("sync", [2]), ("async", [])])
+def test_a_group_is_told_that_a_member_has_left(mode: str, told: list[int]) -> None:
     """Members of a group make each step together; a worker that steps by itself may leave when it likes."""
-    for mode in ("sync", "async"):
-        for first in (1, 2):
-            made = coordinator((1, 2), num_samples=400, mode=mode)
-            for rank in (1, 2):
-                made.on_request(request(rank, 0))
-                made.on_request(request(rank, 1, done=1))
-            message = "cannot continue .* at rank 2: rank 1 left it after 2 batches; .* job.any"
-            with pytest.raises(DataError, match=message) if mode == "sync" else contextlib.nullcontext():
-                if first == 2:
-                    made.on_request(request(2, 2, done=2))
-                made.on_request(request(1, 2, done=2, leaves=True))
-                made.on_request(request(2, 2 + (first == 2), done=2 + (first == 2)))
+    made = coordinator((1, 2), num_samples=400, mode=mode)
+    for rank in (1, 2):
+        made.on_report(request(rank, 3, done=1))
+    (rank, end), *notices = made.on_report(request(1, 3, done=2, leaves=True))
+    assert (rank, end.end) == (1, True)
+    assert notices == [(rank, EarlyExit(loader=0, epoch=0, leaver=1, num_batches=2)) for rank in told]
+    assert len(made.on_report(request(2, 3, done=3, leaves=True))) == 1
+    assert made.num_batches == 3
 
 
 def test_all_may_leave_a_loop_at_the_same_batch() -> None:
@@ -234,7 +235,7 @@ def test_all_may_leave_a_loop_at_the_same_batch() -> None:
             for index in range(4):
                 made.on_request(request(rank, index, done=max(0, index - 1), epoch=epoch))
         for rank in (2, 1):
-            [(_, assignment)] = made.on_request(request(rank, 4, done=3, leaves=True, epoch=epoch))
+            _, assignment = made.on_request(request(rank, 4, done=3, leaves=True, epoch=epoch))[-1]
             assert isinstance(assignment, BatchAssignment)
             assert assignment.end
 

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 import pytest
+from asking import Coordinator
 from ranks import as_read
 
-from hpcps.coordinator.costs import Costs, CostTermsCache
-from hpcps.coordinator.state_machine import Coordinator
+from hpcps.coordinator.costs import Costs
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.errors import DataError, ProtocolError
 from hpcps.policy.assign import assign_samples
-from hpcps.protocol.batch_messages import AssignmentRequest, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen, StepReport
 
 Events = list[tuple[str, dict[str, object]]]
 FITS = ((0.5, 0.1), (0.0, 0.3))
@@ -37,8 +36,8 @@ def request(
     timed: tuple[float, ...] = (),
     features: tuple[float, ...] = (),
     loader: int = 0,
-) -> AssignmentRequest:
-    return AssignmentRequest(
+) -> StepReport:
+    return StepReport(
         rank=rank,
         loader=loader,
         epoch=0,
@@ -136,11 +135,8 @@ def test_an_assignment_names_the_group_and_its_speeds() -> None:
     made = Coordinator(config, (1, 2), report=lambda event: None)
     for rank in (1, 2):
         made.on_loader(opened(rank, costs="abc"))
-    known = {rank: CostTermsCache() for rank in (1, 2)}
     for index in range(3):
         one, two = assignments(made, (1, 2), index)
-        assert bool(one.fixed_s) is bool(two.fixed_s) is (index == 0), "told once"
-        one, two = known[1].fill(one), known[2].fill(two)
         assert (one.start, one.group_count) == (two.start, two.group_count) == (8 * index, 8)
         assert (one.member, two.member) == (0, 1)
         assert one.fixed_s == two.fixed_s == [0.0, 0.0]
@@ -156,7 +152,7 @@ def test_an_assignment_without_costs_is_unchanged() -> None:
         made.on_loader(opened(rank))
     one, two = assignments(made, (1, 2), 0)
     assert (one.start, one.count, two.start, two.count) == (0, 4, 4, 4)
-    assert (two.fixed_s, two.unit_s, two.caps, two.member) == ([], [], [], 0)
+    assert (two.fixed_s, two.unit_s, two.caps) == ([], [], [])
 
 
 def test_evaluation_is_split_by_cost_over_equal_members() -> None:
@@ -290,7 +286,6 @@ def test_a_job_learns_costs_and_partitions_by_speed() -> None:
         made.on_loader(opened(rank, costs="abc", num_features=3))
     reports: dict[int, tuple[tuple[float, ...], tuple[float, ...]]] = {1: ((), ()), 2: ((), ())}
     assignment = None
-    known = {1: CostTermsCache(), 2: CostTermsCache()}
     ends, sent = [], []
     for index in range(120):
         work = []
@@ -298,7 +293,6 @@ def test_a_job_learns_costs_and_partitions_by_speed() -> None:
             timed, features = reports[rank]
             [(_, assignment)] = made.on_request(request(rank, index, timed=timed, features=features))
             assert isinstance(assignment, BatchAssignment)
-            assignment = known[rank].fill(assignment)
             rows = table[assignment.start : assignment.start + assignment.group_count]
             costs = rows @ np.array(assignment.cost_weights) if assignment.cost_weights else np.ones(len(rows))
             own = rows[assign_samples(costs, assignment.fixed_s, assignment.unit_s) == assignment.member].sum(axis=0)
@@ -313,32 +307,6 @@ def test_a_job_learns_costs_and_partitions_by_speed() -> None:
     assert first[1] / first[0] == pytest.approx(2.0, rel=0.05), "speeds are known at once in the new unit"
     assert np.mean(ends[-60:]) < 1.25 < np.mean(ends[:20]), "batches of 8 samples end evenly but for the last sample"
     assert [name for name, _ in events].count("costs") == 1
-
-
-def test_terms_are_sent_once_and_a_worker_keeps_them() -> None:
-    assignment = BatchAssignment(
-        loader=2,
-        epoch=0,
-        index=0,
-        end=False,
-        start=0,
-        count=3,
-        group_count=6,
-        batch_frac=1.0,
-        generation=0,
-        groups=[],
-    )
-    terms = costs_of(1, 2).terms("abc", (4, 4), fits=FITS, caps=(5, 5))
-    assert terms is not None
-    whole = terms.attach(assignment, start=6, member=1, again=False)
-    short = terms.attach(assignment, start=6, member=1, again=True)
-    assert (short.start, short.member, short.fixed_s, short.unit_s, short.caps) == (6, 1, [], [], [])
-    known = CostTermsCache()
-    assert known.fill(short) == short, "never told"
-    assert known.fill(whole) == whole
-    assert known.fill(short) == whole
-    over, other = msgspec.structs.replace(assignment, end=True), msgspec.structs.replace(assignment, loader=3)
-    assert (known.fill(over), known.fill(other)) == (over, other)
 
 
 def test_a_lone_worker_needs_ten_steps_per_weight() -> None:

@@ -26,7 +26,7 @@ from hpcps.core.config import (
     WindowConfig,
 )
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.batch_messages import StepReport
 from hpcps.protocol.messages import PushHeader
 from hpcps.runtime.job import Job
 from hpcps.server.actions import Accumulate
@@ -190,13 +190,13 @@ def test_a_member_without_samples_takes_part_in_the_step() -> None:
 @pytest.mark.parametrize("cost", [1, ht.LearnedCost(features=1)], ids=["given", "learned"])
 def test_a_worker_reports_the_work_of_each_step(cost: Any) -> None:
     """Given: the cost of its samples. Learned: their count, as long as nothing is learned, and sums of features."""
-    requests: dict[int, list[AssignmentRequest]] = {1: [], 2: []}
+    requests: dict[int, list[StepReport]] = {1: [], 2: []}
 
     def worker(job: Job) -> Any:
         tell = job.loop.client.control.send_to_coordinator
 
         def listen(message: Any) -> None:
-            if isinstance(message, AssignmentRequest):
+            if isinstance(message, StepReport):
                 requests[job.rank].append(message)
             tell(message)
 

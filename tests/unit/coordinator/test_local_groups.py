@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from asking import Coordinator
 
 from hpcps.coordinator.pauses import Pauses
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.settings import nested_layer, resolve
 from hpcps.policy.chunk_placement import HostRates
 from hpcps.policy.cost_model import ClusterFacts
-from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen, LocalStepsSupport, Pause
+from hpcps.protocol.batch_messages import LoaderOpen, LocalStepsSupport, Pause, StepReport
 
 WORKERS = (1, 2, 3, 4)
 ONE, RACKS = [WORKERS], [(1, 2), (3, 4)]
@@ -41,7 +41,7 @@ class Job:
         return sorted(group.workers for group in self.coordinator.grouping.groups)
 
     def request(self, rank, *, step_s=0.1, **fields):
-        request = AssignmentRequest(
+        request = StepReport(
             rank=rank, loader=0, epoch=0, index=self.index, num_epochs=1, timed=[2.0, step_s] * bool(self.index),
             logged=[], sums=[], weights=[], staleness=0, done=self.index, **fields,
         )  # fmt: skip

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from asking import Coordinator
 
-from hpcps.coordinator.state_machine import Coordinator
-from hpcps.core.config import RunConfig
+from hpcps.coordinator.sample_checks import SampleChecks
+from hpcps.core.config import MAX_PLAN_BATCHES, RunConfig
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import STREAM_SAMPLES, AssignmentRequest, LoaderOpen
-from hpcps.protocol.order_messages import OrderDigest, OrderLength
+from hpcps.protocol.batch_messages import STREAM_SAMPLES, LoaderOpen, StepReport
+from hpcps.protocol.order_messages import OrderDigest
 
 
 def opened(*, trains: bool = True) -> Coordinator:
@@ -18,36 +19,28 @@ def opened(*, trains: bool = True) -> Coordinator:
     return made
 
 
-def test_the_pass_of_an_epoch_tells_its_batches() -> None:
-    made = opened()
-    count(made, 1, 0)
-    assert [made._loaders[0].pass_of(epoch).num_made for epoch in (0, 1)] == [1, 0]
-
-
-def count(made: Coordinator, rank: int, index: int) -> int:
-    empty = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0, "num_epochs": 0}
-    ((_, assignment),) = made.on_request(AssignmentRequest(rank=rank, loader=0, epoch=0, index=index, **empty))
+def count(made: Coordinator, rank: int, index: int, *, length: int = STREAM_SAMPLES) -> int:
+    known = {"length": length, "epoch_samples": length % STREAM_SAMPLES}
+    ((_, assignment),) = made.on_request(StepReport(rank=rank, loader=0, epoch=0, index=index, **known))
     return assignment.count
 
 
 @pytest.mark.parametrize("trains", [True, False])
 def test_the_first_worker_that_knows_the_end_sets_it(trains: bool) -> None:
     made = opened(trains=trains)
-    for rank in (1, 2):
-        made.on_order(OrderLength(rank=rank, loader=0, epoch=0, length=STREAM_SAMPLES, num_samples=0))
     assert count(made, 1, 0) == 4
-    made.on_order(OrderLength(rank=1, loader=0, epoch=0, length=18, num_samples=18))
-    assert count(made, 1, 1) == 4
-    assert [count(made, 2, index) for index in range(4)] == [4, 4, 1, 0]
-    assert made.progress.epoch_total == (18 if trains else 0)
+    length = 8 * MAX_PLAN_BATCHES + 18
+    assert count(made, 1, MAX_PLAN_BATCHES, length=length) == 4
+    assert [count(made, 2, MAX_PLAN_BATCHES + index) for index in range(4)] == [4, 4, 1, 0]
+    assert made.progress.epoch_total == (length if trains else 0)
 
 
 def test_different_digests_name_both_ranks() -> None:
-    made = opened()
+    made = SampleChecks(2)
     for rank, epoch in [(1, 0), (1, 1), (2, 0)]:
-        made.on_order(OrderDigest(rank=rank, loader=0, epoch=epoch, first=0, digest=f"of {epoch}"))
+        made.check_order(OrderDigest(rank=rank, loader=0, epoch=epoch, first=0, digest=f"of {epoch}"))
     with pytest.raises(DataError, match="in epoch 2 the sampler of rank 2 yields other indices than that of rank 1"):
-        made.on_order(OrderDigest(rank=2, loader=0, epoch=1, first=0, digest="another"))
+        made.check_order(OrderDigest(rank=2, loader=0, epoch=1, first=0, digest="another"))
 
 
 def test_an_unknown_length_does_not_count_as_progress_after_a_resume() -> None:

@@ -6,10 +6,10 @@ import random
 from collections.abc import Callable
 
 import pytest
+from asking import Coordinator
 from cluster import Cluster, Worker
 from regrouping_cases import Events, coordinator, request
 
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, GroupingConfig, PartitionConfig, RunConfig
 from hpcps.core.events import Event, GroupingEvent
 from hpcps.core.layout import Grouping
@@ -215,7 +215,7 @@ def test_all_change_groups_at_the_same_batch_whichever_is_ahead() -> None:
     first = story.ask(1, 3)
     assert story.groups == [(2, 3), (1, 4)]
     assert (first.generation, first.groups, first.group_count) == (2, [[2, 3], [1, 4]], 6)
-    assert story.ask(1, 4).groups == [], "sent once"
+    assert {plan.groups == [] for _, plan in story.made.on_report(request(4, 4))} == {True}, "sent once"
     assert [story.ask(4, index).generation for index in (2, 3)] == [1, 2]
     for rank in (2, 3):
         assert [story.ask(rank, index).generation for index in (1, 2, 3)] == [1, 1, 2]
@@ -225,7 +225,7 @@ def test_groups_may_change_before_all_have_reached_the_last_change() -> None:
     story = Story()
     story.begin()
     assert story.ask(1, 1).generation == 2
-    assert story.ask(1, 2).generation == 2, "no batch of it for the others yet: nothing is known of these groups"
+    assert story.ask(1, 2).generation == 2
     for rank in (2, 3, 4):
         assert story.ask(rank, 1).generation == 2
     story.is_due = True
@@ -280,8 +280,9 @@ def test_a_worker_that_leaves_before_a_new_grouping_still_joins_it() -> None:
         story.ask(rank, 0)
     story.made._regrouping.request_restart("rows move")
     assert story.ask(2, 1).generation == 2
-    end = story.ask(1, 1, done=1, leaves=True)
-    assert (end.end, end.generation, end.groups) == (True, 2, [[1], [2], [3], [4]])
+    assert story.ask(1, 1, done=1, leaves=True).end
+    last = story.made._epochs[1, 0, 0].regroupings[-1]
+    assert (last.generation, last.groups) == (2, [[1], [2], [3], [4]])
 
 
 def test_groups_change_between_steps_of_several_batches() -> None:
@@ -342,4 +343,4 @@ def test_evaluation_does_not_affect_regrouping() -> None:
         ((_, assignment),) = made.on_request(request(rank, 0, loader=1))
         assert isinstance(assignment, BatchAssignment)
         assert (assignment.generation, assignment.groups, assignment.count) == (0, [], 1)
-    assert made._regrouping._known_generation == dict.fromkeys(range(1, 5), 0)
+    assert made._regrouping.num_batches == 0

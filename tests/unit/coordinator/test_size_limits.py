@@ -10,14 +10,14 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from asking import Coordinator
 
 from hpcps.coordinator.batches import Loader
 from hpcps.coordinator.size_limits import SizeLimits
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
 from hpcps.core.events import CapacityEvent, ChangeEvent, Event
 from hpcps.errors import PlanError
-from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+from hpcps.protocol.batch_messages import LoaderOpen, StepReport
 from hpcps.worker.batch_times import ShapeCost
 from hpcps.worker.observer import Observer
 
@@ -92,7 +92,7 @@ class Job:
         for _ in range(num_steps):
             for rank, device in enumerate(self.devices):
                 while (index := len(self.assigned[rank])) < len(device.sizes) + self.ahead:
-                    request = AssignmentRequest(
+                    request = StepReport(
                         rank=rank, loader=0, epoch=0, index=index, num_epochs=1, logged=[], sums=[], weights=[],
                         staleness=0, done=len(device.sizes), **device.report(),
                     )  # fmt: skip
@@ -175,7 +175,7 @@ def test_unmeasured_workers_take_only_what_a_full_one_cannot() -> None:
     limits = SizeLimits(PartitionConfig(), range(3))
     limits.await_memory()
     empty = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0}
-    limits.record(AssignmentRequest(rank=0, loader=0, epoch=0, index=0, num_epochs=1, max_samples=9, **empty))
+    limits.record(StepReport(rank=0, loader=0, epoch=0, index=0, num_epochs=1, max_samples=9, **empty))
     assert limits.caps(Loader(360, 36, trains=True)) == [9, 14, 13]
 
 

@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+from asking import Coordinator
 
-from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, PartitionConfig, RunConfig
-from hpcps.protocol.batch_messages import AssignmentRequest, LoaderOpen
+from hpcps.protocol.batch_messages import LoaderOpen, StepReport
 
 
 def open_job(
@@ -30,7 +30,7 @@ def open_job(
 
 def ask(job: Coordinator, rank: int, index: int, **fields: Any) -> list[Any]:
     empty = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0, "done": index}
-    return job.on_request(AssignmentRequest(rank=rank, loader=0, epoch=0, index=index, num_epochs=1, **empty | fields))
+    return job.on_request(StepReport(rank=rank, loader=0, epoch=0, index=index, num_epochs=1, **empty | fields))
 
 
 def run(
@@ -123,13 +123,14 @@ def test_the_first_batches_of_a_script_wait_for_the_last_worker(num_workers: int
     assert sorted(rank for rank, _ in ask(job, 0, 1)) == list(range(num_workers))
 
 
-@pytest.mark.parametrize(("step_s", "length"), [(0.01, 8), (0.07, 4), (0.3, 1)])
-def test_a_script_with_short_steps_asks_less_often_after_the_warm_up(step_s: float, length: int) -> None:
+@pytest.mark.parametrize(("step_s", "length"), [(0.001, 64), (0.07, 4), (0.3, 1)])
+def test_plans_grow_while_short_steps_are_steady(step_s: float, length: int) -> None:
     job = open_job(2, 64, is_script=True)
-    asked = [0]
-    while (index := asked[-1]) < 48:
-        first, second = (response for rank in (0, 1) for _, response in ask(job, rank, index, sent_s=index * step_s))
-        assert len(first.lease) == len(second.lease)
-        asked.append(index + 1 + len(first.lease))
-    assert asked[:30] == list(range(30))
-    assert asked[-1] - asked[-2] == length
+    firsts = [0]
+    while (index := firsts[-1]) < 800:
+        times = {"sent_s": index * step_s, "step": [1.0]}
+        first, second = (response for rank in (0, 1) for _, response in ask(job, rank, index, **times))
+        assert first.num_batches == second.num_batches
+        firsts.append(index + first.num_batches)
+    assert firsts[:16] == list(range(16))
+    assert firsts[-1] - firsts[-2] == length

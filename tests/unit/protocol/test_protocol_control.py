@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hpcps.errors import ProtocolError
-from hpcps.protocol.batch_messages import AssignmentRequest, BarrierEnter, BarrierLeave, BatchAssignment, LoaderOpen
+from hpcps.protocol.batch_messages import BarrierEnter, BarrierLeave, BatchAssignment, LoaderOpen, StepReport
 from hpcps.protocol.control import (
     Done,
     EndOfData,
@@ -26,7 +26,7 @@ MESSAGES: list[ControlMessage] = [
     Register(rank=1, digest="ab-cd", route="{}", tensors="[]", rules=['"ü\\"']),
     RegisterResponse(refusal=""),
     LoaderOpen(rank=1, loader=0, num_samples=10, global_batch=4, trains=True),
-    AssignmentRequest(
+    StepReport(
         rank=1,
         loader=0,
         epoch=2,

@@ -20,7 +20,7 @@ from hpcps.coordinator.progress_meter import ProgressMeter
 from hpcps.core.config import LogConfig, RunConfig
 from hpcps.core.events import ProgressEvent
 from hpcps.errors import ConfigError, LaunchError
-from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.batch_messages import StepReport
 from hpcps.telemetry.console import fitted
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
@@ -42,7 +42,7 @@ class Made:
             num_samples = 0 if rank == idle else batch_size
             step = [self.now_s, num_samples, own_s, self._step_s - own_s, self._step_s, 8, 8, 0] if batch_size else []
             self.meter.count(
-                AssignmentRequest(
+                StepReport(
                     rank=rank, loader=0, epoch=0, index=0, num_epochs=2, timed=[], logged=[], sums=[], weights=[],
                     staleness=0, num_samples=num_samples, step=step, sent_s=self.now_s + 50 * rank,
                 )
@@ -223,7 +223,7 @@ def test_samples_in_a_first_report_have_no_throughput(capsys: pytest.CaptureFixt
     meter, progress = ProgressMeter(RunConfig(), EventLog(None, rank=0)), Progress()
     for index, sent_s in enumerate((100.0, 102.0)):
         rest = {"timed": [], "logged": [], "sums": [], "weights": [], "staleness": 0, "num_epochs": 0}
-        meter.count(AssignmentRequest(rank=1, loader=0, epoch=0, index=index, num_samples=32, sent_s=sent_s, **rest))
+        meter.count(StepReport(rank=1, loader=0, epoch=0, index=index, num_samples=32, sent_s=sent_s, **rest))
         progress.num_samples += 32
         meter.show(progress, is_async=False)
     (line,) = capsys.readouterr().err.splitlines()

@@ -6,36 +6,31 @@ from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.worker.epoch import Epoch
 
 
-def assignment(
-    index: int, *, count: int = 2, groups: tuple[tuple[int, ...], ...] = (), end: bool = False
-) -> BatchAssignment:
-    return BatchAssignment(
-        loader=0,
-        epoch=3,
-        index=index,
-        end=end,
-        start=2 * index,
-        count=count,
-        group_count=4,
-        batch_frac=1.0,
-        generation=len(groups),
-        groups=[list(group) for group in groups],
-    )
+def assignment(index: int, **fields: object) -> BatchAssignment:
+    return BatchAssignment(loader=0, epoch=3, index=index, **fields)
 
 
-def test_batches_are_prefetched_and_yielded_one_by_one() -> None:
+def test_a_worker_computes_its_slices_from_the_plans() -> None:
     epoch = Epoch(loader=0, number=3)
-    assert [epoch.request(), epoch.request(), epoch.request()] == [0, 1, 2]
-    for index in range(2):
-        epoch.on_assignment(assignment(index, groups=((1,), (2,)) if index else ()), waited_s=0.5)
-        epoch.add(assignment(index), f"work {index}")
-    assert (epoch.has_open_requests, epoch.waited_s) == (True, 1.0)
-    assert [each.index for each in epoch.regroupings] == [1]
-    assert epoch.pop() == (assignment(0), "work 0")
-    epoch.num_done += 1
-    assert epoch.pop() == (assignment(1), "work 1")
-    epoch.on_assignment(assignment(2, end=True), waited_s=0.0)
-    assert (epoch.has_open_requests, epoch.num_requested, epoch.num_yielded, epoch.num_done) == (False, 3, 2, 1)
+    epoch.on_plan(assignment(0, num_batches=3, start=5, count=2, group_start=4, batch_count=8, groups=[[1], [2]]))
+    epoch.on_plan(assignment(3, start=27, count=1, group_start=26, batch_start=24, batch_count=4))
+    found = []
+    while (each := epoch.next_assignment()) is not None:
+        found.append((each.index, each.batch_start, each.group_start, each.start, each.count))
+        assert each.groups == [[1], [2]]
+        epoch.num_assigned += 1
+    assert found == [(0, 0, 4, 5, 2), (1, 8, 12, 13, 2), (2, 16, 20, 21, 2), (3, 24, 26, 27, 1)]
+    assert [each.index for each in epoch.regroupings] == [0]
+    epoch.on_plan(assignment(4, end=True))
+    assert epoch.next_assignment().end
+
+
+def test_a_worker_reports_once_in_a_plan_and_while_it_lacks_the_next() -> None:
+    epoch = Epoch(loader=0, number=3)
+    epoch.on_plan(assignment(0, num_batches=8, report_at=5))
+    assert [index for index in range(10) if epoch.take_report(index)] == [5, 8, 9]
+    epoch.on_plan(assignment(8, end=True))
+    assert not epoch.take_report(10)
 
 
 def test_a_batch_without_samples_may_be_skipped() -> None:

@@ -12,7 +12,6 @@ from ranks import run_ranks
 from torch.utils.data import TensorDataset
 
 import hpcps.torch as ht
-from hpcps.protocol.batch_messages import BatchAssignment
 from hpcps.runtime.job import Job
 from hpcps.worker.control_client import ControlClient
 
@@ -32,14 +31,14 @@ def train(job: Job, *, num_loader_workers: int) -> None:
 
 
 @pytest.mark.parametrize("num_loader_workers", [0, 1])
-def test_a_withheld_assignment_makes_no_worker_slow(monkeypatch: pytest.MonkeyPatch, num_loader_workers: int) -> None:
-    wait, clock = ControlClient.wait_assignment, simulate_time(monkeypatch)
+def test_a_withheld_plan_makes_no_worker_slow(monkeypatch: pytest.MonkeyPatch, num_loader_workers: int) -> None:
+    wait, clock = ControlClient.wait, simulate_time(monkeypatch)
 
-    def late(self: ControlClient, loader: int, epoch: int, index: int) -> BatchAssignment:
-        clock.sleep(WITHHELD_S)
-        return wait(self, loader, epoch, index)
+    def late(self: ControlClient, what: str, **options: Any) -> None:
+        clock.sleep(WITHHELD_S * what.startswith("batch"))
+        wait(self, what, **options)
 
-    monkeypatch.setattr(ControlClient, "wait_assignment", late)
+    monkeypatch.setattr(ControlClient, "wait", late)
     steps = run_ranks(partial(train, num_loader_workers=num_loader_workers), num_workers=1).of_event("step")
     assert len(steps) == 10
     assert max(step["compute_s"] for step in steps[3:]) < WITHHELD_S / 2

@@ -1,4 +1,4 @@
-"""Workers that hold a lease train on the same batches as workers that request each one."""
+"""Workers train on the same batches, however many a plan covers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hpcps.coordinator.service import CoordinatorService
 from hpcps.coordinator.state_machine import Coordinator
 from hpcps.core.config import CapacityConfig, CheckpointConfig, DataConfig, RunConfig
 from hpcps.errors import DataError
-from hpcps.protocol.batch_messages import AssignmentRequest
+from hpcps.protocol.batch_messages import StepReport
 from hpcps.runtime.job import Job
 
 NUM_SAMPLES, BATCH = 12 * 40 + 5, 12
@@ -25,9 +25,9 @@ def config_of(lease_steps: int = 8, **settings: Any) -> RunConfig:
 
 
 @pytest.fixture
-def requests(monkeypatch: pytest.MonkeyPatch) -> list[AssignmentRequest]:
-    seen, on_request = [], Coordinator.on_request
-    monkeypatch.setattr(Coordinator, "on_request", lambda self, each: seen.append(each) or on_request(self, each))
+def reports(monkeypatch: pytest.MonkeyPatch) -> list[StepReport]:
+    seen, on_report = [], Coordinator.on_report
+    monkeypatch.setattr(Coordinator, "on_report", lambda self, each: seen.append(each) or on_report(self, each))
     return seen
 
 
@@ -51,8 +51,8 @@ def train(job: Job, *, stop: int | None = None, **loading: Any) -> tuple[torch.T
 @pytest.mark.slow
 @pytest.mark.parametrize("stop", [None, 19, 26])
 @pytest.mark.parametrize("prefetch_steps", [1, 2, 5])
-def test_a_lease_changes_only_the_number_of_requests(
-    stop: int | None, prefetch_steps: int, requests: list[AssignmentRequest], monkeypatch: pytest.MonkeyPatch
+def test_the_length_of_plans_changes_only_the_number_of_reports(
+    stop: int | None, prefetch_steps: int, reports: list[StepReport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts, on_done = [], CoordinatorService.on_done
     monkeypatch.setattr(
@@ -60,11 +60,12 @@ def test_a_lease_changes_only_the_number_of_requests(
     )
     found = []
     for lease_steps in (1, 16):
-        requests.clear()
+        reports.clear()
         config = RunConfig(data=DataConfig(lease_steps=lease_steps, prefetch_steps=prefetch_steps))
         results = run_ranks(lambda job: train(job, stop=stop), num_workers=3, config=config).results
-        found.append(([batches for _, batches in results], counts[-1], len(requests)))
+        found.append(([batches for _, batches in results], counts[-1], len(reports)))
     assert found[0][:2] == found[1][:2]
+    assert found[0][1] == 2 * (stop or 41), "only the batches that the scripts got count"
     assert found[1][2] < (0.5 if prefetch_steps < 5 else 1) * found[0][2]
 
 
@@ -87,7 +88,7 @@ def test_a_samplers_end_is_not_passed() -> None:
     assert run_ranks(worker, num_workers=3, config=config_of(32)).results[0].tolist() == [-2.0] * NUM_SAMPLES
 
 
-def test_a_worker_that_leaves_alone_is_named_although_the_others_do_not_ask() -> None:
+def test_a_worker_that_leaves_alone_is_named_although_the_others_do_not_report() -> None:
     with pytest.raises(DataError, match="rank 1 left it after 20 batches"):
         run_ranks(lambda job: train(job, stop=20 if job.is_first else None), num_workers=3, config=config_of(32))
 
@@ -96,7 +97,7 @@ def test_a_worker_that_leaves_alone_is_named_although_the_others_do_not_ask() ->
 def test_a_worker_that_leaves_alone_is_named_if_its_next_gradient_arrives_before_the_coordinator_knows(
     is_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("hpcps.coordinator.state_machine.check_early_exit", lambda request, pass_: None)
+    monkeypatch.setattr(Coordinator, "_tell_groups", lambda *_: None)
     leaver, other = (1, 2) if is_first else (2, 1)
     with pytest.raises(DataError, match=f"at rank {other}: rank {leaver} left it after 20 batches"):
         run_ranks(
@@ -105,7 +106,7 @@ def test_a_worker_that_leaves_alone_is_named_if_its_next_gradient_arrives_before
 
 
 @pytest.mark.slow
-def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
+def test_a_checkpoint_ends_a_plan_and_resumes(tmp_path: Path) -> None:
     config = config_of(32, checkpoint=CheckpointConfig(dir=str(tmp_path), every="27", keep=9))
     whole = run_ranks(train, num_workers=3, config=config).results
     first, *later = sorted(tmp_path.glob("step-*"))
@@ -118,20 +119,20 @@ def test_a_checkpoint_ends_a_lease_and_resumes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_bound_on_leads_that_begins_during_a_lease_does_not_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bound_on_leads_that_begins_during_a_plan_does_not_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
     """A bound returns when a group that had stopped trains again."""
-    on_request = Coordinator.on_request
+    on_report = Coordinator.on_report
 
-    def bounding(coordinator: Coordinator, request: AssignmentRequest) -> list[object]:
-        return on_request(coordinator, request) + (coordinator.set_ssp(2) if request.index > 12 else [])
+    def bounding(coordinator: Coordinator, request: StepReport) -> list[object]:
+        return on_report(coordinator, request) + (coordinator.set_ssp(2) if request.index > 12 else [])
 
-    monkeypatch.setattr(Coordinator, "on_request", bounding)
+    monkeypatch.setattr(Coordinator, "on_report", bounding)
     results = run_ranks(train, num_workers=4, config=config_of(32, sync_mode="async")).results
     assert [len(batches) for _, batches in results] == [82] * 4
 
 
 @pytest.mark.slow
-def test_a_worker_that_runs_out_of_memory_loses_at_most_one_lease() -> None:
+def test_a_worker_that_runs_out_of_memory_loses_at_most_one_plan() -> None:
     def lose(job: Job) -> int:
         model, num_failed = torch.nn.ParameterList([torch.zeros(60 * 200)]), 0
         optimizer = ht.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=1.0), model, job, loss="sum")
