@@ -1,11 +1,15 @@
-"""The entries of an export or a ``state_dict`` for a table of which only some rows are stored."""
+"""The entries of an export or a ``state_dict`` for a table of which only some rows are stored.
+
+These and matrices are read and copied in chunks.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -15,9 +19,11 @@ from hpcps.comm.channel import Array
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID, RowInit
 
-__all__ = ["ENTRIES", "KeyedRows", "as_floats", "initial_rows"]
+__all__ = ["ENTRIES", "KeyedRows", "copy_rows", "gather_rows", "initial_rows", "row_chunks"]
 
 ENTRIES = ("ids", "rows", "seed", "std", "training_seed", "training_std")
+CHUNK_ROWS = 1 << 16
+"""Rows read or written at a time, so that no worker holds a whole table in memory."""
 _CHECKED_IDS = 1 << 20
 """Ids that are compared at a time."""
 
@@ -76,18 +82,13 @@ class KeyedRows:
                 found[f"{start}std"] = torch.tensor(initial.std, dtype=torch.float64, device="cpu")
         return found
 
-    def chunks(self, num_rows: int) -> Iterator[tuple[Array, Array]]:
-        """Yield this many ids at a time, and their rows."""
-        for begin in range(0, len(self.ids), num_rows):
-            yield self.ids[begin : begin + num_rows].numpy(), as_floats(self.rows[begin : begin + num_rows])
-
     def look_up(self, ids: Array, out: Array) -> None:
         """Write the rows of those ids that have one to ``out``, of shape [ids, dim]."""
         known = self.ids.numpy()
         if known.size:
             places = np.searchsorted(known, ids)
             is_stored = known.take(places, mode="clip") == ids
-            out[is_stored] = as_floats(self.rows[torch.from_numpy(places[is_stored])])
+            out[is_stored] = _as_floats(self.rows[torch.from_numpy(places[is_stored])])
 
 
 def _find_initial(state: Mapping[str, Any], prefix: str) -> RowInit | None:
@@ -99,9 +100,34 @@ def _find_initial(state: Mapping[str, Any], prefix: str) -> RowInit | None:
     return RowInit(int(state[f"{prefix}seed"]), std)
 
 
-def as_floats(rows: torch.Tensor) -> Array:
-    """Rows of any dtype and device as a contiguous float32 array."""
-    return np.ascontiguousarray(rows.detach().float().cpu().numpy())
+def row_chunks(given: Any) -> Iterator[tuple[Array, Array]]:
+    """Yield chunks of ids and their rows, from `KeyedRows` or any matrix that supports slicing."""
+    rows = given.rows if isinstance(given, KeyedRows) else given
+    for begin in range(0, rows.shape[0], CHUNK_ROWS):
+        piece = _as_floats(rows[begin : begin + CHUNK_ROWS])
+        ids = begin + np.arange(len(piece))
+        yield ids if rows is given else given.ids.numpy()[ids], piece
+
+
+def gather_rows(read: Callable[[Array], Array], ids: Array, dim: int) -> torch.Tensor:
+    """Read the rows of some ids in chunks. Several chunks are backed by a temporary file that is freed with them."""
+    if ids.size <= CHUNK_ROWS:
+        return torch.tensor(read(ids) if ids.size else np.empty((0, dim), np.float32), device="cpu")
+    with tempfile.TemporaryFile() as file:
+        file.writelines(read(ids[begin : begin + CHUNK_ROWS]).data for begin in range(0, ids.size, CHUNK_ROWS))
+        file.flush()
+        return torch.from_numpy(np.memmap(file, np.float32, "r+", shape=(ids.size, dim)))
+
+
+def copy_rows(given: Any) -> torch.Tensor | KeyedRows:
+    """Copy what `row_chunks` accepts to float32 on the CPU."""
+    if isinstance(given, KeyedRows):
+        return replace(given, ids=given.ids.clone(), rows=cast(torch.Tensor, copy_rows(given.rows)))
+    return gather_rows(lambda ids: _as_floats(given[ids[0] : ids[-1] + 1]), np.arange(given.shape[0]), given.shape[1])
+
+
+def _as_floats(rows: Any) -> Array:
+    return np.ascontiguousarray(rows.detach().float().cpu() if isinstance(rows, torch.Tensor) else rows, np.float32)
 
 
 def initial_rows(ids: Array, dim: int, initial: RowInit) -> Array:

@@ -11,17 +11,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 
 from hpcps.checkpoint.directory import newest_checkpoint
 from hpcps.checkpoint.export import read_states, table_matrix, table_prefixes
 from hpcps.checkpoint.export_file import flatten, read_export
 from hpcps.checkpoint.hooks import SnapshotHook
-from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, as_floats
+from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, row_chunks
 from hpcps.checkpoint.messages import StartEntry, StartRequest, StartResult
 from hpcps.checkpoint.reader import CheckpointReader
-from hpcps.checkpoint.saved_table import Chunk, SavedTable, chunk_rows, saved_tables
+from hpcps.checkpoint.saved_table import Chunk, SavedTable, saved_tables
 from hpcps.errors import ConfigError, HpcpsError, StorageError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.protocol.update_rule import RuleSpec
@@ -148,10 +147,7 @@ def _take_table(source: _Source, prefix: str, dim: int) -> SavedTable | None:
         source.values.pop(prefix + name, None)
 
     def chunks() -> Iterator[Chunk]:
-        for begin in range(0, len(rows), chunk_rows(dim)):
-            end = min(begin + chunk_rows(dim), len(rows))
-            ids = np.arange(begin, end) if keyed is None else keyed.ids[begin:end].numpy()
-            yield ids, as_floats(rows[begin:end]), np.empty((ids.size, 0), np.float32)
+        return ((ids, values, values[:, :0]) for ids, values in row_chunks(keyed or rows))
 
     table = SavedTable(num_rows=len(rows), dim=dim, num_stored=len(rows), chunks=chunks)
     if keyed is None:

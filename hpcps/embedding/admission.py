@@ -50,17 +50,13 @@ class Admission:
         is_admitted = found[:, 0] >= self._spec.admit_after
         if is_admitted.all():
             return list(ids), list(gradients)
-        masks = [is_admitted[np.searchsorted(unique, worker_ids)] for worker_ids in ids]
-        rows = [each.reshape(worker_ids.size, self._spec.dim) for each, worker_ids in zip(gradients, ids, strict=True)]
-        return (
-            [worker_ids[mask] for worker_ids, mask in zip(ids, masks, strict=True)],
-            [each[mask].reshape(-1) for each, mask in zip(rows, masks, strict=True)],
-        )
+        masks = [is_admitted[np.searchsorted(unique, own)] for own in ids]
+        kept = [rows.reshape(-1, self._spec.dim)[mask].ravel() for rows, mask in zip(gradients, masks, strict=True)]
+        return [own[mask] for own, mask in zip(ids, masks, strict=True)], kept
 
     def admit_loaded(self, ids: Array) -> None:
         """Treat ids whose rows were loaded without an access table as admitted, and as used in this step."""
-        accesses = np.tile(np.array([self._spec.admit_after, self._step], np.float32), ids.size)
-        self._accesses.restore(ids, accesses, np.empty(0, np.float32))
+        self.restore(ids, np.tile(np.array([self._spec.admit_after, 0], np.float32), (ids.size, 1)), saved_step=0)
 
     def restore(self, ids: Array, accesses: Array, *, saved_step: int) -> None:
         """Store rows of an access table that was saved at ``saved_step``; each id keeps its age."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -50,13 +51,9 @@ def _align(average: TableState, current: TableState) -> torch.Tensor | KeyedRows
     A row that neither has stored still has its initial values, which are also its average.
     """
     before, now = average.all_rows(), current.all_rows()
-    if isinstance(before, KeyedRows) and isinstance(now, KeyedRows):
-        ids = np.union1d(before.ids.numpy(), now.ids.numpy())
-    else:
-        ids = np.arange(current.num_embeddings)
+    keyed = [each for each in (before, now) if isinstance(each, KeyedRows)]
+    ids = np.union1d(*(each.ids.numpy() for each in keyed)) if len(keyed) == 2 else np.arange(current.num_embeddings)
     values = average.select_rows(before, ids)
     average._parameters["weight"] = torch.nn.Parameter(values)
     current._parameters["weight"] = torch.nn.Parameter(current.select_rows(now, ids))
-    if isinstance(before, KeyedRows) and isinstance(now, KeyedRows):
-        return KeyedRows(torch.from_numpy(ids), values, now.initial, now.training_initial)
-    return values
+    return replace(keyed[1], ids=torch.from_numpy(ids), rows=values) if len(keyed) == 2 else values

@@ -1,27 +1,93 @@
-"""The base class of server-side embedding modules: fetches the rows of a batch."""
+"""The base class of server-side embedding modules: fetches the rows of a batch.
+
+On the CPU the native kernels expand and pool them; otherwise torch's operators do.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from typing import NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 import torch
 
 from hpcps import kernels
 from hpcps.checkpoint.keyed_rows import KeyedRows
+from hpcps.embedding.banks import NO_IDS
 from hpcps.embedding.client import Ids
 from hpcps.embedding.lookups import Lookups, UniqueIds, host_ids
-from hpcps.embedding.pooling import Bags, GradientSink, pool
-from hpcps.embedding.state import TableState
+from hpcps.embedding.state import GradientSink, TableState
 from hpcps.errors import ConfigError, DataError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.torch.device.devices import accelerator
 from hpcps.torch.intercept.autograd import uncompiled
 from hpcps.worker.client import Array
 
-__all__ = ["ServerTable", "request_rows"]
+__all__ = ["Bags", "ServerTable", "bag_offsets", "request_rows"]
+
+
+with torch.inference_mode(False):
+    _LEAF = torch.empty(0, device="cpu", requires_grad=True)
+
+
+class Bags(NamedTuple):
+    """Which rows make each vector of a result; `hpcps.kernels.reference.lookups.pool_rows` describes the fields.
+
+    ``shape`` is that of the result without its last dimension. The row ``frozen`` is returned but gets no gradient.
+    """
+
+    shape: tuple[int, ...]
+    places: Ids
+    offsets: Ids = NO_IDS
+    mean: bool = False
+    padding: int = -1
+    frozen: int = -1
+
+
+class _Pool(torch.autograd.Function):
+    """Its only tensor input is empty, and makes autograd call it in a backward pass that reaches all parameters."""
+
+    @staticmethod
+    def forward(ctx: Any, _: torch.Tensor, call: tuple[Array, Bags, GradientSink]) -> torch.Tensor:
+        rows, ctx.bags, ctx.on_gradient = call
+        ctx.shape = rows.shape
+        return _pool_rows(rows, ctx.bags, None)
+
+    @staticmethod
+    @uncompiled
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[None, None]:
+        bags: Bags = ctx.bags
+        given = gradient.numpy(force=True).reshape(-1, ctx.shape[1])
+        if given.strides[1] != given.itemsize:
+            given = np.ascontiguousarray(given)
+        sums = np.empty(ctx.shape, np.float32)
+        skipped = max(bags.padding, bags.frozen)
+        kernels.unpool_rows(given, bags.places, bags.offsets, sums, mean=bags.mean, padding=skipped)
+        ctx.on_gradient(lambda: sums)
+        return None, None
+
+
+def _pool_rows(rows: Array, bags: Bags, on_gradient: GradientSink | None) -> torch.Tensor:
+    """Sum or average the rows of each bag. Backward passes give the rows' gradient to ``on_gradient``."""
+    if on_gradient is not None:
+        pooled: torch.Tensor = _Pool.apply(_LEAF, (rows, bags, on_gradient))  # type: ignore[no-untyped-call]
+        return pooled
+    # Not from_numpy, whose result the check of the loss in the first steps would read as a literal, value by value.
+    out = torch.empty(*bags.shape, rows.shape[1], dtype=torch.float32, device="cpu")
+    matrix = out.numpy().reshape(-1, rows.shape[1])
+    kernels.pool_rows(rows, bags.places, bags.offsets, matrix, mean=bags.mean, padding=bags.padding)
+    return out
+
+
+def bag_offsets(ids: torch.Tensor, offsets: torch.Tensor | None, *, has_last: bool) -> Ids | None:
+    """Convert the offsets of ``torch.nn.EmbeddingBag`` for `Bags`; None for unusual ones, which torch must judge."""
+    if offsets is None:
+        return NO_IDS if ids.dim() == 2 else None
+    if ids.dim() != 1 or offsets.dim() != 1 or not offsets.is_cpu or offsets.is_floating_point():
+        return None
+    found = np.concatenate([offsets.numpy(), NO_IDS if has_last else [len(ids)]], dtype=np.int64)
+    return found if found.size > 1 and found[0] == 0 and found[-1] == len(ids) else None
 
 
 class ServerTable(TableState):
@@ -67,7 +133,7 @@ class ServerTable(TableState):
 
     def _pool(self, unique: Ids, bags: Bags) -> torch.Tensor:
         rows, sink = self._look_up(unique)
-        return pool(rows, bags, sink)
+        return _pool_rows(rows, bags, sink)
 
     def _look_up(self, unique: Ids, *, exact: bool = False) -> tuple[Array, GradientSink | None]:
         """Some rows from the servers, and the function that takes their gradient if they need one."""
@@ -109,19 +175,16 @@ class ServerTable(TableState):
             rows.requires_grad_().register_hook(_refuse_without_job)  # type: ignore[no-untyped-call]
         return rows
 
-    def _indices(self, found: UniqueIds, ids: torch.Tensor, device: torch.device) -> torch.Tensor:
-        """The index of each id among the distinct ones, on a device."""
-        return _to_device(found.inverse.reshape(ids.shape), device)
-
     def _padding_index(self, found: UniqueIds) -> int | None:
         if self.padding_idx is None:
             return None
         index = int(found.unique.searchsorted(self.padding_idx))
         return index if index < found.unique.size and found.unique[index] == self.padding_idx else None
 
-    def _device(self, ids: torch.Tensor) -> torch.device:
-        """The device on which the model computes. Ids may stay on the CPU, which has to read them anyway."""
-        return self.weight.device if ids.is_cpu else ids.device
+    def _on_device(self, found: UniqueIds, ids: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """The index of each id among the distinct ones, and their rows, where the model computes."""
+        device = self.weight.device if ids.is_cpu else ids.device  # ids may stay on the CPU, which has to read them
+        return _to_device(found.inverse.reshape(ids.shape), device), self._fetch(found.unique, device)
 
 
 @uncompiled

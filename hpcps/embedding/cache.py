@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
-import numpy.typing as npt
 
 from hpcps.comm.channel import Array
-from hpcps.embedding.client import Ids, RowClient
+from hpcps.embedding.client import Ids, Request, RowClient
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
@@ -45,13 +44,13 @@ class HotRows:
         self._rows = np.empty((0, dim), np.float32)
         self._steps = np.empty(0, np.int64)
         """The step at which each row was fetched."""
-        self._candidates: list[tuple[Ids, Array, npt.NDArray[np.int64]]] = []
+        self._candidates: list[tuple[Ids, Array, Array]] = []
         """Fetched rows that may enter the cache."""
         self._min_count = -1.0
         """A row needs a higher count than this to become a candidate."""
         self._decay_step = 0
 
-    def find(self, ids: Ids, since: int) -> tuple[npt.NDArray[np.bool_], Array]:
+    def find(self, ids: Ids, since: int) -> tuple[Array, Array]:
         """The mask of the ids that are cached and were fetched at step ``since`` or later, and their rows."""
         self._counts[ids % self._counts.size] += 1
         indices, found = self._indices(ids)
@@ -88,7 +87,7 @@ class HotRows:
         self._rows = rows[first]
         self._steps = steps[first]
 
-    def _indices(self, ids: Ids) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.bool_]]:
+    def _indices(self, ids: Ids) -> tuple[Array, Array]:
         """The index at which each id would be cached, and whether it is."""
         if not self._ids.size:
             return np.zeros(ids.size, np.intp), np.zeros(ids.size, np.bool_)
@@ -103,27 +102,25 @@ class CachedRows(RowClient):
         client: the worker's client.
         tables: all tables of the job.
         frozen: numbers of the tables that are not trained.
+
+    Attributes:
+        num_hits: rows that the cache has served; the caller resets it.
     """
 
     def __init__(self, client: WorkerClient, tables: Sequence[TableSpec], frozen: Collection[int]) -> None:
         super().__init__(client, tables)
         self._frozen = frozen
-        self._num_hits = 0
-        self._cached_requests: dict[int, tuple[Mapping[int, Ids], dict[int, tuple[npt.NDArray[np.bool_], Array]]]] = {}
-        """By request: the ids requested from the servers, and per table the hit mask and the cached rows."""
+        self.num_hits = 0
         self.invalidate()
 
     def invalidate(self) -> None:
         """Invalidate the cache."""
         self._caches: dict[int, HotRows] = {}
-        self._cache_generation = self._client.grouping.generation
 
     def request(
         self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False, stored_only: Collection[int] = ()
-    ) -> int:
+    ) -> Request:
         """Request the rows that are not cached."""
-        if self._cache_generation != self._client.grouping.generation:
-            self.invalidate()
         cached = {}
         uses_network = self._client.channel.slowest_link_bytes_per_s > 0
         may_be_stale = len(self._client.grouping.groups) > 1
@@ -132,30 +129,23 @@ class CachedRows(RowClient):
             if table in self._frozen or (may_be_stale and table not in stored_only):
                 since = 0 if table in self._frozen else self._num_steps + early - self._client.config.staleness.bound
                 cached[table] = self._cache_of(table).find(wanted, since)
-        self._num_hits += sum(len(rows) for _, rows in cached.values())
+        self.num_hits += sum(len(rows) for _, rows in cached.values())
         missing = {table: wanted[~cached[table][0]] if table in cached else wanted for table, wanted in ids.items()}
-        number = super().request(missing, early=early, exact=exact, stored_only=stored_only)
-        self._cached_requests[number] = missing, cached
-        return number
+        request = super().request(missing, early=early, exact=exact, stored_only=stored_only)
+        request.cached = {table: (missing[table], *found) for table, found in cached.items()}
+        return request
 
-    def wait(self, number: int) -> dict[int, Array]:
+    def wait(self, request: Request) -> dict[int, Array]:
         """Wait for a request and merge its rows with the cached ones."""
-        missing, cached = self._cached_requests.pop(number)
-        found = super().wait(number)
-        for table, (hits, rows) in cached.items():
+        found = super().wait(request)
+        for table, (missing, hits, rows) in request.cached.items():
             merged = np.empty((hits.size, self.tables[table].dim), np.float32)
             merged[hits] = rows
             if table in found:
                 merged[~hits] = found[table]
-                self._cache_of(table).keep(missing[table], found[table], self._num_steps)
+                self._cache_of(table).keep(missing, found[table], self._num_steps)
             found[table] = merged
         return found
-
-    def take_hits(self) -> int:
-        """The number of cache hits since the last call."""
-        hits = self._num_hits
-        self._num_hits = 0
-        return hits
 
     def _cache_of(self, table: int) -> HotRows:
         if table not in self._caches:

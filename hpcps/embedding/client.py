@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
@@ -18,21 +19,29 @@ import numpy as np
 from hpcps.comm.channel import Array, BulkMessage, Bytes
 from hpcps.core.codecs import Codec
 from hpcps.core.units import MiB
-from hpcps.embedding.banks import BankIds, count_ids, make_banks, split_body, split_rows
+from hpcps.embedding.banks import NO_IDS, BankIds, count_ids, make_banks, split_body, split_rows
 from hpcps.embedding.partition import RowRouter, initial_partition, owners_of
-from hpcps.embedding.protocol import NUM_PARTS, RowGradients, RowRequest, RowResponse, TableCall, pack_rows, unpack_rows
+from hpcps.embedding.protocol import (
+    NUM_PARTS,
+    Clock,
+    RowGradients,
+    RowRequest,
+    RowResponse,
+    TableCall,
+    pack_rows,
+    unpack_rows,
+)
 from hpcps.embedding.row_codec import decode_rows, encode_rows, gradient_codec, rows_bytes
 from hpcps.kernels.reference.rows import Ids
 from hpcps.protocol.batch_messages import RowMigrationRequest
 from hpcps.protocol.table_spec import TableSpec
 from hpcps.worker.client import WorkerClient
 
-__all__ = ["Ids", "RowClient"]
+__all__ = ["Ids", "Request", "RowClient"]
 
 _Places: TypeAlias = list[Ids | None]
 """By bank: the ascending places of some ids among all given ones; None: all of them."""
 
-_REQUEST_NUMBERS = itertools.count(1)
 _MIGRATION_BYTES, _MIGRATION_FRAC = 64 * MiB, 0.01
 """Bytes of rows scanned per round of a migration; with bounded memory, a fraction of ``tables.memory_bytes``."""
 _LISTED_IDS = 1 << 22
@@ -40,10 +49,11 @@ _LISTED_IDS = 1 << 22
 
 
 @dataclass(slots=True, kw_only=True)
-class _Pending:
+class Request:
     """A pending request, whose rows are filled in as the responses arrive.
 
     Args:
+        number: identifies it in the responses.
         num_missing: outstanding responses.
         ids: the requested ids, by bank.
         places: where each server's rows belong.
@@ -51,16 +61,19 @@ class _Pending:
         exact: the rows arrive uncompressed.
         stored_only: the tables that give zeros for an id without a stored row.
         clock: this worker's clock when it was made or refreshed; None: a prefetch, whose rows may still change.
+        cached: by table, the ids that `CachedRows` has requested, the mask of the others, and their rows.
         results: the responses to a `TableCall`, with their bodies.
     """
 
+    number: int = field(default_factory=itertools.count(1).__next__)
     num_missing: int = 0
     ids: list[BankIds] = field(default_factory=list)
     places: list[_Places] = field(default_factory=list)
     rows: list[Array] = field(default_factory=list)
     exact: bool = False
     stored_only: tuple[int, ...] = ()
-    clock: tuple[int, int] | None = None
+    clock: Clock | None = None
+    cached: dict[int, tuple[Ids, Array, Array]] = field(default_factory=dict)
     results: list[tuple[RowResponse, Bytes]] = field(default_factory=list)
 
 
@@ -71,10 +84,9 @@ class RowClient:
         self._client = client
         self.tables = tuple(tables)
         self._banks = make_banks(tables)
-        self._no_ids = [bank.concat({}) for bank in self._banks]
         self._servers = client.roles.servers
-        self._clock = (-1, 0)
-        """The generation, and this worker's number of pushes in it."""
+        self._num_pushes: Counter[int] = Counter()
+        """By generation."""
         self._num_steps = 0
         facts = client.control.facts
         rates = [facts[server].bytes_per_s for server in sorted(facts)] or [1.0]
@@ -85,7 +97,7 @@ class RowClient:
         if len(self._servers) > 1 and client.rank == client.roles.workers[0]:
             row_bytes = 4 * max((spec.dim for spec in tables), default=0)
             self._router = RowRouter(client.config.routing, rates, row_bytes=row_bytes)
-        self._pending: dict[int, _Pending] = {}
+        self._pending: dict[int, Request] = {}
         """By request number."""
         client.control.on_bulk = self._on_bulk
 
@@ -102,8 +114,8 @@ class RowClient:
 
     def request(
         self, ids: Mapping[int, Ids], *, early: bool = False, exact: bool = False, stored_only: Collection[int] = ()
-    ) -> int:
-        """Request rows with one message to each server, and return the request number.
+    ) -> Request:
+        """Request rows with one message to each server.
 
         Args:
             ids: the row ids, by table number.
@@ -112,60 +124,49 @@ class RowClient:
             stored_only: the tables that give zeros for an id without a stored row, instead of its initial values.
         """
         wanted = [bank.concat({table: [own] for table, own in ids.items()}) for bank in self._banks]
-        pending = _Pending(
-            ids=wanted,
-            places=self._split_by_server(wanted),
-            rows=[np.empty((each.ids.size, each.bank.dim), np.float32) for each in wanted],
-            exact=exact,
-            stored_only=tuple(stored_only),
-        )
-        number = self._register(pending)
-        self._request(number, early=early)
-        return number
+        rows = [np.empty((each.ids.size, each.bank.dim), np.float32) for each in wanted]
+        request = Request(ids=wanted, rows=rows, exact=exact, stored_only=tuple(stored_only))
+        self._send_request(request, early=early)
+        return request
 
-    def wait(self, number: int) -> dict[int, Array]:
+    def wait(self, request: Request) -> dict[int, Array]:
         """Wait for a request. Returns its rows by table, in the order of its ids, after all steps of this worker."""
-        pending = self._pending[number]
-        if pending.clock is None:
-            self._request(number, is_refresh=True)
-        if pending.clock != (self._generation(), self._clock[1]):  # a further step has changed the rows
-            self._pending[number] = self._wait(number)
-            pending.places = self._split_by_server(pending.ids)
-            self._request(number)
-        self._wait(number)
-        pairs = zip(pending.ids, pending.rows, strict=True)
+        if request.clock is None:
+            self._send_request(request, is_refresh=True)
+        self._wait(request)
+        if request.clock != self._clock:  # a further step has changed the rows
+            self._send_request(request)
+            self._wait(request)
+        pairs = zip(request.ids, request.rows, strict=True)
         return {table: rows[span] for ids, rows in pairs for table, span in ids.spans() if span.stop > span.start}
 
-    def _request(self, number: int, *, early: bool = False, is_refresh: bool = False) -> None:
-        pending = self._pending[number]
-        pending.num_missing += len(self._servers)
-        pending.clock = None if early else (self._generation(), self._clock[1])
-        for rank, places in zip(self._servers, pending.places, strict=True):
-            ids = self._no_ids if is_refresh else list(map(BankIds.select, pending.ids, places))
+    @property
+    def _clock(self) -> Clock:
+        generation = self._client.grouping.generation
+        return Clock(generation, self._client.group.index, self._num_pushes[generation])
+
+    def _send_request(self, request: Request, *, early: bool = False, is_refresh: bool = False) -> None:
+        self._pending[request.number] = request
+        request.num_missing += len(self._servers)
+        request.clock = None if early else self._clock
+        request.places = request.places if is_refresh else self._split_by_server(request.ids)
+        for rank, places in zip(self._servers, request.places, strict=True):
+            ids = [each.select(NO_IDS if is_refresh else own) for each, own in zip(request.ids, places, strict=True)]
             header = RowRequest(
-                number=number,
-                generation=self._generation(),
-                group=self._client.group.index,
-                clock=self._clock[1],
+                number=request.number,
+                clock=self._clock,
                 counts=count_ids(ids),
                 prefetch=early,
                 refresh=is_refresh,
-                exact=pending.exact,
-                stored_only=pending.stored_only,
+                exact=request.exact,
+                stored_only=request.stored_only,
             )
             self._client.channel.bulk_parts(rank, pack_rows(header), [each.encode() for each in ids])
 
-    def _register(self, pending: _Pending) -> int:
-        """Register a request and return its number."""
-        number = next(_REQUEST_NUMBERS)
-        self._pending[number] = pending
-        return number
-
-    def _wait(self, number: int) -> _Pending:
-        """Wait for the responses of all servers, and return the completed request."""
-        pending = self._pending[number]
-        self._client.control.wait("rows of embedding tables", until=lambda: not pending.num_missing)
-        return self._pending.pop(number)
+    def _wait(self, request: Request) -> list[tuple[RowResponse, Bytes]]:
+        """Wait for the responses of all servers, and return those to a call."""
+        self._client.control.wait("rows of embedding tables", until=lambda: not request.num_missing)
+        return self._pending.pop(request.number).results
 
     def push(
         self,
@@ -185,12 +186,10 @@ class RowClient:
             options: the numeric optimizer options of each table.
             renews: this is the last step before the prefetched rows are needed, so refresh them.
         """
-        self._clock = self._generation(), self._clock[1] + 1
+        self._num_pushes[self._clock.generation] += 1
         self._num_steps += 1
         header = RowGradients(
-            generation=self._clock[0],
-            group=self._client.group.index,
-            clock=self._clock[1],
+            clock=self._clock,
             num_members=len(self._client.group.workers),
             share_frac=share_frac,
             counts=[],
@@ -198,18 +197,17 @@ class RowClient:
             num_steps=num_steps,
             options=options,
         )
-        ids = [
-            bank.concat({table: [own for own, _ in gradients[table]] for table in gradients}) for bank in self._banks
-        ]
+        by_table = {table: [own for own, _ in pairs] for table, pairs in gradients.items()}
+        ids = [bank.concat(by_table) for bank in self._banks]
         rows = [[own for table in bank.tables for _, own in gradients.get(table, ())] for bank in self._banks]
         for rank, places in zip(self._servers, self._split_by_server(ids), strict=True):
             self._send_gradients(rank, header, ids=ids, rows=rows, places=places)
-        if renews:
-            for number in [number for number, each in self._pending.items() if each.ids and each.clock is None]:
-                self._request(number, is_refresh=True)
+        for each in self._pending.values():
+            if renews and each.clock is None:
+                self._send_request(each, is_refresh=True)
         if self._router and self._proposed is None and (found := self._router.end_step(time.monotonic())):
             self._proposed, reason = found
-            request = RowMigrationRequest(rank=self._client.rank, generation=self._clock[0], reason=reason)
+            request = RowMigrationRequest(rank=self._client.rank, generation=self._clock.generation, reason=reason)
             self._client.control.send_to_coordinator(request)
 
     def migrate(self) -> None:
@@ -230,7 +228,7 @@ class RowClient:
         self, action: Any, bodies: Sequence[Sequence[Array]] = (), **fields: Any
     ) -> list[tuple[RowResponse, Bytes]]:
         """Send each server a `TableCall`, with its entry of ``bodies`` if any, and return the responses."""
-        return self._wait(self._start_call(action, bodies, **fields)).results
+        return self._wait(self._start_call(action, bodies, **fields))
 
     def count_stored(self, table: int) -> int:
         """The number of a table's stored rows after all steps of this worker."""
@@ -246,24 +244,24 @@ class RowClient:
 
     def write(self, action: str, table: int, chunks: Iterable[tuple[Ids, Array]]) -> None:
         """Send chunks of ids with their rows or state, each while the servers store the previous one."""
-        numbers = []
+        previous = self._start_call(action, (), table=table)  # without rows
         for ids, rows in chunks:
-            owners = owners_of(ids, self._partition) if len(self._servers) > 1 else None
-            places: list[Any] = [
-                slice(None) if owners is None else owners == each for each in range(len(self._servers))
-            ]
-            numbers.append(self._start_call(action, [[ids[own], rows[own]] for own in places], table=table))
-            if len(numbers) > 1:
-                self._wait(numbers.pop(0))
-        for number in numbers:
-            self._wait(number)
+            owners = owners_of(ids, self._partition)
+            masks: list[Any] = [owners == each for each in range(len(self._servers))] if owners.any() else [slice(None)]
+            previous, earlier = (
+                self._start_call(action, [[ids[own], rows[own]] for own in masks], table=table),
+                previous,
+            )
+            self._wait(earlier)
+        self._wait(previous)
 
-    def _start_call(self, action: Any, bodies: Sequence[Sequence[Array]], **fields: Any) -> int:
-        number = self._register(_Pending(num_missing=len(self._servers)))
-        head = pack_rows(TableCall(action=action, number=number, **fields))
+    def _start_call(self, action: Any, bodies: Sequence[Sequence[Array]], **fields: Any) -> Request:
+        request = Request(num_missing=len(self._servers), clock=self._clock)
+        self._pending[request.number] = request
+        head = pack_rows(TableCall(action=action, number=request.number, **fields))
         for rank, parts in itertools.zip_longest(self._servers, bodies):
             self._client.channel.bulk_parts(rank, head, parts or [])
-        return number
+        return request
 
     def barrier(self) -> None:
         """Wait until the servers have applied everything that any worker sent. Collective over the workers."""
@@ -273,13 +271,6 @@ class RowClient:
     def flush(self) -> None:
         """Wait until all steps of this worker's group are applied."""
         self.look_up({})
-
-    def _generation(self) -> int:
-        """The generation of the current grouping. A new generation resets the clock."""
-        generation = self._client.grouping.generation
-        if generation != self._clock[0]:
-            self._clock = generation, 0
-        return generation
 
     def _split_by_server(self, ids: Sequence[BankIds]) -> list[_Places]:
         """Split ids by owning server."""
@@ -300,11 +291,9 @@ class RowClient:
         ids_part, *parts = split_body(body, sizes)
         np.concatenate(encoded, out=ids_part)
         for bank, pieces, own, part in zip(self._banks, rows, places, parts, strict=True):
-            if not part.size:
-                continue
-            if bank.codec is Codec.NONE:
+            if part.size and bank.codec is Codec.NONE:
                 _gather(pieces, own, out=part.view(np.float32).reshape(-1, bank.dim))
-            else:
+            elif part.size:
                 part[:] = encode_rows(gradient_codec(bank.codec), _gather(pieces, own).ravel(), bank.dim)
         head = pack_rows(msgspec.structs.replace(header, counts=count_ids(chosen)))
         self._client.channel.bulk(rank, head, body, then=then)
@@ -312,10 +301,8 @@ class RowClient:
     def _on_bulk(self, bulk: BulkMessage) -> None:
         """Handle a server's response. A refresh always arrives after the first response to its request."""
         response: RowResponse = unpack_rows(bulk.head)
-        pending = self._pending.get(response.number)
-        if pending is None:  # a further optimizer has replaced the client that made the request
-            bulk.release()
-            return
+        # A further optimizer may have replaced the client that made the request.
+        pending = self._pending.get(response.number) or Request()
         if not pending.ids:
             pending.results.append((response, bulk.body.copy()))
         server = self._servers.index(bulk.source)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
-from hpcps.checkpoint.keyed_rows import KeyedRows
+from hpcps.checkpoint.keyed_rows import KeyedRows, copy_rows, gather_rows, row_chunks
 from hpcps.checkpoint.sorted_rows import Patch, concatenate
 from hpcps.comm.channel import Array
 from hpcps.core.units import MiB, format_bytes
@@ -19,7 +19,6 @@ from hpcps.embedding.cache import CachedRows
 from hpcps.embedding.lookups import Lookups
 from hpcps.embedding.optimizers import state_dim
 from hpcps.embedding.specs import TrainedTable
-from hpcps.embedding.weight import CHUNK_ROWS, concat_chunks, iter_chunks, iter_ids
 from hpcps.errors import ConfigError, DataError
 from hpcps.kernels import checksum
 from hpcps.protocol.table_spec import ANY_ID
@@ -43,7 +42,7 @@ class TableContents(StepHooks):
         self._rows = CachedRows(loop.client, [table.spec for table in tables], frozen)
         self._steps = steps
         self._loop = loop
-        self._metrics = loop.metrics
+        self._is_first = loop.worker.worker_index == 0
         loop.join_loads = self.join_loads
         self.loaded: dict[int, int] = {}
         """By table, the digest of the rows that this worker has sent to the servers since the last step."""
@@ -54,25 +53,22 @@ class TableContents(StepHooks):
         self.max_matrix_bytes = loop.config.tables.state_dict_bytes
         modules = [table.module for table in tables]
         self._with_first_values = modules.copy()
-        self.lookups = Lookups(self._rows, modules, loop.metrics, advises=loop.worker.worker_index == 0)
+        self.lookups = Lookups(self._rows, modules, loop.metrics, advises=self._is_first)
 
     def load(self) -> None:
         """Send the first worker's initial rows to the servers. Collective over the workers."""
-        if not self._tables:
-            return
-        if self._loop.worker.worker_index == 0:
+        if self._tables and self._is_first:
             self._rows.send_partition()
         for number, table in enumerate(self._tables):
-            if self._loop.worker.worker_index:
+            if not self._is_first:
                 table.module.first_values = None
-                continue
-            if table.module.first_values is not None:
+            elif table.module.first_values is not None:
                 self._write(number, table.module.first_values)
             elif (padding := table.module.padding_idx) is not None:
                 self._rows.write("write", number, [(np.array([padding]), np.zeros((1, table.spec.dim), np.float32))])
             if table.module.first_state is not None:
                 self._write_state(number, table.module.first_state)
-        self._rows.barrier()
+        self.before_load()
 
     def check_step(self, optimizer_index: int) -> None:
         """Free the initial rows at the first gradient, after which no further optimizer resets the servers."""
@@ -109,14 +105,13 @@ class TableContents(StepHooks):
         own = self._tables[table]
         spec = own.spec
         self.check_open(table)
-        self._metrics.pause()
+        self._loop.metrics.pause()
         responses, pieces, _ = zip(*self._rows.read_stored(table), strict=True)
         ids, initial = np.sort(np.concatenate(pieces)), responses[0].initial
         if (num_bytes := 4 * ids.size * spec.dim) > _LOGGED_READ_BYTES:
             logger.info("reading all %s of table %r from the servers into TMPDIR", format_bytes(num_bytes), spec.name)
-        chunks = (self._rows.look_up({table: some}, exact=True)[table] for some in iter_ids(ids))
-        rows = concat_chunks(chunks, (ids.size, spec.dim))
-        self._metrics.resume()
+        rows = gather_rows(lambda some: self._rows.look_up({table: some}, exact=True)[table], ids, spec.dim)
+        self._loop.metrics.resume()
         if self.seeded()[table]:
             return KeyedRows(torch.from_numpy(ids), rows, initial)
         return KeyedRows(torch.from_numpy(ids), rows, training_initial=initial if own.is_trained else None)
@@ -146,11 +141,11 @@ class TableContents(StepHooks):
         Raises:
             DataError: the first worker does not load this table.
         """
-        with self._loading(table, is_seeded=isinstance(rows, KeyedRows) and rows.initial is not None) as is_first:
-            if is_first:
+        with self._loading(table, is_seeded=isinstance(rows, KeyedRows) and rows.initial is not None) as keeps:
+            if self._is_first:
                 self._write(table, rows)
-                if not (self._steps.num_gradients or self._held):  # a further optimizer would reset the servers
-                    self._tables[table].module.keep_rows(rows)
+            if keeps:
+                self._tables[table].module.first_values = copy_rows(rows)
 
     def add_optimizer_state(self, optimizer_index: int, state_dict: dict[str, Any]) -> None:
         """Add the step count of each table, its stored ids, and their state in the layout of its row optimizer."""
@@ -190,7 +185,7 @@ class TableContents(StepHooks):
         """Undo the loads that a resumed script has repeated. Collective over the workers."""
         if self._held:
             self.before_load()
-            if self._loop.worker.worker_index == 0:
+            if self._is_first:
                 self._rows.call("put_back")
             for table, has_moved in self._held.items():
                 self._tables[table].module._has_moved = has_moved
@@ -240,26 +235,28 @@ class TableContents(StepHooks):
 
     def _load_states(self, states: dict[int, tuple[int, KeyedRows]]) -> None:
         for table, state in states.items():
-            with self._loading(table, is_seeded=self.seeded()[table]) as is_first:
-                if is_first:
+            with self._loading(table, is_seeded=self.seeded()[table]) as keeps:
+                if self._is_first:
                     self._write_state(table, state)
-                    if not (self._steps.num_gradients or self._held):
-                        self._tables[table].module.first_state = state
+                self._tables[table].module.first_state = state if keeps else None
 
     @contextlib.contextmanager
     def _loading(self, table: int, *, is_seeded: bool) -> Iterator[bool]:
-        """Let the first worker, which gets True, change a table while no worker uses rows. Collective."""
+        """Let the first worker change a table while no worker uses rows. Collective.
+
+        Yields whether this worker must keep what it loads, because a further optimizer would reset the servers.
+        """
         if self._begin_load(table, is_seeded=is_seeded) != table:
             raise DataError(
                 f"cannot load table {self._tables[table].spec.name!r} at rank {self._loop.client.rank}: the first"
                 " worker does not, and only its rows count; call load_state_dict on all workers"
             )
-        self._metrics.pause()
-        if table in self._held and self._loop.worker.worker_index == 0:
+        self._loop.metrics.pause()
+        if table in self._held and self._is_first:
             self._rows.call("hold", table=table)
-        yield self._loop.worker.worker_index == 0
+        yield self._is_first and not (self._steps.num_gradients or self._held)
         self._rows.barrier()
-        self._metrics.resume()
+        self._loop.metrics.resume()
 
     def _begin_load(self, table: int, *, is_seeded: bool = False) -> int:
         """Return the table that the first worker loads, or -1, once no worker uses rows. Collective."""
@@ -275,22 +272,18 @@ class TableContents(StepHooks):
         return table
 
     def _write(self, table: int, given: Any) -> None:
-        if not isinstance(given, KeyedRows):
-            pieces = enumerate(iter_chunks(given))
-            self._send(table, ((index * CHUNK_ROWS + np.arange(len(piece)), piece) for index, piece in pieces))
-            return
-        self._rows.call("begin_load", table=table, initial=given.initial or given.training_initial)
-        self._send(table, given.chunks(CHUNK_ROWS))
-        self._rows.call("end_load", table=table)
-
-    def _send(self, table: int, chunks: Iterable[tuple[Array, Array]]) -> None:
-        def digest(chunk: tuple[Array, Array]) -> tuple[Array, Array]:
-            self.loaded[table] = hash((self.loaded[table], checksum(chunk[1].reshape(-1).view(np.uint8))))
-            return chunk
+        def chunks() -> Iterator[tuple[Array, Array]]:
+            for ids, rows in row_chunks(given):
+                self.loaded[table] = hash((self.loaded[table], checksum(rows.reshape(-1).view(np.uint8))))
+                yield ids, rows
 
         self.loaded[table] = hash((table,))
-        self._rows.write("write", table, map(digest, chunks))
+        if isinstance(given, KeyedRows):
+            self._rows.call("begin_load", table=table, initial=given.initial or given.training_initial)
+        self._rows.write("write", table, chunks())
+        if isinstance(given, KeyedRows):
+            self._rows.call("end_load", table=table)
 
     def _write_state(self, table: int, state: tuple[int, KeyedRows]) -> None:
         self._rows.call("clear_state", table=table, num_steps=state[0])
-        self._rows.write("write_state", table, state[1].chunks(CHUNK_ROWS))
+        self._rows.write("write_state", table, row_chunks(state[1]))

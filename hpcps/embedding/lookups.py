@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from hpcps import kernels
-from hpcps.embedding.client import Ids, RowClient
+from hpcps.embedding.client import Ids, Request, RowClient
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID
 from hpcps.torch.gradient.hooks import LoaderBatch
@@ -145,19 +145,16 @@ class UniqueIds:
         ids: of any shape. They are copied, because the script may change them.
 
     Attributes:
+        given: the bytes of the ids.
         unique: the distinct ids, ascending.
         inverse: the index of each id in ``unique``, flattened.
     """
 
     def __init__(self, ids: Ids) -> None:
-        self._given = ids.tobytes()
+        self.given = ids.tobytes()
         unique = np.empty(ids.size, np.int64)
         self.inverse = np.empty(ids.size, np.int64)
-        self.unique = unique[: kernels.unique_ids(np.frombuffer(self._given, np.int64), unique, self.inverse)]
-
-    def equals(self, ids: Ids) -> bool:
-        """Whether these are the same ids in the same order."""
-        return ids.size == self.inverse.size and ids.tobytes() == self._given
+        self.unique = unique[: kernels.unique_ids(np.frombuffer(self.given, np.int64), unique, self.inverse)]
 
     def within(self, num_rows: int) -> Ids:
         """The distinct ids that a table of this size has; `unique` itself if it has all."""
@@ -184,7 +181,7 @@ class _BatchRows:
         self._client = client
         self._given = ids
         self._stored_only = stored_only
-        self._request: int | None = None
+        self._request: Request | None = None
 
     @cached_property
     def ids(self) -> dict[int, UniqueIds]:
@@ -256,8 +253,7 @@ class Lookups:
         """Switch to the rows of a loader's batch, and prefetch those of the next. None: the epoch has ended."""
         rows = None
         if batch is not None and self._next is not None and self._next[0] is batch.ids:
-            rows = self._next[1]
-            self._next = None
+            rows, self._next = self._next[1], None
         self.cancel()
         self._announced = {}
         self._next = None
@@ -282,7 +278,7 @@ class Lookups:
         if self._observer is not None and ids.size:
             self._observer.observe(table, ids, self._modules[table].num_embeddings)
         for batch in self._announced.values():
-            if (known := batch.ids.get(table)) is not None and known.equals(ids):
+            if (known := batch.ids.get(table)) is not None and known.given == ids.tobytes():
                 return known
         return UniqueIds(ids)
 

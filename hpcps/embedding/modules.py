@@ -12,8 +12,7 @@ from typing import Any
 import torch
 from torch.nn import functional
 
-from hpcps.embedding.base import ServerTable, request_rows
-from hpcps.embedding.pooling import Bags, bag_offsets
+from hpcps.embedding.base import Bags, ServerTable, bag_offsets, request_rows
 from hpcps.errors import ConfigError
 from hpcps.torch.intercept.autograd import uncompiled
 
@@ -73,9 +72,8 @@ class ServerEmbedding(ServerTable, torch.nn.Embedding):  # type: ignore[misc]
         padding = self._padding_index(found)
         if self._can_pool(ids):
             return self._pool(found.unique, Bags(ids.shape, found.inverse, frozen=-1 if padding is None else padding))
-        device = self._device(ids)
-        rows = self._fetch(found.unique, device)
-        return functional.embedding(self._indices(found, ids, device), rows, padding_idx=padding)
+        indices, rows = self._on_device(found, ids)
+        return functional.embedding(indices, rows, padding_idx=padding)
 
 
 class ServerEmbeddingBag(ServerTable, torch.nn.EmbeddingBag):  # type: ignore[misc]
@@ -146,14 +144,13 @@ class ServerEmbeddingBag(ServerTable, torch.nn.EmbeddingBag):  # type: ignore[mi
             return self._pool(
                 found.unique, Bags((num_bags,), found.inverse, bounds, mean=self.mode == "mean", padding=skipped)
             )
-        device = self._device(ids)
-        rows = self._fetch(found.unique, device)
+        indices, rows = self._on_device(found, ids)
         pooled: torch.Tensor = functional.embedding_bag(
-            self._indices(found, ids, device),
+            indices,
             rows,
-            offsets.to(device) if offsets is not None else None,
+            offsets.to(rows.device) if offsets is not None else None,
             mode=self.mode,
-            per_sample_weights=per_sample_weights.to(device) if per_sample_weights is not None else None,
+            per_sample_weights=per_sample_weights.to(rows.device) if per_sample_weights is not None else None,
             include_last_offset=self.include_last_offset,
             padding_idx=padding,
         )

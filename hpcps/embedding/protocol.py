@@ -9,17 +9,18 @@ Steps of different groups are applied in order of arrival.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-from hpcps.errors import version_error
-from hpcps.protocol.messages import BulkKind
+from hpcps.protocol.messages import BulkKind, read_head
 from hpcps.protocol.table_spec import RowInit
 
 __all__ = [
     "NUM_PARTS",
+    "Clock",
     "RowGradients",
     "RowProtocol",
     "RowRequest",
@@ -36,14 +37,20 @@ Token: TypeAlias = Any
 """The runtime's opaque handle of a received message."""
 
 
+class Clock(NamedTuple):
+    """A worker's place: the generation of its grouping, its group, and the group's steps in that generation."""
+
+    generation: int
+    group: int
+    step: int
+
+
 class RowRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Worker to server: look up rows.
 
     Args:
         number: identifies the request in its response.
-        generation: generation of the worker's grouping.
-        group: the worker's group.
-        clock: steps of the group that the worker has made in this generation.
+        clock: the steps that the rows must include.
         counts: number of ids per table, in the order of ``banks.py``; the ids follow.
         prefetch: the rows are needed after future steps; those that change until then will be refreshed.
         refresh: send only the rows that changed since the prefetch with the same number; no ids follow.
@@ -52,9 +59,7 @@ class RowRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """
 
     number: int
-    generation: int
-    group: int
-    clock: int
+    clock: Clock
     counts: list[int]
     prefetch: bool = False
     refresh: bool = False
@@ -88,8 +93,6 @@ class RowGradients(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Worker to server: the worker's contribution to a step.
 
     Args:
-        generation: generation of the worker's grouping.
-        group: the worker's group.
         clock: the step, from 1 in each generation.
         num_members: size of the group; every member sends one message.
         share_frac: the group's fraction of the global batch.
@@ -100,9 +103,7 @@ class RowGradients(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         options: the numeric optimizer options of each table, by name.
     """
 
-    generation: int
-    group: int
-    clock: int
+    clock: Clock
     num_members: int
     share_frac: float
     counts: list[int]
@@ -142,10 +143,10 @@ class TableCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_steps: int = 0
 
 
-_DECODER = msgspec.msgpack.Decoder(RowRequest | RowGradients | RowResponse | TableCall)
+RowHeader: TypeAlias = RowRequest | RowGradients | RowResponse | TableCall
 
 
-def pack_rows(header: RowRequest | RowGradients | RowResponse | TableCall) -> bytes:
+def pack_rows(header: RowHeader) -> bytes:
     """Encode the head of a bulk message."""
     return bytes([BulkKind.ROWS]) + msgspec.msgpack.encode(header)
 
@@ -156,45 +157,40 @@ def unpack_rows(head: bytes) -> Any:
     Raises:
         ProtocolError: a field is missing or has the wrong type.
     """
-    try:
-        return _DECODER.decode(head[1:])
-    except msgspec.DecodeError as error:
-        raise version_error(f"cannot decode an embedding message: {error!r}", op="rows") from error
+    return read_head(head[1:], RowHeader)
 
 
 class RowProtocol:
     """Orders the steps and lookups on one server."""
 
     def __init__(self) -> None:
-        self._clocks: dict[tuple[int, int], int] = {}
-        """The number of applied steps, by generation and group."""
-        self._parts: dict[tuple[int, int, int], dict[int, Token]] = {}
-        """The members' pending gradients, by (generation, group, clock) and rank."""
-        self._requests: list[tuple[RowRequest, Token]] = []
+        self._num_applied: Counter[tuple[int, ...]] = Counter()
+        """Steps, by generation and group."""
+        self._parts: dict[tuple[int, ...], dict[int, Token]] = {}
+        """The members' pending gradients, by clock and rank."""
+        self._requests: list[tuple[Clock, Token]] = []
 
     def on_gradients(self, part: RowGradients, rank: int, token: Token) -> Iterator[list[Token]]:
         """Add a member's gradients. Yields the tokens of each step that is now complete, in rank order."""
-        group = part.generation, part.group
-        self._parts.setdefault((*group, part.clock), {})[rank] = token
-        while len(parts := self._parts.get((*group, self._clocks.get(group, 0) + 1), {})) == part.num_members:
-            self._clocks[group] = self._clocks.get(group, 0) + 1
-            del self._parts[(*group, self._clocks[group])]
-            yield [parts[member] for member in sorted(parts)]
+        group = part.clock[:2]
+        self._parts.setdefault(part.clock, {})[rank] = token
+        while len(self._parts.get(clock := (*group, self._num_applied[group] + 1), ())) == part.num_members:
+            self._num_applied[group] += 1
+            yield [token for _, token in sorted(self._parts.pop(clock).items())]
 
     def on_request(self, request: RowRequest, token: Token) -> None:
         """Queue a lookup; see `take_ready`."""
-        self._requests.append((request, token))
+        self._requests.append((request.clock, token))
 
     def take_ready(self) -> list[Token]:
         """Remove and return the lookups that can be served now, oldest first."""
-        ready = [token for request, token in self._requests if self._is_ready(request)]
-        self._requests = [pair for pair in self._requests if not self._is_ready(pair[0])]
+        ready = [token for clock, token in self._requests if clock.step <= self._num_applied[clock[:2]]]
+        self._requests = [
+            (clock, token) for clock, token in self._requests if clock.step > self._num_applied[clock[:2]]
+        ]
         return ready
 
     def waiting(self) -> list[Token]:
         """The tokens of all pending gradients and lookups."""
         parts = [token for parts in self._parts.values() for token in parts.values()]
         return parts + [token for _, token in self._requests]
-
-    def _is_ready(self, request: RowRequest) -> bool:
-        return self._clocks.get((request.generation, request.group), 0) >= request.clock

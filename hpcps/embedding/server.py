@@ -7,9 +7,8 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -45,34 +44,13 @@ _MIN_SHARED_IDS = 4096
 """A step or lookup with fewer ids takes less time than waking a thread."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Parsed:
+class _Parsed(NamedTuple):
     """A parsed lookup or push: its header, and the ids and the gradients of each bank."""
 
     bulk: BulkMessage
     header: Any
     ids: list[BankIds]
     payloads: list[Bytes]
-
-
-class _Prefetch:
-    """A prefetch request, with the rows that have changed since its response.
-
-    Args:
-        ids: by bank; sorted within each table.
-    """
-
-    def __init__(self, ids: list[BankIds]) -> None:
-        self.ids = ids
-        self._changed = [np.zeros(each.ids.size + 1, bool) for each in ids]  # the last one takes the place -1
-
-    def mark_changed(self, bank: int, touched: BankIds) -> None:
-        """Mark the ids of a bank that a step has changed."""
-        self._changed[bank][self.ids[bank].find(touched)] = True
-
-    def places(self) -> list[Array]:
-        """The places of the changed ids, by bank."""
-        return [np.flatnonzero(changed[:-1]) for changed in self._changed]
 
 
 class RowServer(TableStore, Feature):
@@ -83,13 +61,13 @@ class RowServer(TableStore, Feature):
         self._context = context
         self._channel = context.channel
         self._protocol = RowProtocol()
-        self._prefetches: dict[tuple[int, int], _Prefetch] = {}
-        """By worker rank and request number."""
+        self._prefetches: dict[tuple[int, int], list[tuple[BankIds, Array]]] = {}
+        """By worker rank and request number: the ids of each bank, and which have changed since the response."""
         self._migrations: list[tuple[int, int]] = []
         """Request number and rank of the worker's call to migrate, and of the other servers that have done so."""
         # The workers on this host wait for their rows, so the server is not limited to its own part of the cores.
         self._num_helpers = min(len(os.sched_getaffinity(0)), _MAX_THREADS) - 1
-        self._helpers = ThreadPoolExecutor(_MAX_THREADS, "hpcps-rows")
+        self._helpers = ThreadPoolExecutor(max(1, self._num_helpers), "hpcps-rows")
         self._busy_s = 0.0
         self._num_rows = 0
 
@@ -139,14 +117,14 @@ class RowServer(TableStore, Feature):
                 f"cannot parse an embedding message from rank {bulk.source}: {error}", op="rows"
             ) from error
 
-    def _run(self, tasks: Sequence[Callable[[], None]], ids: Sequence[BankIds]) -> None:
-        """Run one task per table, on several threads if they have many ids together."""
-        num_ids = sum(each.ids.size for each in ids)
+    def _run(self, tasks: Sequence[tuple[int, Callable[[], None]]]) -> None:
+        """Run one task per table, given with its number of ids. The largest go first, so that threads end together."""
+        num_ids = sum(size for size, _ in tasks)
         self._num_rows += num_ids
-        pending = iter(tasks)
+        pending = iter(sorted(tasks, key=lambda each: -each[0]))
 
         def work() -> None:
-            for task in pending:
+            for _, task in pending:
                 task()
 
         num_helpers = min(self._num_helpers, len(tasks) - 1, num_ids // _MIN_SHARED_IDS)
@@ -167,11 +145,16 @@ class RowServer(TableStore, Feature):
             touched = [part.ids[index] for part in parts]
             members = [_by_table(part.ids[index], part.payloads[index]) for part in parts]
             evicted: dict[int, list[Array]] = {}
-            given = [each for each in zip(bank.tables, *members, strict=True) if has_gradients[each[0]]]
-            self._run([partial(self._update, table, pairs, header, evicted) for table, *pairs in given], touched)
+            tasks = [
+                (sum(ids.size for ids, _ in pairs), partial(self._update, table, pairs, header, evicted))
+                for table, *pairs in zip(bank.tables, *members, strict=True)
+                if has_gradients[table]
+            ]
+            self._run(tasks)
             touched += [bank.concat(evicted)] if evicted else []
             for prefetch, ids in itertools.product(self._prefetches.values(), touched):
-                prefetch.mark_changed(index, ids)
+                known, is_changed = prefetch[index]
+                is_changed[known.find(ids)] = True
         for part in parts:
             part.bulk.release()
 
@@ -244,10 +227,12 @@ class RowServer(TableStore, Feature):
         changed = []
         if header.refresh:
             prefetch = self._prefetches.pop((request.bulk.source, header.number))
-            changed = prefetch.places()
-            ids = list(map(BankIds.select, prefetch.ids, changed))
-        elif header.prefetch:
-            self._prefetches[request.bulk.source, header.number] = _Prefetch(ids)
+            changed = [np.flatnonzero(is_changed[:-1]) for _, is_changed in prefetch]
+            ids = [known.select(places) for (known, _), places in zip(prefetch, changed, strict=True)]
+        elif header.prefetch:  # the last flag takes the place -1 of other ids
+            self._prefetches[request.bulk.source, header.number] = [
+                (own, np.zeros(own.ids.size + 1, bool)) for own in ids
+            ]
         codecs = [Codec.NONE if header.exact else bank.codec for bank in self._banks]
         sizes = [4 * places.size for places in changed]
         sizes += [rows_bytes(codec, each.ids.size, each.bank.dim) for each, codec in zip(ids, codecs, strict=True)]
@@ -272,11 +257,14 @@ class RowServer(TableStore, Feature):
         dim = ids.bank.dim
         rows = out.view(np.float32) if codec is Codec.NONE else np.empty(ids.ids.size * dim, np.float32)
         tasks = [
-            partial(self._tables[table].look_up, ids.ids[span], own, stored_only=table in stored_only)
+            (
+                own.size // dim,
+                partial(self._tables[table].look_up, ids.ids[span], own, stored_only=table in stored_only),
+            )
             for table, span in ids.spans()
             if (own := rows[span.start * dim : span.stop * dim]).size
         ]
-        self._run(tasks, [ids])
+        self._run(tasks)
         if codec is not Codec.NONE:
             out[:] = encode_rows(codec, rows, dim)
 

@@ -66,8 +66,7 @@ def find_tables(
     Raises:
         ConfigError: servers cannot train a table with its optimizer.
     """
-    modules = {module: name for model in models for name, module in model.named_modules()}
-    tables = {module: name for module, name in modules.items() if isinstance(module, ServerTable)}
+    tables = {each: name for model in models for name, each in model.named_modules() if isinstance(each, ServerTable)}
     owners = {
         id(param): (part, kind, group)
         for part, (kind, groups) in enumerate(optimizers)

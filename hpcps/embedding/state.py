@@ -5,25 +5,26 @@ from __future__ import annotations
 import copy
 import logging
 import weakref
-from dataclasses import replace
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 import torch
 
-from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, initial_rows
+from hpcps.checkpoint.keyed_rows import ENTRIES, KeyedRows, copy_rows, gather_rows, initial_rows
 from hpcps.comm.channel import Array
 from hpcps.core.config import TablesConfig
 from hpcps.embedding.lookups import Lookups
-from hpcps.embedding.pooling import GradientSink
-from hpcps.embedding.weight import TableFacts, concat_chunks, guard, iter_chunks, iter_ids
+from hpcps.embedding.weight import TableFacts, guard
 from hpcps.errors import ConfigError
 from hpcps.protocol.table_spec import ANY_ID, RowInit
 
-__all__ = ["TableHost", "TableState"]
+__all__ = ["GradientSink", "TableHost", "TableState"]
 
 logger = logging.getLogger(__name__)
 
+GradientSink: TypeAlias = Callable[[Callable[[], Array]], None]
+"""Takes the gradient of some rows during backward, as a function that returns it once it has reached the host."""
 _Table = TypeVar("_Table", bound="TableState")
 
 
@@ -134,7 +135,7 @@ class TableState(torch.nn.Module):
         """True if the table is trained in a job or has loaded trained rows; see `ServerTable` for unseen ids."""
         self._guard()
         if _weight is not None:
-            self._check_matrix(_weight)
+            self._check_rows(_weight)
             self.first_values = _weight
 
     @classmethod
@@ -148,11 +149,7 @@ class TableState(torch.nn.Module):
             options: further arguments of the class.
         """
         num_embeddings, embedding_dim = embeddings.shape
-        table = cls(num_embeddings, embedding_dim, **options)
-        table._check_matrix(embeddings)
-        table.first_values = embeddings
-        table.weight.requires_grad = not freeze
-        return table
+        return cls(num_embeddings, embedding_dim, _weight=embeddings, _freeze=freeze, **options)
 
     def initialize_from(self, matrix: torch.Tensor) -> None:
         """Use a copy of a matrix as the initial rows. Call this before the ``DistributedOptimizer`` is created.
@@ -163,8 +160,8 @@ class TableState(torch.nn.Module):
         Raises:
             ConfigError: the matrix has another shape, or the table's rows expire.
         """
-        self._check_matrix(matrix)
-        self.first_values = concat_chunks(iter_chunks(matrix), (self.num_embeddings, self.embedding_dim))
+        self._check_rows(matrix)
+        self.first_values = copy_rows(matrix)
 
     def reset_parameters(self) -> None:
         """Do nothing if the servers are yet to generate the rows; else this is refused like any initializer.
@@ -173,13 +170,6 @@ class TableState(torch.nn.Module):
         """
         if self._source is not None or self.first_values is not None or self.weight.numel():
             torch.nn.init.normal_(self.weight)
-
-    def keep_rows(self, rows: torch.Tensor | KeyedRows) -> None:
-        """Use a copy of loaded rows as the initial ones.
-
-        :meta private:
-        """
-        self.first_values = _clone(rows)
 
     def hold_rows(self, rows: torch.Tensor | KeyedRows) -> None:
         """Leave the job, if any, and own these rows.
@@ -246,7 +236,7 @@ class TableState(torch.nn.Module):
             ConfigError: the table would start with other rows than the script intends.
         """
         if self.weight.numel():
-            self._check_matrix(self.weight)
+            self._check_rows(self.weight)
             if self.weight._backward_hooks or self.weight._post_accumulate_grad_hooks:
                 raise ConfigError(
                     f"cannot call the hooks on the weight of table {name!r}: only the servers sum its gradient; hook"
@@ -285,7 +275,7 @@ class TableState(torch.nn.Module):
         state = self._state()
         rows = state.pop("first_values")
         if self._source is None and isinstance(rows, torch.Tensor | KeyedRows):
-            rows = _clone(rows)
+            rows = copy_rows(rows)
         clone = memo[id(self)] = type(self).__new__(type(self))
         clone.__setstate__(copy.deepcopy(state, memo) | {"first_values": rows, "_copied_from": weakref.ref(self)})
         return clone
@@ -339,8 +329,8 @@ class TableState(torch.nn.Module):
     def _as_matrix(self, rows: KeyedRows) -> torch.Tensor:
         if len(rows.ids) == self.num_embeddings:
             return rows.rows
-        pieces = (self.select_rows(rows, ids).numpy() for ids in iter_ids(np.arange(self.num_embeddings)))
-        return concat_chunks(pieces, (self.num_embeddings, self.embedding_dim))
+        ids = np.arange(self.num_embeddings)
+        return gather_rows(lambda some: self.select_rows(rows, some).numpy(), ids, self.embedding_dim)
 
     def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
         super()._save_to_state_dict(destination, prefix, keep_vars)
@@ -389,16 +379,13 @@ class TableState(torch.nn.Module):
         return keyed
 
     def _take_rows(self, rows: torch.Tensor | KeyedRows) -> None:
-        if isinstance(rows, KeyedRows):
-            self._check_keyed(rows)
-        else:
-            self._check_matrix(rows)
+        self._check_rows(rows)
         if self._source is not None and not self._source.is_over:
             self._source.write_all(self._number, rows)
         elif self.weight.numel() and not isinstance(rows, KeyedRows):  # a matrix that the script has assigned
             self.weight.detach().copy_(rows)
         else:
-            self.hold_rows(_clone(rows))
+            self.hold_rows(copy_rows(rows))
             self._max_matrix_bytes = 0  # without a job, a table saves the form that it has loaded
 
     def _refuse_late_weight(self) -> None:
@@ -408,31 +395,25 @@ class TableState(torch.nn.Module):
                 " before the DistributedOptimizer is created, or use load_state_dict"
             )
 
-    def _check_keyed(self, keyed: KeyedRows) -> None:
-        largest = int(keyed.ids[-1]) if len(keyed.ids) else 0
-        if keyed.rows.shape[1] != self.embedding_dim or largest >= self.num_embeddings:
-            raise ConfigError(
-                f"cannot set the rows of {self!r}: got rows of {keyed.rows.shape[1]} values with ids up to {largest};"
-                " give the table the size of the saved one"
-            )
-
-    def _check_matrix(self, matrix: Any) -> None:
-        if self.expire_after:
+    def _check_rows(self, given: Any) -> None:
+        """Raise `ConfigError` unless a matrix or `KeyedRows` fit this table."""
+        if isinstance(given, KeyedRows):
+            largest = int(given.ids[-1]) if len(given.ids) else 0
+            if given.rows.shape[1] != self.embedding_dim or largest >= self.num_embeddings:
+                raise ConfigError(
+                    f"cannot set the rows of {self!r}: got rows of {given.rows.shape[1]} values with ids up to"
+                    f" {largest}; give the table the size of the saved one"
+                )
+        elif self.expire_after:
             raise ConfigError(
                 "cannot initialize a table with expire_after from a matrix: evicted rows would return with other"
                 " values; remove expire_after"
             )
-        if tuple(matrix.shape) != (self.num_embeddings, self.embedding_dim):
+        elif tuple(given.shape) != (self.num_embeddings, self.embedding_dim):
             raise ConfigError(
-                f"cannot set the rows of {self!r}: got a matrix of {tuple(matrix.shape)}, need the shape of the table;"
+                f"cannot set the rows of {self!r}: got a matrix of {tuple(given.shape)}, need the shape of the table;"
                 " give the table the size of the matrix"
             )
-
-
-def _clone(rows: torch.Tensor | KeyedRows) -> torch.Tensor | KeyedRows:
-    matrix = rows.rows if isinstance(rows, KeyedRows) else rows
-    values = concat_chunks(iter_chunks(matrix), (len(matrix), matrix.shape[1]))
-    return replace(rows, ids=rows.ids.clone(), rows=values) if isinstance(rows, KeyedRows) else values
 
 
 def _draw_seed() -> int:

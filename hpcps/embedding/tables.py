@@ -16,8 +16,8 @@ from hpcps.embedding.averaging import patch_averaged_model
 from hpcps.embedding.client import Ids
 from hpcps.embedding.contents import TableContents
 from hpcps.embedding.gradients import RowGradients
-from hpcps.embedding.pooling import GradientSink
 from hpcps.embedding.specs import TrainedTable, check_settings
+from hpcps.embedding.state import GradientSink
 from hpcps.embedding.weight import TableWeight
 from hpcps.errors import ConfigError, DataError
 from hpcps.torch.gradient.hooks import LoaderBatch
@@ -131,7 +131,7 @@ class Tables(TableContents):
             self._is_evaluated = True
 
     def end_step(self, fields: dict[str, float]) -> float:
-        num_hits = self._rows.take_hits()
+        num_hits, self._rows.num_hits = self._rows.num_hits, 0
         num_rows, waited_s = self.lookups.end_step()
         if num_rows:
             fields.update(num_rows=num_rows, num_kept_rows=num_hits, rows_wait_s=waited_s)

@@ -5,42 +5,26 @@
     grad     is not None between backward and step, so that every way to clear it reaches the rows' gradients
 
 Calls from hpcps, from torch's modules, and from the optimizers of torch and TorchRec pass unchecked.
-Matrices that stand in for the weight are read in chunks.
 """
 
 from __future__ import annotations
 
+import math
 import sys
-import tempfile
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import FrameType
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeAlias
 
-import numpy as np
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
-from hpcps.embedding.initializers import initial_std
 from hpcps.errors import ConfigError
 from hpcps.torch.nested import tensors_in
-from hpcps.worker.client import Array
 
-__all__ = [
-    "CHUNK_ROWS",
-    "TableFacts",
-    "TableWeight",
-    "concat_chunks",
-    "guard",
-    "is_gradient_cleared",
-    "iter_chunks",
-    "iter_ids",
-    "mark_gradient",
-]
-
-CHUNK_ROWS = 1 << 16
-"""Rows read or written at a time, so that no worker holds a whole table in memory."""
+__all__ = ["Initializer", "TableFacts", "TableWeight", "guard", "initial_std", "is_gradient_cleared", "mark_gradient"]
 
 _TRUSTED = (
     "hpcps.",
@@ -181,9 +165,7 @@ class TableWeight(_Guarded, torch.nn.Parameter):
     @property
     def grad(self) -> Any:
         """None or a placeholder, because the job holds the gradients of the rows; see `mark_gradient`."""
-        if self.facts is None or not self.facts.is_live:
-            return self._plain_grad
-        return self.facts.grad
+        return self.facts.grad if self.facts is not None and self.facts.is_live else self._plain_grad
 
     @grad.setter
     def grad(self, value: Any) -> None:
@@ -216,26 +198,50 @@ def is_gradient_cleared(weight: torch.Tensor) -> bool:
     return weight.facts.grad is None or weight.facts.grad.is_zero
 
 
-def iter_chunks(matrix: Any) -> Iterator[Array]:
-    """Yield float32 chunks of rows from any object that has a shape and supports slicing."""
-    for begin in range(0, matrix.shape[0], CHUNK_ROWS):
-        piece = matrix[begin : begin + CHUNK_ROWS]
-        yield np.ascontiguousarray(piece.detach().float().cpu() if isinstance(piece, torch.Tensor) else piece, "f4")
+Initializer: TypeAlias = Callable[[torch.Tensor], object]
 
 
-def iter_ids(ids: Array) -> Iterator[Array]:
-    """Yield the ids of one chunk of rows at a time."""
-    return (ids[begin : begin + CHUNK_ROWS] for begin in range(0, ids.size, CHUNK_ROWS))
+class _LastWrite(TorchDispatchMode):
+    """Records the standard deviation of the last write to a tensor, if that filled all of it with a mean of 0."""
+
+    def __init__(self, weight: torch.Tensor) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._weight = weight
+        self.std: float | None = None
+
+    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if op._schema.is_mutable:
+            target = args[0]
+            is_weight = torch.is_tensor(target) and target.untyped_storage() is self._weight.untyped_storage()
+            values = [*args, *(each.default_value for each in op._schema.arguments[len(args) :])]
+            self.std = _std_of(op, values[1:]) if is_weight and target.numel() == self._weight.numel() else None
+        return op(*args, **(kwargs or {}))
 
 
-def concat_chunks(pieces: Iterator[Array], shape: tuple[int, int]) -> torch.Tensor:
-    """Copy chunks into a new matrix. Several chunks are backed by a temporary file that is freed with the matrix."""
-    if shape[0] <= CHUNK_ROWS:
-        return torch.tensor(next(pieces, np.empty(shape, np.float32)), device="cpu")
-    with tempfile.TemporaryFile() as file:
-        file.writelines(piece.data for piece in pieces)
-        file.flush()
-        return torch.from_numpy(np.memmap(file, np.float32, "r+", shape=shape))
+def initial_std(initialize: Initializer, weight: torch.Tensor) -> float | None:
+    """Return the standard deviation that a function gives to a weight on the meta device.
+
+    None unless the values are zeros, or normal or uniform with a mean of 0: servers generate no others.
+    """
+    probe = torch.empty_like(weight)
+    last = _LastWrite(probe)
+    try:
+        with last:
+            initialize(probe)
+    except (RuntimeError, TypeError, ValueError):  # it needs values, or the size of a hashed table
+        return None
+    return last.std
+
+
+def _std_of(op: Any, arguments: list[Any]) -> float | None:
+    aten = torch.ops.aten
+    if op is aten.normal_.default and arguments[0] == 0:
+        return float(arguments[1])
+    if op is aten.uniform_.default and arguments[0] == -arguments[1]:
+        return float(arguments[1]) / math.sqrt(3)
+    if op is aten.zero_.default or (op is aten.fill_.Scalar and arguments[0] == 0):
+        return 0.0
+    return None
 
 
 def _caller(frame: FrameType) -> str:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import math
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from dataclasses import KW_ONLY, dataclass, replace
 
 from hpcps.core.layout import WIRE_DTYPES, Piece, Route, Shard, Space, TensorSpec
 from hpcps.core.units import KiB, MiB, format_bytes
@@ -76,6 +78,7 @@ def shard_size(model_bytes: int, *, num_workers: int, num_servers: int, link_byt
     return min(LARGEST_BYTES, max(SMALLEST_BYTES, -(-model_bytes // num_shards)))
 
 
+@dataclass(frozen=True)
 class PlaceShards:
     """Split the flat space of each wire dtype, codec rule and pinned server into shards, and place them on servers.
 
@@ -98,27 +101,20 @@ class PlaceShards:
         ConfigError: ``servers`` names a server that does not exist.
     """
 
-    def __init__(
-        self,
-        num_servers: int,
-        *,
-        shard_bytes: int,
-        rates: Sequence[float] = (),
-        servers: Sequence[int] = (),
-        memory: Sequence[int] = (),
-        held_copies: int = HELD_COPIES,
-    ) -> None:
-        if not all(0 <= server < num_servers for server in servers):
+    num_servers: int
+    _: KW_ONLY
+    shard_bytes: int
+    rates: Sequence[float] = ()
+    servers: Sequence[int] = ()
+    memory: Sequence[int] = ()
+    held_copies: int = HELD_COPIES
+
+    def __post_init__(self) -> None:
+        if not all(0 <= server < self.num_servers for server in self.servers):
             raise ConfigError(
-                f"cannot accept routing.servers: got {list(servers)}, need numbers from 0 to {num_servers - 1};"
-                " correct it or raise server_num"
+                f"cannot accept routing.servers: got {list(self.servers)}, need numbers from 0 to"
+                f" {self.num_servers - 1}; correct it or raise server_num"
             )
-        self._num_servers = num_servers
-        self._shard_bytes = shard_bytes
-        self._rates = even_rates(rates) if rates else [1.0] * num_servers
-        self._servers = sorted(servers) or list(range(num_servers))
-        self._memory = list(memory) or [0] * num_servers
-        self._held_copies = held_copies
 
     def decide(self, tensors: Sequence[TensorSpec]) -> Route:
         """Build the route of epoch 0.
@@ -134,92 +130,68 @@ class PlaceShards:
             PlanError: no server has enough memory for a shard.
         """
         for spec in tensors:
-            if spec.server >= self._num_servers:
+            if spec.server >= self.num_servers:
                 raise DataError(
-                    f"cannot route tensor {spec.name!r}: got server {spec.server}, need one below {self._num_servers};"
+                    f"cannot route tensor {spec.name!r}: got server {spec.server}, need one below {self.num_servers};"
                     " correct the sharding function"
                 )
-        spaces = sorted({spec.space for spec in tensors})
-        unplaced = [shard for space in spaces for shard in self._split(tensors, space)]
-        unplaced.sort(key=lambda shard: (shard.pieces[0].tensor, shard.space, shard.begin))
-        servers = self._assign(unplaced, tensors)
-        shards = tuple(replace(shard, key=key, server=servers[key]) for key, shard in enumerate(unplaced))
-        return Route(epoch=0, num_servers=self._num_servers, shards=shards)
+        spaces = {spec.space for spec in tensors}
+        shards = [shard for space in spaces for shard in self._split(tensors, space)]
+        shards.sort(key=lambda shard: (shard.pieces[0].tensor, shard.begin))
+        rates = even_rates(self.rates or [1.0] * self.num_servers)
+        free = [each or math.inf for each in self.memory or [0] * self.num_servers]
+        loads = [0] * self.num_servers
+        for key, shard in sorted(enumerate(shards), key=lambda each: (not each[1].pinned, -each[1].num_bytes)):
+            size = shard.num_bytes
+            asked = [shard.server] if shard.pinned else sorted(self.servers) or range(self.num_servers)
+            roomiest = max(asked, key=free.__getitem__)
+            if (need := size * self.held_copies) > free[roomiest]:
+                raise PlanError(
+                    f"cannot place shard {key} (from tensor {tensors[shard.pieces[0].tensor].name!r}): needs"
+                    f" {format_bytes(need)} for {format_bytes(size)} of values, most free is"
+                    f" {format_bytes(int(free[roomiest]))} (server {roomiest}); give the servers more memory, or raise"
+                    " server_num",
+                    key=key,
+                )
+            server = min(asked, key=lambda each: (need > free[each], (loads[each] + size) / rates[each]))
+            loads[server] += size
+            free[server] -= need
+            shards[key] = replace(shard, key=key, server=server)
+        return Route(epoch=0, num_servers=self.num_servers, shards=tuple(shards))
 
-    def _num_shards(self, numel: int, itemsize: int, *, chosen: bool) -> int:
-        """Return the fewest shards that the size limit allows, but one per server if they stay large enough."""
-        by_limit = -(-numel // (self._shard_bytes // itemsize))
-        num_servers = 1 if chosen else self._num_servers
-        by_spread = min(num_servers, numel * itemsize // MIN_SPREAD_BYTES)
-        return max(by_limit, by_spread)
-
-    def _bounds(self, specs: Sequence[TensorSpec], space: Space) -> list[int]:
-        """Return the shard boundaries of a space; they fall between tensors if those must not be split."""
-        numel = sum(spec.numel for spec in specs)
-        itemsize = WIRE_DTYPES[space.dtype]
-        if not any(spec.shape for spec in specs):
-            num_shards = self._num_shards(numel, itemsize, chosen=space.server >= 0)
-            return [numel * shard // num_shards for shard in range(num_shards + 1)] if num_shards else [0]
+    def _bounds(self, starts: Sequence[int], space: Space, *, may_split: bool) -> list[int]:
+        """Return the shard boundaries of a space, given the start of each of its tensors and the end of the last."""
+        numel, itemsize = starts[-1], WIRE_DTYPES[space.dtype]
+        most = self.shard_bytes // itemsize
+        if may_split:  # the fewest shards that the size limit allows, but one per server if they stay large enough
+            by_spread = min(1 if space.server >= 0 else self.num_servers, numel * itemsize // MIN_SPREAD_BYTES)
+            num_shards = max(-(-numel // most), by_spread, 1)
+            return sorted({numel * shard // num_shards for shard in range(num_shards + 1)})
         bounds = [0]
-        position = 0
-        for spec in specs:
-            if bounds[-1] < position and position + spec.numel - bounds[-1] > self._shard_bytes // itemsize:
-                bounds.append(position)
-            position += spec.numel
-        return [*bounds, position] if position else [0]
+        for start, end in itertools.pairwise(starts):
+            if bounds[-1] < start and end - bounds[-1] > most:
+                bounds.append(start)
+        return sorted({*bounds, numel})
 
-    def _split(self, tensors: Sequence[TensorSpec], space: Space) -> list[Shard]:
-        """Return the shards of one space. Their keys, and the servers of those that are not pinned, are still 0."""
-        bounds = self._bounds([spec for spec in tensors if spec.space == space], space)
-        cut: list[list[Piece]] = [[] for _ in bounds[1:]]
-        position = 0
-        shard = 0
-        for index, spec in enumerate(tensors):
-            start = 0
-            while spec.space == space and start < spec.numel:
-                stop = min(spec.numel, start + bounds[shard + 1] - position)
-                cut[shard].append(Piece(tensor=index, start=start, stop=stop, offset=position - bounds[shard]))
-                position += stop - start
-                start = stop
-                shard += position == bounds[shard + 1]
-        return [
-            Shard(
+    def _split(self, tensors: Sequence[TensorSpec], space: Space) -> Iterator[Shard]:
+        """Yield the shards of one space. Their keys, and the servers of those that are not pinned, are still 0."""
+        indices = [index for index, spec in enumerate(tensors) if spec.space == space]
+        starts = list(itertools.accumulate((tensors[index].numel for index in indices), initial=0))
+        bounds = self._bounds(starts, space, may_split=not any(tensors[index].shape for index in indices))
+        for begin, end in itertools.pairwise(bounds):
+            pieces = []
+            for at in range(bisect.bisect_right(starts, begin) - 1, bisect.bisect_left(starts, end)):
+                first, last = max(begin, starts[at]) - starts[at], min(end, starts[at + 1]) - starts[at]
+                if first < last:
+                    pieces.append(Piece(tensor=indices[at], start=first, stop=last, offset=starts[at] + first - begin))
+            yield Shard(
                 key=0,
                 server=max(0, space.server),
                 dtype=space.dtype,
-                begin=bounds[shard],
-                numel=sum(piece.numel for piece in pieces),
+                begin=begin,
+                numel=end - begin,
                 pieces=tuple(pieces),
                 codec=space.codec,
                 pinned=space.server >= 0,
                 part=space.part,
             )
-            for shard, pieces in enumerate(cut)
-        ]
-
-    def _assign(self, shards: Sequence[Shard], tensors: Sequence[TensorSpec]) -> list[int]:
-        """Return the server of each shard: pinned shards first, then largest first; ties by key and by server."""
-        sizes = [shard.num_bytes for shard in shards]
-        loads = [0] * self._num_servers
-        servers = [0] * len(sizes)
-
-        def free(server: int) -> int:
-            return self._memory[server] - loads[server] * self._held_copies
-
-        for key in sorted(range(len(sizes)), key=lambda key: (not shards[key].pinned, -sizes[key], key)):
-            need = sizes[key] * self._held_copies
-            asked = [shards[key].server] if shards[key].pinned else self._servers
-            candidates = [server for server in asked if self._memory[server] == 0 or need <= free(server)]
-            if not candidates:
-                most, server = max((free(server), -server) for server in asked)
-                name = tensors[shards[key].pieces[0].tensor].name
-                raise PlanError(
-                    f"cannot place shard {key} (from tensor {name!r}): needs {format_bytes(need)} for"
-                    f" {format_bytes(sizes[key])} of values, most free is {format_bytes(most)} (server {-server});"
-                    " give the servers more memory, or raise server_num",
-                    key=key,
-                )
-            server = min(candidates, key=lambda server: ((loads[server] + sizes[key]) / self._rates[server], server))
-            servers[key] = server
-            loads[server] += sizes[key]
-        return servers

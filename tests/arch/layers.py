@@ -77,8 +77,8 @@ LIBRARIES = {
     "torch": "checkpoint.keyed_rows checkpoint.export_file checkpoint.increments checkpoint.start_source"
     " checkpoint.warm_start checkpoint.hyperparameters"
     " torch ddp integrations demo embedding.base embedding.modules embedding.specs"
-    " embedding.averaging embedding.lookups embedding.pooling"
-    " embedding.initializers embedding.tables embedding.weight embedding.contents embedding.state"
+    " embedding.averaging embedding.lookups"
+    " embedding.tables embedding.weight embedding.contents embedding.state"
     " embedding.convert checkpoint.script_state checkpoint.export runtime.features runtime.job runtime.models",
     "h5py": "files.hdf5_file telemetry.step_tables torch.hdf5.checks torch.hdf5.samples",
     "pyarrow": "torch.files.cells torch.files.dataset torch.files.index torch.files.parquet torch.files.source"

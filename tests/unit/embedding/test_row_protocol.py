@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from hpcps.embedding.protocol import (
+    Clock,
     RowGradients,
     RowProtocol,
     RowRequest,
@@ -20,9 +21,7 @@ from hpcps.protocol.table_spec import RowInit
 
 def part(clock: int, *, generation: int = 0, group: int = 0, num_members: int = 2) -> RowGradients:
     return RowGradients(
-        generation=generation,
-        group=group,
-        clock=clock,
+        clock=Clock(generation, group, clock),
         num_members=num_members,
         share_frac=1.0,
         counts=[2, 0],
@@ -33,7 +32,7 @@ def part(clock: int, *, generation: int = 0, group: int = 0, num_members: int = 
 
 
 def request(clock: int, *, group: int = 0, early: bool = False) -> RowRequest:
-    return RowRequest(number=1, generation=0, group=group, clock=clock, counts=[1, 1], prefetch=early)
+    return RowRequest(number=1, clock=Clock(0, group, clock), counts=[1, 1], prefetch=early)
 
 
 def test_a_step_waits_for_all_members_and_for_the_one_before() -> None:
@@ -85,5 +84,5 @@ def test_messages_round_trip(
 
 @pytest.mark.parametrize("head", [b"", b"\xff", bytes([BulkKind.FRAME]), bytes([BulkKind.ROWS]) + b"\xc1"])
 def test_malformed_messages_are_refused(head: bytes) -> None:
-    with pytest.raises(ProtocolError, match="^cannot decode an embedding message: "):
+    with pytest.raises(ProtocolError, match="^cannot read a header"):
         unpack_rows(head)

@@ -19,7 +19,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 import hpcps.torch as ht
 from hpcps.cli.main import main
 from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
-from hpcps.embedding import client, contents, weight
+from hpcps.embedding import client
 from hpcps.errors import ConfigError
 
 DIM = 3
@@ -61,8 +61,7 @@ def saved(value):
 @pytest.mark.parametrize("kind", TABLES)
 def test_one_worker_saves_a_state_that_another_job_loads(kind, monkeypatch):
     monkeypatch.setattr(client, "_LISTED_IDS", 10)
-    for module in (contents, weight):
-        monkeypatch.setattr(module, "CHUNK_ROWS", 7)
+    monkeypatch.setattr("hpcps.checkpoint.keyed_rows.CHUNK_ROWS", 7)
 
     def save(job):
         model, optimizer = build(kind, job)

@@ -18,7 +18,6 @@ from torch import nn
 import hpcps.torch as ht
 from hpcps.core.config import CheckpointConfig, RunConfig, TablesConfig
 from hpcps.embedding import contents, state
-from hpcps.embedding import weight as table_weight
 from hpcps.errors import ConfigError, HpcpsError
 from hpcps.runtime.job import Job
 
@@ -61,8 +60,7 @@ GIVES: dict[str, Callable[[Any], object]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("way", GIVES)
 def test_a_script_sets_saves_and_restores_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, way: str) -> None:
-    for module in (contents, table_weight):
-        monkeypatch.setattr(module, "CHUNK_ROWS", 16)
+    monkeypatch.setattr("hpcps.checkpoint.keyed_rows.CHUNK_ROWS", 16)
 
     def script(job: Job | None) -> list[dict[str, torch.Tensor]]:
         model = model_of((ht.ServerEmbedding if job else nn.Embedding)(NUM_ROWS, DIM))
