@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -86,8 +86,8 @@ def read_tables(folder: Path) -> dict[str, Table]:
     real = Results(folder, "real")
     race = Results(folder, "race")
     return {
-        "lora": _lora(real),
-        "convnet": _convnet(real),
+        "real": _real(real),
+        "overhead": _overhead(Results(folder, "overhead")),
         "race": _race(race),
         "rows": _rows(race),
         "full_memory": _full_memory(race),
@@ -101,7 +101,19 @@ def read_tables(folder: Path) -> dict[str, Table]:
     }
 
 
-def _real_table(real: Results, cases: Iterable[tuple[str, str, str]]) -> Table:
+def _real(real: Results) -> Table:
+    cases = [
+        ("lora", "1 sample per batch, 8 accumulated", "torchrun"),
+        ("lora-stream", "the same on a stream", "torchrun"),
+        ("lora-batch-8", "8 padded samples per batch", "torchrun"),
+        ("lora-batch-8", "8 padded samples per batch", "rebalance"),
+        ("lora-equal", "8 accumulated, equal devices", "torchrun"),
+        ("convnet", "100 steps, unequal devices", "tuned"),
+        ("short", "400 short steps, unequal devices", "tuned"),
+        ("convnet-equal", "200 steps, equal devices", "torchrun"),
+        ("short-equal", "600 short steps, equal devices", "torchrun"),
+        ("fsdp", "60 steps with FSDP2, unequal devices", "tuned"),
+    ]
     peers = {"torchrun": "torchrun", "tuned": "torchrun, tuned", "rebalance": "transformers' `batch_rebalance`"}
     rows: list[Row] = [
         [
@@ -115,26 +127,16 @@ def _real_table(real: Results, cases: Iterable[tuple[str, str, str]]) -> Table:
     return Table("real", "", ("Case", "Baseline", "Its step, ms", "Speed-up"), rows)
 
 
-def _lora(real: Results) -> Table:
-    cases = [
-        ("lora", "1 sample per batch, 8 accumulated", "torchrun"),
-        ("lora-stream", "the same on a stream", "torchrun"),
-        ("lora-batch-8", "8 padded samples per batch", "torchrun"),
-        ("lora-batch-8", "8 padded samples per batch", "rebalance"),
-        ("lora-equal", "8 accumulated, equal devices", "torchrun"),
-    ]
-    return _real_table(real, cases)
-
-
-def _convnet(real: Results) -> Table:
-    cases = [
-        ("convnet", "100 steps, unequal devices", "tuned"),
-        ("short", "400 short steps, unequal devices", "tuned"),
-        ("convnet-equal", "200 steps, equal devices", "torchrun"),
-        ("short-equal", "600 short steps, equal devices", "torchrun"),
-        ("fsdp", "60 steps with FSDP2, unequal devices", "tuned"),
-    ]
-    return _real_table(real, cases)
+def _overhead(overhead: Results) -> Table:
+    cases = {
+        "tiny-alone": "a tiny step in one process: CPU time / plain torch's",
+        "tiny": "a tiny step on two workers: CPU time / DDP's",
+        "tensors": "a step of 20,000 small tensors: CPU time / DDP's",
+        "memory": "a model of 500 MB with AdamW: peak memory / DDP's",
+        "megabytes-per-table": "a server's memory per table of 1,000 rows, MB",
+    }
+    rows: list[Row] = [[label, overhead.value(case, "figure", "hpcps", digits=2)] for case, label in cases.items()]
+    return Table("overhead", "", ("Measured", "Result"), rows)
 
 
 def _race(race: Results) -> Table:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from runs import DDP_LAUNCHERS, Figure, read_results, run_program
+from storing import Store, add_store_option
 
 SCRIPT = Path(__file__).with_name("overhead_rank.py")
 
@@ -62,7 +63,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--pairs", type=int, default=3)
+    add_store_option(parser)
     args = parser.parse_args()
+    store = Store("overhead", is_on=args.store)
     figures = []
     for name in args.cases:
         case = CASES[name]
@@ -71,8 +74,10 @@ def main() -> None:
             sides = ["ours", "baseline"][:: -1 if number % 2 else 1]
             pairs.append({side: measure(*getattr(case, side), case.key) for side in sides})
             print(name, case.key, *(f"{side} {value:.4g}" for side, value in sorted(pairs[-1].items())), flush=True)
-        value = statistics.median(case.compare(each["ours"], each["baseline"]) for each in pairs)
-        figures.append(Figure(name=name, value=value, bar=case.bar, at_most=True))
+        values = [case.compare(each["ours"], each["baseline"]) for each in pairs]
+        runs = [{"hpcps": {"figure": value, **each}} for value, each in zip(values, pairs, strict=True)]
+        store.add(name, enumerate(runs))
+        figures.append(Figure(name=name, value=statistics.median(values), bar=case.bar, at_most=True))
     print(*(each.line() for each in figures), sep="\n")
 
 
