@@ -16,7 +16,7 @@ from hpcps.coordinator.speeds import Report, Speeds
 from hpcps.core.config import RunConfig
 from hpcps.core.events import LinksEvent
 from hpcps.policy.cost_model import WorkerFacts
-from hpcps.policy.partition import smallest_cap
+from hpcps.policy.partition import smallest_cap, split_batch
 from hpcps.protocol.batch_messages import StepReport
 
 __all__ = ["Balancing", "Links"]
@@ -41,24 +41,6 @@ class Balancing:
         self.sizer = BatchSizer(config, self._workers, speeds=self.speeds, progress=self.progress, report=report)
         self._has_new_limits = False
 
-    def facts(self, loader: Loader, *, step: int) -> dict[int, WorkerFacts]:
-        """The facts from which groups are formed. Given speeds come without step times; unknown ones are equal."""
-        if self.speeds.measured:
-            sizes = self.sizer.current(loader, self._regrouping.grouping, index=0, step=step)
-            return WorkerFacts.of(self._workers, self.speeds.lines, sizes)
-        speeds = 1 / self.speeds.lines.per_sample_s
-        return {rank: WorkerFacts(speed=speed) for rank, speed in zip(self._workers, speeds.tolist(), strict=True)}
-
-    def early_facts(self, loader: Loader) -> dict[int, WorkerFacts] | None:
-        """The facts from the first few steps, for batch sizes in proportion to the speeds; None: too few steps."""
-        if not self._config.heterogeneous:
-            return self.facts(loader, step=0)
-        if not (self.speeds.is_timed or (self.speeds.num_steps and self._regrouping.may_split_at_uplink)):
-            return None
-        speeds = 1 / self.speeds.fit.lines.per_sample_s
-        sizes = np.maximum(1, np.rint(loader.global_batch * speeds / speeds.sum())).astype(int)
-        return WorkerFacts.of(self._workers, self.speeds.fit.lines, sizes.tolist())
-
     def record(self, request: StepReport) -> None:
         """Record the times and limits that a worker reports."""
         self._links.record(request.rank, request.links)
@@ -80,20 +62,32 @@ class Balancing:
         has_new_lag = len(regrouping.grouping.groups) > 1 and self.sizer.update_lag(leads.behind)
         if (is_fitted and follows_speeds) or has_new_lag or self._has_new_limits:
             self._has_new_limits = False
-            self.resize(loaders, step=step)
+            for loader in loaders:
+                self.sizer.rebalance(loader, regrouping.grouping, step=step)
 
-    def resize(self, loaders: Iterable[Loader], *, step: int) -> None:
-        """Choose new local batch sizes for these loaders."""
-        for loader in loaders:
+    def regroup(self, loader: Loader, *, index: int, step: int) -> None:
+        """Start new groups, with their sizes, at this index of a pass if they are due."""
+        if self._regrouping.consider(lambda: self._facts(loader, step), measured=self.speeds.measured, index=index):
             self.sizer.rebalance(loader, self._regrouping.grouping, step=step)
+
+    def _facts(self, loader: Loader, step: int) -> dict[int, WorkerFacts] | None:
+        """The facts from which groups are formed; None: too few steps. Across an uplink, one step is enough."""
+        speeds = self.speeds
+        if not self._config.heterogeneous:
+            return dict.fromkeys(self._workers, WorkerFacts(speed=1.0))
+        if speeds.measured:
+            sizes = self.sizer.current(loader, self._regrouping.grouping, index=0, step=step)
+            return WorkerFacts.of(self._workers, speeds.lines, sizes)
+        if not (speeds.is_timed or (speeds.num_steps and self._regrouping.may_split_at_uplink)):
+            return None
+        balanced = split_batch(speeds.fit.lines, loader.global_batch, high=self.sizer.limits.high(loader))
+        return WorkerFacts.of(self._workers, speeds.fit.lines, balanced.counts)
 
     def terms_of(self, loader: Loader, parts: Sequence[Mapping[int, int]]) -> list[CostTerms | None]:
         """For each group, the terms by which its members divide a batch whose samples have costs."""
-        is_fitted = loader.trains and self._config.heterogeneous and self.speeds.known
+        is_fitted = loader.trains and self.speeds.known
         lines = self.speeds.lines
-        fits = dict(
-            zip(self._workers, zip(lines.fixed_s.tolist(), lines.per_sample_s.tolist(), strict=True), strict=True)
-        )
+        fits = dict(zip(self._workers, np.column_stack([lines.fixed_s, lines.per_sample_s]).tolist(), strict=True))
         caps = dict(zip(self._workers, self.sizer.limits.caps(loader), strict=True))
         return [
             self.costs.terms(

@@ -53,6 +53,7 @@ class Regrouping:
 
     def __init__(self, config: RunConfig, workers: Sequence[int], *, report: Report) -> None:
         self._config = config
+        self._workers = workers
         self._report = report
         self._given_size = 1 if config.sync_mode == "async" else config.sync_group_size
         self._is_local = config.wants_local_steps and not config.ddp
@@ -92,16 +93,14 @@ class Regrouping:
 
     # --- events -------------------------------------------------------------------------------------
 
-    def begin(self, facts: Callable[[], Facts], *, known: bool) -> None:
-        """Called when the first training loader opens: form groups before the first batch if they need no measurement.
-
-        Args:
-            facts: returns the facts of each worker.
-            known: the speeds are known or irrelevant.
-        """
-        is_ready = (known or self._config.sync_mode == "async") and (self._given_size or not self._is_local)
-        if is_ready and not self._is_formed and not self.num_batches:
-            self._adopt(self._decide(facts(), 0))
+    def begin(self) -> None:
+        """Called when a training loader opens: form groups before the first batch if they need no measurement."""
+        config = self._config
+        prior = config.capacity.prior if config.heterogeneous else ()
+        is_known = prior or not config.heterogeneous or config.sync_mode == "async"
+        if is_known and (self._given_size or not self._is_local) and not (self._is_formed or self.num_batches):
+            speeds = prior or [1.0] * len(self._workers)
+            self._adopt(self._decide(dict(zip(self._workers, map(WorkerFacts, speeds), strict=True)), 0))
             self._is_formed = True
 
     def support_local_steps(self, is_supported: bool) -> None:
@@ -162,16 +161,13 @@ class Regrouping:
 
     # --- a new grouping -----------------------------------------------------------------------------
 
-    def consider(
-        self, facts: Callable[[], Facts], *, measured: bool, index: int, early: Callable[[], Facts | None] | None = None
-    ) -> bool:
+    def consider(self, facts: Callable[[], Facts | None], *, measured: bool, index: int) -> bool:
         """Start a new grouping with the next batch to be created, if one is due; True if one started.
 
         Args:
-            facts: returns the facts of each worker.
+            facts: returns the facts of each worker, once there are enough steps.
             measured: every worker's speed has been measured.
             index: index of the batch in its pass.
-            early: returns facts from the first few steps, once there are enough.
         """
         num_steps = self.num_batches
         before = self.grouping
@@ -181,7 +177,7 @@ class Regrouping:
             period = self.merge_waits.least_period
             reason = f"{counted(period, 'local step')}, because the groups have waited for the servers' responses"
             self._adopt(GroupingDecision(grouping=dataclasses.replace(before, period=period), reason=reason))
-        if self._due(num_steps, measured) and (found := facts() if measured or early is None else early()) is not None:
+        if self._due(num_steps, measured) and (found := facts()) is not None:
             self._next_check = num_steps + min(num_steps, self._check_steps)
             self._adopt(self._decide(found, num_steps), is_news=measured and not self._is_measured)
             self._is_formed |= measured

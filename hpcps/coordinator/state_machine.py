@@ -125,17 +125,13 @@ class Coordinator:
             self.progress.epoch_total = 0 if message.num_samples == STREAM_SAMPLES else message.num_samples
         if message.trains and known is loader:
             self._sizer.check(message)
-            self._form_first_groups(known)
+            self._regrouping.begin()
 
     def on_local_steps(self, message: LocalStepsSupport) -> None:
         """The workers say whether their groups can step their own optimizers."""
         self._regrouping.support_local_steps(message.is_supported)
-        for loader in (each for each in self._loaders.values() if each.trains):
-            self._form_first_groups(loader)
-
-    def _form_first_groups(self, loader: Loader) -> None:
-        known_speeds = self._speeds.known or not self._config.heterogeneous
-        self._regrouping.begin(lambda: self._balancing.facts(loader, step=self.num_batches), known=known_speeds)
+        if any(loader.trains for loader in self._loaders.values()):
+            self._regrouping.begin()
 
     def on_report(self, report: StepReport) -> list[Response]:
         """A worker reports its position and its finished steps. Returns the plans that are due.
@@ -326,7 +322,9 @@ class Coordinator:
         is_beside = self._regrouping.is_in_other_pass(lead.rank, lead.loader, lead.epoch)
         reaches_all = loader.trains and not is_beside and not self._is_split()
         if loader.trains:
-            self._review(loader, pass_, may_regroup=reaches_all)
+            self._balancing.review(self._loaders.values(), self._leads, step=step)
+        if reaches_all:
+            self._balancing.regroup(loader, index=pass_.num_made, step=step)
         grouping = self.grouping if loader.trains else self._single_group
         if is_new := not pass_.groupings or pass_.groupings[-1].generation != grouping.generation:
             pass_.groupings.append(grouping)
@@ -364,18 +362,6 @@ class Coordinator:
         if pass_.exhausted:
             for report in [each for each in pass_.members.values() if each.index >= pass_.num_made]:
                 self._end(report, pass_)
-
-    def _review(self, loader: Loader, pass_: Pass, *, may_regroup: bool) -> None:
-        """Choose new sizes and groups for the next plan, if they are due."""
-        step = self.num_batches
-        self._balancing.review(self._loaders.values(), self._leads, step=step)
-        if may_regroup and self._regrouping.consider(
-            lambda: self._balancing.facts(loader, step=step),
-            measured=self._speeds.measured,
-            index=pass_.num_made,
-            early=lambda: self._balancing.early_facts(loader),
-        ):
-            self._balancing.resize([loader], step=step)
 
     def _max_length(self, loader: Loader, pass_: Pass, lead: StepReport) -> int:
         """The most batches for the next plan. It ends between two steps, and where a checkpoint is due."""

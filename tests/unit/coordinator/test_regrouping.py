@@ -174,7 +174,7 @@ class Story:
         )
         self.is_due = False
         if mode == "hybrid":
-            self.made._balancing.early_facts = lambda loader: {}
+            self.made._balancing._facts = lambda loader, step: {}
             self.made._regrouping._due = lambda num_steps, measured: self.is_due
             self.made._regrouping._decide = self.change_places
 

@@ -232,8 +232,8 @@ def test_groups_split_when_stalls_begin_and_merge_when_they_are_over() -> None:
         regrouping.cluster = dataclasses.replace(cluster_of(1000), stalls_s=speeds.stalls_s())
         regrouping.consider(lambda: workers, measured=step > 20, index=step)
         sizes.append(len(regrouping.grouping.groups))
+        regrouping.num_batches += 1
         for rank in workers:
-            regrouping.assign(rank, regrouping.grouping.generation)
             is_stalled = 50 < step < 300 and step % 20 == 3 * rank
             speeds.record(rank, [16, STEP_S + is_stalled])
     assert (sizes[50], sizes[-1]) == (1, 1)
@@ -258,8 +258,7 @@ def test_the_reason_says_when_the_group_size_was_given(size: int) -> None:
     config = RunConfig(sync_mode="hybrid", local_steps="auto", sync_group_size=size)
     regrouping = Regrouping(config, ALL[0], report=events.append)
     regrouping.cluster = two_sites(100)
-    for rank in ALL[0]:
-        regrouping.assign(rank, 0)
+    regrouping.num_batches = 1
     assert regrouping.consider(lambda: workers_of(SIX), measured=True, index=1)
     reason = str(events[0])
     assert "in one group" in reason
@@ -282,8 +281,7 @@ def test_noise_moves_no_worker_even_on_the_edge_of_a_class_but_a_change_does(see
     def run(num_steps: int) -> int:
         for step in range(num_steps):
             regrouping.consider(facts, measured=True, index=step)
-            for rank in range(8):
-                regrouping.assign(rank, regrouping.grouping.generation)
+            regrouping.num_batches += 1
         return regrouping.grouping.generation
 
     first = run(2)
