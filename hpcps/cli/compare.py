@@ -151,7 +151,9 @@ def _compare(script: _Script, baseline_flags: Sequence[str], *, name: str) -> No
     expected = _recordings(baseline)
     found = _recordings(ours)
     print(f"\ndetails: hpcps report {shlex.join([str(baseline.folder), str(ours.folder)])}\n\n{throughput}")
-    print(check_gradients(expected, found, is_lossy=ours.runs[0].config.compression.may_be_lossy()))
+    # Hybrid mode compresses without a rule.
+    is_lossy = ours.runs[0].config.compression.may_be_lossy() or any(e.reply_codec != "none" for e in ours.exchanges)
+    print(check_gradients(expected, found, is_lossy=is_lossy))
     print(check_replicas(expected, found))
     reason = doubt(expected, found)
     print(f"\nverdict: NOT confirmed: {reason}" if reason else "\nverdict: agrees")

@@ -278,9 +278,8 @@ def try_paths(world: World, config: RunConfig) -> list[PathEvent]:
     while num_working:  # as in a job, the workers report each choice to the first server
         channel.wait(lambda: channel.num_events > 0, "the workers to choose their paths")
         messages = [decode_control(each.data) for each in channel.take() if isinstance(each, Control)]
-        events += [
-            each.event for each in messages if isinstance(each, DecisionReport) and isinstance(each.event, PathEvent)
-        ]
+        reported = [each.event for each in messages if isinstance(each, DecisionReport)]
+        events += [each for each in reported if isinstance(each, PathEvent)]
         num_working -= sum(isinstance(each, Done) for each in messages)
     channel.close()
     return events

@@ -71,7 +71,7 @@ def check_gradients(reference: Sequence[Recording], ours: Sequence[Recording], *
     found = f"relative difference up to {worst:.1e} in {steps}, {len(uneven)} with unequal work"
     limit = _limit(ours)
     if worst > limit and is_lossy:
-        return f"gradient: not verified ({found}); that includes the error of --compression, so compare without it"
+        return f"gradient: not verified ({found}); that includes the error of compression, so pass --compression none"
     if worst > limit:
         first = min(step for step, difference in differences.items() if difference > limit)
         cause = (

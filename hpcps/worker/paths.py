@@ -6,8 +6,6 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-import numpy as np
-
 from hpcps.compression.rules import AUTO, BREAK_EVEN_BYTES_PER_S, choose_codec
 from hpcps.core.events import ONE_HOST, SHARED_MEMORY, PathEvent
 from hpcps.core.units import format_bit_rate
@@ -117,7 +115,7 @@ def _predict(client: WorkerClient, use: ExchangeUse, *, widening: float, has_pro
         topology = use.topology(client, client.channel.transport.memory_of)
         rates = client.links.rates(topology, reports=not use.is_followed_by_pushes(client))
         speedup = two_hop_speedup(rates, list(map(len, topology.nodes)), widening=uses_nccl * widenings.max())
-    speedup = float(np.max(client.gather_group([speedup], what)))
+    speedup = float(client.gather_group([speedup], what)[0, 0])
     if speedup > 1 + MARGIN_FRAC:
         return "servers", f"predicted to be {speedup - 1:.0%} faster than an all-reduce"
     return library, f"two hops are predicted to gain at most {MARGIN_FRAC:.0%}"
