@@ -22,7 +22,6 @@ from hpcps.exchange.payload import AGGREGATOR_HOP, Format, Traffic, push_format,
 from hpcps.exchange.plan import Chunk, ExchangePlan
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Transport
 from hpcps.transport.in_order import InOrder
-from hpcps.transport.tags import Stream
 from hpcps.transport.timeline import Timeline
 
 __all__ = ["Aggregator", "Slot"]
@@ -77,7 +76,6 @@ class _Sender(NamedTuple):
 
     position: int
     source: int
-    stream: Stream
     slots: Iterator[Slot]
 
 
@@ -114,8 +112,7 @@ class Aggregator:
 
     def configure(self, plan: ExchangePlan) -> None:
         """Switch to a new plan and reset the residuals. No gradient may be in flight."""
-        for stream in (self.hop.push, self.hop.put):
-            self._transport.cancel_reads(stream)
+        self._transport.cancel_reads(self.hop.push)
         self._plan = plan
         self._slots = {number: self._make_slot(plan, number) for number in self._numbers(plan)}
         slots = list(self._slots.values())
@@ -160,7 +157,7 @@ class Aggregator:
                 if source != rank:
                     expected.setdefault((position, source), []).append(slot)
         for (position, source), sender_slots in expected.items():
-            sender = _Sender(position, source, self.hop.push_stream(plan, source, rank), itertools.cycle(sender_slots))
+            sender = _Sender(position, source, itertools.cycle(sender_slots))
             for _ in sender_slots[:_READS_AHEAD]:
                 self._post_read(sender)
 
@@ -203,7 +200,7 @@ class Aggregator:
     def _post_read(self, sender: _Sender) -> None:
         buffer = self._borrow()
         self._transport.read(
-            sender.source, sender.stream, buffer, partial(self._on_received, sender, next(sender.slots), buffer)
+            sender.source, self.hop.push, buffer, partial(self._on_received, sender, next(sender.slots), buffer)
         )
 
     def _on_received(self, sender: _Sender, slot: Slot, buffer: Bytes, size: int) -> None:

@@ -22,11 +22,11 @@ import numpy as np
 
 from hpcps.compression import dispatch
 from hpcps.exchange.devices import ResponseTarget
-from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, Traffic, push_format, response_format
+from hpcps.exchange.payload import AGGREGATOR_HOP, RELAY_HOP, Format, Hop, Traffic, push_format, response_format
 from hpcps.exchange.plan import ExchangePlan
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Message, Transport
 from hpcps.transport.in_order import InOrder
-from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.tags import Tag
 
 __all__ = ["Batch", "Member", "NodeMemory", "Payloads", "Round", "Task"]
 
@@ -93,8 +93,7 @@ class Task:
     """The relay of this worker's rack, if the plan has racks."""
     root: int | None
     """The only member that gets the sum; None if all do."""
-    push_stream: Stream
-    response_stream: Stream
+    hop: Hop
     gradients: list[Array]
     raw: list[Bytes]
     """Byte views of ``gradients``."""
@@ -226,8 +225,8 @@ class Member:
         if task.aggregator == self._transport.rank:
             self._add_own(task.number, task.push.open(payload, task.aggregator))
             return
-        self._transport.read(task.aggregator, task.response_stream, into, partial(self._on_received, task))
-        self._transport.write(task.aggregator, task.push_stream, payload)
+        self._transport.read(task.aggregator, task.hop.response, into, partial(self._on_received, task))
+        self._transport.write(task.aggregator, task.hop.push, payload)
         self._traffic.note_sent(payload.size, raw_bytes=raw.size)
 
     def _start_collective(self, task: Task) -> None:
@@ -307,14 +306,12 @@ def _make_task(plan: ExchangePlan, number: int, node: int, memory: Sequence[Node
     if residual is not None and not (push.is_lossy or residual.any()):
         residual = None
     target = plan.first_hop(node, number)
-    hop = RELAY_HOP if plan.racks else AGGREGATOR_HOP
     return Task(
         number=number,
         segment=chunk.segment,
         aggregator=target,
         root=chunk.owner if plan.is_sharded else None,
-        push_stream=hop.push_stream(plan, plan.delegate(node, number), target),
-        response_stream=hop.response,
+        hop=RELAY_HOP if plan.racks else AGGREGATOR_HOP,
         gradients=gradients,
         raw=[gradient.view(np.uint8) for gradient in gradients],
         residual=residual,

@@ -24,19 +24,14 @@ _CHECKSUM_BYTES = 8
 
 
 class Hop(NamedTuple):
-    """The streams to and from a rank that sums chunks: two-sided pushes, one-sided pushes and responses."""
+    """The streams to and from a rank that sums chunks."""
 
     push: Stream
-    put: Stream
     response: Stream
 
-    def push_stream(self, plan: ExchangePlan, source: int, target: int) -> Stream:
-        """Return the stream for pushes between two world ranks."""
-        return self.put if plan.is_put(source, target) else self.push
 
-
-AGGREGATOR_HOP = Hop(Stream.PUSH, Stream.PUT, Stream.RESPONSE)
-RELAY_HOP = Hop(Stream.RACK_PUSH, Stream.RACK_PUT, Stream.RACK_RESPONSE)
+AGGREGATOR_HOP = Hop(Stream.PUSH, Stream.RESPONSE)
+RELAY_HOP = Hop(Stream.RACK_PUSH, Stream.RACK_RESPONSE)
 
 
 class Format:

@@ -71,7 +71,6 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
         error_feedback: each sender adds the previous step's compression error to a chunk.
         checksum: payloads carry a checksum.
         racks: the nodes of each rack; empty if there are no relays.
-        one_sided: workers push to servers through RMA windows.
         is_collective: MPI sums all chunks.
         is_sharded: only its owner gets the sum of a chunk.
         wake_interval_s: see `Transport`; it applies to the workers.
@@ -84,17 +83,9 @@ class ExchangePlan(msgspec.Struct, frozen=True, kw_only=True):
     error_feedback: bool = True
     checksum: bool = False
     racks: tuple[tuple[int, ...], ...] = ()
-    one_sided: bool = False
     is_collective: bool = False
     is_sharded: bool = False
     wake_interval_s: float = 0.0
-
-    def is_put(self, source: int, target: int) -> bool:
-        """Whether a push from one rank to another is one-sided."""
-        return self.one_sided and self._is_worker(source) and not self._is_worker(target)
-
-    def _is_worker(self, rank: int) -> bool:
-        return any(rank in node for node in self.nodes)
 
     def first_hop(self, node: int, chunk: int) -> int:
         """World rank that a node pushes a chunk to."""

@@ -128,7 +128,6 @@ def make_plan(
     most_bytes: int = 0,
     error_feedback: bool = True,
     checksum: bool = False,
-    one_sided: bool = False,
     shards: Sequence[Chunk] = (),
     is_sharded: bool = False,
 ) -> tuple[ExchangePlan, Placement]:
@@ -142,7 +141,6 @@ def make_plan(
         most_bytes: maximum uncompressed chunk size; 0 for no limit.
         error_feedback: see `ExchangePlan`.
         checksum: see `ExchangePlan`.
-        one_sided: see `ExchangePlan`.
         shards: the range, key and owner of every shard, if the sum is pushed.
         is_sharded: see `ExchangePlan`.
     """
@@ -153,7 +151,7 @@ def make_plan(
         placement = Placement(fractions=(1.0, *[0.0] * (len(hosts) - 1)), seconds=0.0)
         wire_bytes = _LOCAL_BYTES
     else:
-        placement = _place_on_owners(rates, volume) if is_sharded else _place_sums(rates, volume, one_sided=one_sided)
+        placement = _place_on_owners(rates, volume) if is_sharded else _place_sums(rates, volume)
         wire_bytes = plan_chunk_bytes(
             min(_bottleneck_rate(rates, host, placement) for host in range(len(topology.nodes)))
         )
@@ -174,7 +172,6 @@ def make_plan(
         error_feedback=error_feedback,
         checksum=checksum,
         racks=tuple(tuple(host for host in rack if host < len(topology.nodes)) for rack in racks),
-        one_sided=one_sided,
         is_sharded=is_sharded,
         wake_interval_s=0.0 if is_local else wake_interval_s(max(each.link_bytes_per_s for each in rates)),
     )
@@ -234,10 +231,10 @@ def _place(chunks: Sequence[Chunk], hosts: Sequence[tuple[int, ...]], placement:
     return [replace(each, aggregator=relays[rack], relays=relays) for each, relays, rack in assigned]
 
 
-def _place_sums(rates: Sequence[HostRates], volume: Volume, *, one_sided: bool) -> Placement:
+def _place_sums(rates: Sequence[HostRates], volume: Volume) -> Placement:
     """Two nodes each send one gradient wherever it is summed, so a server that saves no time only adds traffic."""
     placement = place_in_racks(rates, volume)
-    if len(volume.push_bytes) > 2 or one_sided or isinstance(placement, RackPlacement):
+    if len(volume.push_bytes) > 2 or isinstance(placement, RackPlacement):
         return placement
     direct = place_chunks(rates[:2], volume)
     if direct.seconds > (1 + MARGIN_FRAC) * placement.seconds:

@@ -70,7 +70,7 @@ class Relay(Aggregator):
             self.add_above(slot.number, slot.response.open(payload, rank))
             return
         self._transport.read(target, AGGREGATOR_HOP.response, buffer, partial(self._on_response_received, pending))
-        self._transport.write(target, AGGREGATOR_HOP.push_stream(self._plan, rank, target), payload)
+        self._transport.write(target, AGGREGATOR_HOP.push, payload)
         self._traffic.note_sent(payload.size, raw_bytes=slot.raw_bytes)
 
     def _on_response_received(self, pending: _PendingSum, size: int) -> None:

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 import numpy as np
-from mpi4py import MPI
 
 from hpcps.errors import ChannelError
 from hpcps.transport.shared_memory import Place, SharedMemory
-from hpcps.transport.world import World
+from hpcps.transport.world import World, gather_values
 
-__all__ = ["find_intra_node", "gather_memory_ids"]
+__all__ = ["find_intra_node"]
 
 
 def find_intra_node(world: World, memory: SharedMemory, write_fd: int) -> dict[int, tuple[int, int]]:
@@ -33,24 +32,13 @@ def find_intra_node(world: World, memory: SharedMemory, write_fd: int) -> dict[i
     token[:] = np.frombuffer(os.urandom(8), np.uint8)
     place = memory.place_of(token)
     assert place is not None  # it was just allocated there
-    published = _allgather(world, [*place, int(token.view(np.int64)[0]), write_fd])
+    published = gather_values(world.control, [*place, int(token.view(np.int64)[0]), write_fd], list[int])
     local = world.local_ranks
-    reads_all = _allgather(world, [all(_reads(memory, published[rank]) for rank in local)])
-    if not all(reads_all[rank][0] for rank in local):
+    reads_all = gather_values(world.control, all(_reads(memory, published[rank]) for rank in local), bool)
+    if not all(reads_all[rank] for rank in local):
         return {}
     peers = {rank: published[rank] for rank in local if rank != world.rank}
     return {rank: (process, wakeup_fd) for rank, (process, *_, wakeup_fd) in peers.items()}
-
-
-def gather_memory_ids(world: World, local_peers: Iterable[int]) -> list[int]:
-    """Return for each rank the lowest rank whose memory it can read. Collective: all ranks."""
-    return [first for (first,) in _allgather(world, [min([world.rank, *local_peers])])]
-
-
-def _allgather(world: World, row: Sequence[int]) -> list[list[int]]:
-    rows = np.empty((world.size, len(row)), np.int64)
-    world.control.Allgather([np.array(row, np.int64), MPI.INT64_T], [rows, MPI.INT64_T])
-    return [each.tolist() for each in rows]
 
 
 def _reads(memory: SharedMemory, published: Sequence[int]) -> bool:

@@ -29,7 +29,7 @@ from hpcps.transport.base import NO_BYTES, Bytes, Done, Message, Transport
 from hpcps.transport.chunking import PIECE_BYTES, PacedQueue, countdown, pieces
 from hpcps.transport.requests import Requests
 from hpcps.transport.shared_memory import Place, SharedMemory
-from hpcps.transport.tags import Stream, Tag
+from hpcps.transport.tags import Tag
 from hpcps.transport.timeline import nothing
 from hpcps.transport.wakeup import PeerWakeups
 from hpcps.transport.windows import Windows
@@ -168,7 +168,7 @@ class Messenger:
     def _transfer(self, peer: int, tag: Tag, body: Bytes, done: Done, *, is_put: bool, is_send: bool) -> None:
         """Send or receive a body that follows its envelope. Both ends split it alike, and keep the order."""
 
-        def finish(*_: object) -> None:
+        def finish() -> None:
             self.num_inflight -= 1
             done()
 
@@ -178,7 +178,7 @@ class Messenger:
 
         self.num_inflight += 1
         if is_put and self.windows is not None:
-            (self.windows.write if is_send else self.windows.read)(peer, Stream.BODY_PUT, body, finish)
+            self.windows.transfer(peer, body, finish)
             return
         bulk_bytes = _EAGER_BYTES if body.size <= _MAX_EAGER_BODY_BYTES else _RENDEZVOUS_BYTES
         parts = pieces(body, bulk_bytes if tag is Tag.BULK else PIECE_BYTES)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,11 +14,10 @@ from mpi4py import MPI
 from hpcps.core.config import CommConfig
 from hpcps.errors import ChannelError
 from hpcps.transport.base import NO_BYTES, Array, Bytes, Done, Place, Transport
-from hpcps.transport.chunking import PacedQueue
 from hpcps.transport.collectives import Collectives
 from hpcps.transport.device_memory import is_built_for_devices, reads_devices
 from hpcps.transport.in_order import InOrder
-from hpcps.transport.intra_node import find_intra_node, gather_memory_ids
+from hpcps.transport.intra_node import find_intra_node
 from hpcps.transport.link import EmulatedLink
 from hpcps.transport.messages import Messenger
 from hpcps.transport.network import measure_links
@@ -31,7 +30,7 @@ from hpcps.transport.tags import Stream, Tag
 from hpcps.transport.timeline import nothing
 from hpcps.transport.wakeup import PeerWakeups, WakeupPipe
 from hpcps.transport.windows import Windows, open_windows
-from hpcps.transport.world import World
+from hpcps.transport.world import World, gather_values
 
 __all__ = ["MpiTransport"]
 
@@ -83,7 +82,7 @@ class MpiTransport(Transport):
         has_wakeups = len(pipes) == len(world.local_ranks) - 1 and (by_kernel or num_other_hosts == 0)
         wakeup.add(world.event_loops if has_wakeups else ())
         self._backoff = Backoff(settings.poll_max_s, has_wakeups=has_wakeups)
-        self._memory_ids = gather_memory_ids(world, pipes)
+        self._memory_ids = gather_values(world.control, min([world.rank, *pipes]), int)
         spans_hosts = len(set(self._memory_ids)) > 1
         windows = _why_no_windows(settings.mode, spans_hosts=spans_hosts) or open_windows(world, workers)
         self.why_no_windows = windows if isinstance(windows, str) else ""
@@ -102,8 +101,8 @@ class MpiTransport(Transport):
         self._progressed_s = self._woken_s = self._reminded_s = 0.0
         self._windows = None
         if not isinstance(windows, str):
-            self._windows = Windows(windows, world, workers, requests=requests, local_peers=peers, call=self.call)
-        self._streams = Streams(world.data, requests=requests, local_peers=peers, windows=self._windows)
+            self._windows = Windows(windows, world, workers, requests=requests, local_peers=peers)
+        self._streams = Streams(world.data, requests=requests, local_peers=peers)
         self._messenger = Messenger(
             self, world, requests=requests, memory=memory, local_peers=peers, windows=self._windows
         )
@@ -198,8 +197,6 @@ class MpiTransport(Transport):
         yield control.Ibarrier().Test
         self._streams.queue.close()
         discard_messages()
-        if self._windows is not None:
-            self._windows.drain()
         yield lambda: not (messenger.lent or self._has_inflight())
         yield control.Ibarrier().Test
         # A message that arrives after its receive was cancelled stays in the MPI library, where it disturbs the next
@@ -272,15 +269,11 @@ class MpiTransport(Transport):
         """Return whether something is pending that triggers no wakeup: a condition, or MPI traffic within a host."""
         local = self._local_peers.ranks
         is_reducing = self._collectives.buckets.num_inflight or self._collectives.num_others
-        is_putting = any(queue.num_inflight for server, queue in self._put_queues().items() if server in local)
+        is_putting = self._windows is not None and self._windows.is_polled
         return bool(self._progress.waiting or self._streams.local or is_putting or (local and is_reducing))
 
     def _has_inflight(self) -> bool:
-        is_putting = any(queue.num_inflight for queue in self._put_queues().values())
-        return self._messenger.num_inflight > 0 or self._streams.has_inflight or is_putting
-
-    def _put_queues(self) -> Mapping[int, PacedQueue]:
-        return {} if self._windows is None else self._windows.queues
+        return self._messenger.num_inflight > 0 or self._streams.has_inflight
 
 
 def _why_no_windows(mode: str, *, spans_hosts: bool) -> str:

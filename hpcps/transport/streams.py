@@ -1,4 +1,4 @@
-"""Streams over MPI: one synchronous send or put per buffer, with a limit on the bytes in flight.
+"""Streams over MPI: one synchronous send per buffer, with a limit on the bytes in flight.
 
 A send completes when the receiver has matched it, so the limit bounds the data in socket buffers and switch queues. If
 it is too low, the link idles between acknowledgements; if too high, urgent data waits. Progress thread only.
@@ -16,9 +16,8 @@ from hpcps.core.units import MiB
 from hpcps.transport.base import Bytes, Done
 from hpcps.transport.chunking import PacedQueue
 from hpcps.transport.requests import Requests
-from hpcps.transport.tags import ONE_SIDED, Stream
+from hpcps.transport.tags import Stream
 from hpcps.transport.wakeup import PeerWakeups
-from hpcps.transport.windows import Windows
 
 __all__ = ["Streams"]
 
@@ -32,13 +31,9 @@ class Streams:
         comm: their communicator.
         requests: this rank's pending MPI requests.
         local_peers: the ranks of this host, which need an explicit wakeup.
-        windows: carry the one-sided streams, if the job has RMA windows.
     """
 
-    def __init__(
-        self, comm: MPI.Intracomm, *, requests: Requests, local_peers: PeerWakeups, windows: Windows | None = None
-    ) -> None:
-        self._windows = windows
+    def __init__(self, comm: MPI.Intracomm, *, requests: Requests, local_peers: PeerWakeups) -> None:
         self.queue = PacedQueue(_DEFAULT_LIMIT_BYTES)
         self.local: Counter[int] = Counter()
         """The number of writes in flight to each rank of this host that has any."""
@@ -54,29 +49,21 @@ class Streams:
     def write(self, rank: int, stream: Stream, buffer: Bytes, done: Done) -> None:
         """See `Transport.write`."""
         start = partial(self._start, rank, stream, buffer)
-        self.queue.add(buffer.size, start, done, priority=ONE_SIDED.get(stream, stream))
+        self.queue.add(buffer.size, start, done, priority=stream)
 
     def read(self, rank: int, stream: Stream, buffer: Bytes, done: Callable[[int], None]) -> None:
         """See `Transport.read`."""
-        if self._windows is not None and stream in ONE_SIDED:
-            self._windows.read(rank, stream, buffer, done)
-        else:
-            self._requests.add(self._comm.Irecv(buffer, rank, stream), partial(_count, done, stream))
+        self._requests.add(self._comm.Irecv(buffer, rank, stream), partial(_count, done, stream))
 
     def cancel_reads(self, stream: Stream) -> None:
         """See `Transport.cancel_reads`."""
-        if self._windows is not None:
-            self._windows.cancel_reads(stream)
         self._requests.cancel(lambda then: isinstance(then, partial) and then.func is _count and then.args[1] is stream)
 
     def _start(self, rank: int, stream: Stream, buffer: Bytes, then: Callable[..., None]) -> None:
         if rank in self._local_peers.ranks:
             self.local[rank] += 1
             then = partial(self._on_local_match, rank, then)
-        if self._windows is not None and stream in ONE_SIDED:
-            self._windows.write(rank, stream, buffer, then)
-        else:
-            self._requests.add(self._comm.Issend(buffer, rank, stream), then)
+        self._requests.add(self._comm.Issend(buffer, rank, stream), then)
         self._local_peers.notify(rank)
 
     def _on_local_match(self, rank: int, then: Done, *_: object) -> None:

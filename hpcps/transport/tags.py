@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-__all__ = ["NOTICE_TAG", "ONE_SIDED", "Stream", "Tag"]
+__all__ = ["NOTICE_TAG", "Stream", "Tag"]
 
 
 class Tag(enum.IntEnum):
@@ -34,17 +34,5 @@ class Stream(enum.IntEnum):
     RACK_RESPONSE = NOTICE_TAG + 1
     RESPONSE = enum.auto()
     RACK_PUSH = enum.auto()
-    RACK_PUT = enum.auto()
     PUSH = enum.auto()
-    PUT = enum.auto()
     PROBE = enum.auto()
-    BODY_PUT = enum.auto()
-    """Message bodies."""
-
-
-ONE_SIDED = {
-    Stream.RACK_PUT: Stream.RACK_PUSH,
-    Stream.PUT: Stream.PUSH,
-    Stream.BODY_PUT: Stream.BODY_PUT,
-}
-"""Maps each stream into a server's window to the stream whose send queue it shares."""

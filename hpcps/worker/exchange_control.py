@@ -161,7 +161,6 @@ class ExchangeControl:
             most_bytes=comm.shard_bytes,
             error_feedback=self._config.compression.error_feedback,
             checksum=comm.checksum,
-            one_sided=comm.mode == "rma",
             shards=shards,
             is_sharded=self._use.is_sharded,
         )

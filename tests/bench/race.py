@@ -65,7 +65,6 @@ HPCPS_FLAGS = {
     "async": "--sync-mode async",
     "hybrid-int8": "--sync-mode hybrid --compression *=int8",
     "async-int8": "--sync-mode async --compression *=int8",
-    "rma": "--heterogeneous on --comm-mode rma --set comm.reduce=servers",
     "p2p": "--heterogeneous on --comm-mode p2p --set comm.reduce=servers",
     "mpi": "--heterogeneous on --set comm.reduce=mpi",
     "async-rma": "--sync-mode async --comm-mode rma",
@@ -161,10 +160,9 @@ COMPARISONS = {
         contestants=("hybrid", "lossless"), ratio=step_ratio, bars=dict.fromkeys(LAB_COURSES, 1.05)
     ),
     "async_to_sync": Comparison(contestants=("async-int8", "int8"), ratio=step_ratio, bars=dict.fromkeys(FIVE, 1.1)),
-    "rma": Comparison(contestants=("rma", "p2p"), ratio=step_ratio, bars=dict.fromkeys(PATH_COURSES, 1.25)),
     "rma_async": Comparison(contestants=("async-rma", "async-p2p"), ratio=step_ratio, bars={"fast-net": 1.25}),
     "path": Comparison(
-        contestants=("lossless", "rma", "p2p", "mpi"), ratio=step_ratio, bars=dict.fromkeys(PATH_COURSES, 1.05)
+        contestants=("lossless", "p2p", "mpi"), ratio=step_ratio, bars=dict.fromkeys(PATH_COURSES, 1.05)
     ),
     "path_async": Comparison(
         contestants=("async", "async-rma", "async-p2p"), ratio=step_ratio, bars={"fast-net": 1.05}

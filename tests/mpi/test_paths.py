@@ -6,6 +6,7 @@ import dataclasses
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from mpi_ranks import Inbox, Ranks, all_done, free_world
 
 import hpcps
 import hpcps.torch as ht
-from hpcps.comm.channel import Channel, Control, RequestHandle
+from hpcps.comm.channel import Channel, Control, Push
 from hpcps.comm.start import open_channel
 from hpcps.core.cluster import HostLink
 from hpcps.core.config import CommConfig, RunConfig
@@ -27,7 +28,6 @@ from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.reader import read_run
 from hpcps.transport import windows
 from hpcps.transport.collectives import Collectives
-from hpcps.transport.tags import Stream
 from hpcps.transport.world import open_world
 from hpcps.worker.client import WorkerClient
 from hpcps.worker.link_survey import LinkSurvey
@@ -122,21 +122,16 @@ def test_groups_reduce_on_their_sub_communicator_and_push_by_put(
 
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("reduce", ["mpi", "servers"])
-def test_workers_that_run_the_optimizer_use_the_collective_or_put_their_first_hop(
-    ranks: Ranks, tmp_path: Path, calls: Counter[str], monkeypatch: pytest.MonkeyPatch, reduce: str
+def test_workers_that_run_the_optimizer_use_the_collective_or_two_hops_and_put_nothing(
+    ranks: Ranks, tmp_path: Path, calls: Counter[str], reduce: str
 ) -> None:
-    # A server whose link happens to measure as slow gets no chunk, and then nothing is put.
-    equal = HostRates(link_bytes_per_s=1e9)
-    monkeypatch.setattr(LinkSurvey, "rates", lambda _, topology, **options: [equal] * len(topology.hosts))
     folder = Path(ranks.comm.bcast(str(tmp_path)))
     error = train(folder, comm={"mode": "rma", "reduce": reduce})
-    everyone, plan = ranks.gather((error, calls))[1:], read_run(folder / "run").exchanges[0]
+    everyone = ranks.gather((error, calls))[1:]
     for error, each in everyone:
         assert np.abs(error).max() < 1e-5
         assert each["Iallreduce"] == (reduce == "mpi") * NUM_STEPS * 4 * NUMEL
-        on_server = (reduce == "servers") * plan.fractions[-1] * 4 * NUMEL
-        assert each["Rput"] / NUM_STEPS == pytest.approx(on_server, abs=plan.chunk_bytes * (reduce == "servers"))
-        assert (each["Rput"] > 0) == (reduce == "servers")
+        assert not each["Rput"], "a Flush per chunk would block the progress thread"
 
 
 @pytest.mark.slow
@@ -157,34 +152,38 @@ def test_a_resumed_run_keeps_its_reduction(
 
 
 @pytest.mark.mpi(min_size=2)
-def test_a_worker_that_is_ahead_overwrites_no_slot(ranks: Ranks) -> None:
-    """The server posts its reads only after every worker has filled its slots."""
-    workers, sizes = ranks.roles(1).workers, [0, 1, 5_000_000, *[70_001] * 3 * windows.NUM_SLOTS]
+def test_a_worker_that_is_ahead_overwrites_no_slot(
+    ranks: Ranks, calls: Counter[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server begins to copy out only after every worker has queued more than its slots hold."""
+    slot_bytes, transfer, held = 1 << 16, windows.Windows.transfer, []
+    workers, sizes = ranks.roles(1).workers, [1, 3 * windows.NUM_SLOTS * slot_bytes + 1]
+    monkeypatch.setattr(windows, "_MAX_SLOT_BYTES", slot_bytes)
+    if ranks.rank == 0:
+        monkeypatch.setattr(windows.Windows, "transfer", lambda *arguments: held.append(partial(transfer, *arguments)))
 
     def payload(worker: int, number: int) -> np.ndarray:
         return np.random.default_rng([worker, number]).integers(0, 256, sizes[number], np.uint8)
 
     def body(channel: Channel) -> None:
-        transport, handles = channel.transport, [RequestHandle() for _ in sizes]
+        inbox = Inbox(channel)
         if ranks.rank:
-            for number, handle in enumerate(handles):
-                write = (0, Stream.PUT, payload(ranks.rank, number), lambda handle=handle: channel.finish(handle))
-                transport.call(lambda write=write: transport.write(*write))
-            all_done(channel, handles[:4], "the first slots to be filled")
-            assert not handles[-1].done
-            channel.send(0, b"")
+            handles = [channel.push(0, bytes([number]), payload(ranks.rank, number)) for number in range(len(sizes))]
+            channel.send(0, b"queued")
+            inbox.take(Control, "the server")
+            assert 0 < calls["Rput"] <= windows.NUM_SLOTS * slot_bytes and not handles[-1].done
+            channel.send(0, b"checked")
             all_done(channel, handles, "the server to read")
             return
-        inbox = Inbox(channel)
-        for _ in workers:
-            inbox.take(Control, "the workers to fill their slots")
-        for worker in workers:
-            for number, size in enumerate(sizes):
-                handle, into = RequestHandle(), np.zeros(size, np.uint8)
-                read = (worker, Stream.PUT, into, lambda _, handle=handle: channel.finish(handle))
-                transport.call(lambda read=read: transport.read(*read))
-                all_done(channel, [handle], "a payload")
-                assert np.array_equal(into, payload(worker, number))
+        for _ in range(2 * len(workers)):
+            if (control := inbox.take(Control, "the workers to fill their slots")).data == b"queued":
+                channel.send(control.source, b"")
+        for start in held:
+            channel.transport.call(start)
+        for _ in range(len(sizes) * len(workers)):
+            push = inbox.take(Push, "a payload")
+            assert np.array_equal(push.body, payload(push.source, push.head[0]))
+            push.release()
 
     ranks.play("rma", 1, body)
 
