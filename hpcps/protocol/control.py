@@ -173,16 +173,14 @@ class RouteChange(ControlMessage, frozen=True, kw_only=True):
 
 
 class EndOfData(ControlMessage, frozen=True, kw_only=True):
-    """A group's first worker to every server: optimizer ``part`` pushes nothing after this clock until it resumes.
+    """A group's first worker to every server: it pushes nothing after these clocks until it resumes.
 
-    With local steps, ``shard_clocks`` has a clock for each shard instead.
+    ``clocks`` is by optimizer index; with local steps, by ``~key`` for each shard.
     """
 
     generation: Natural
     group: Natural
-    clock: Natural
-    part: Natural = 0
-    shard_clocks: list[Natural] = field(default_factory=list)
+    clocks: dict[int, Natural]
 
 
 class DecisionReport(ControlMessage, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-__all__ = ["Accumulate", "Action", "Close", "Reject", "Response"]
+__all__ = ["Accumulate", "Action", "Close", "Reject"]
 
 Token: TypeAlias = Any
 """The runtime's handle of a frame; opaque to the state machine."""
@@ -43,24 +43,18 @@ class Close:
 
 
 @dataclass(frozen=True, slots=True)
-class Response:
-    """Send the shard's unchanged values for a rejected push; ``to`` is as in `Close`."""
-
-    key: int
-    to: tuple[tuple[int, int], ...]
-
-
-@dataclass(frozen=True, slots=True)
 class Reject:
     """Release the frame unused; count it and log the reason.
 
     For a push above the staleness cap, ``dropped_in_a_row`` counts the group's consecutive drops; otherwise it is 0.
+    ``to`` is as in `Close`, and gets the unchanged values. It is empty for a push that has had its response.
     """
 
     key: int
     token: Token
     reason: str
     dropped_in_a_row: int = 0
+    to: tuple[tuple[int, int], ...] = ()
 
 
-Action: TypeAlias = Accumulate | Close | Response | Reject
+Action: TypeAlias = Accumulate | Close | Reject

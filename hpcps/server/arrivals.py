@@ -24,7 +24,6 @@ class StepTimes:
     _seen_s: dict[int, float] = field(default_factory=dict)
     _steps_s: dict[int, deque[float]] = field(default_factory=dict)
     _medians_s: dict[int, float] = field(default_factory=dict)
-    """Cached medians, invalidated by the group's next push."""
     _summary: tuple[float, float] = (0.0, 0.0)
     _summary_pushes: int = 0
     """Further pushes for which `recent` may return that summary."""
@@ -36,11 +35,11 @@ class StepTimes:
         self._seen_s[group] = now_s
         if before_s is not None:
             self._steps_s.setdefault(group, deque(maxlen=_HISTORY)).append(now_s - before_s)
-            self._medians_s.pop(group, None)
+            self._medians_s[group] = statistics.median(self._steps_s[group])
 
     def of(self, groups: Iterable[int]) -> tuple[float, float]:
         """Return the median and the maximum step time of these groups, in seconds; zeros if none is known yet."""
-        known_s = [self._median_s(group) for group in groups if group in self._steps_s]
+        known_s = [self._medians_s[group] for group in groups if group in self._medians_s]
         return (statistics.median(known_s), max(known_s)) if known_s else (0.0, 0.0)
 
     def recent(self, groups: Iterable[int]) -> tuple[float, float]:
@@ -48,11 +47,6 @@ class StepTimes:
         if self._summary_pushes <= 0:
             self._summary, self._summary_pushes = self.of(groups), len(self._steps_s) // _GROUPS_PER_PUSH
         return self._summary
-
-    def _median_s(self, group: int) -> float:
-        if group not in self._medians_s:
-            self._medians_s[group] = statistics.median(self._steps_s[group])
-        return self._medians_s[group]
 
 
 @dataclass(slots=True, kw_only=True)

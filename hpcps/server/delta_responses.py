@@ -7,7 +7,9 @@ again after each reset. ``worker/pull_responses.py`` is the receiver.
 
 from __future__ import annotations
 
+import functools
 import logging
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -36,10 +38,11 @@ class Body(NamedTuple):
 
 @dataclass(slots=True)
 class _Stream:
-    """The server's mirror of one group's copy of a shard."""
+    """The codec of one group's responses for a shard, and the server's mirror of its copy, if it keeps one."""
 
-    values: Array
-    version: int
+    codec: Codec = Codec.NONE
+    values: Array | None = None
+    version: int = FULL
 
 
 class ResponseStreams:
@@ -53,11 +56,10 @@ class ResponseStreams:
 
     def __init__(self, memory: Callable[[], int], *, is_on: bool = True) -> None:
         self._is_on = is_on
-        self._memory = memory
-        self._spare_bytes: float | None = None
-        self._codecs: dict[int, dict[int, Codec]] = {}
-        self._streams: dict[int, dict[int, _Stream]] = {}
-        """Both are indexed by shard key, then rank."""
+        self._memory = functools.cache(memory)
+        self._mirrored_bytes = 0
+        self._streams: dict[int, dict[int, _Stream]] = defaultdict(lambda: defaultdict(_Stream))
+        """By shard key, then rank."""
         self._generation = 0
         self._has_warned = False
 
@@ -65,16 +67,15 @@ class ResponseStreams:
         """Record a push: the codec of a rank's responses depends on the codec of its gradients."""
         if header.generation > self._generation:
             self._generation = header.generation
-            self._codecs = {}
-            for key in list(self._streams):
-                self.reset(key)
+            self._streams.clear()
+            self._mirrored_bytes = 0
         if self._is_on and header.weight > 0:
-            self._codecs.setdefault(header.key, {})[header.sender] = codec_of_responses(header.codec)
+            self._streams[header.key][header.sender].codec = codec_of_responses(header.codec)
 
     def reset(self, key: int) -> None:
         """Send full values in the next response of this shard to every group."""
-        for rank in list(self._streams.get(key, ())):
-            self._close(key, rank)
+        for stream in self._streams[key].values():
+            self._close(stream)
 
     def encode(self, key: int, rank: int, values: Array, *, version: int, is_new: bool) -> Body:
         """Encode a response; full values are returned without a copy.
@@ -82,13 +83,13 @@ class ResponseStreams:
         Only a version that no earlier response carried (``is_new``) opens a stream. A base version therefore identifies
         one set of values, even after the shard has migrated.
         """
-        codec = self._codecs.get(key, {}).get(rank, Codec.NONE)
-        stream = self._streams.get(key, {}).get(rank)
-        if codec is Codec.NONE or not fits(spec := CodecSpec(codec=codec), numel=values.size, dtype=values.dtype.name):
-            self._close(key, rank)
-            return Body(values)
-        if stream is not None and version > stream.version:
-            payload = np.empty(spec.wire_bytes(values.size), np.uint8)
+        stream = self._streams[key][rank]
+        codec = stream.codec
+        is_encoded = codec is not Codec.NONE and fits(
+            CodecSpec(codec=codec), numel=values.size, dtype=values.dtype.name
+        )
+        if is_encoded and stream.values is not None and version > stream.version:
+            payload = np.empty(CodecSpec(codec=codec).wire_bytes(values.size), np.uint8)
             with np.errstate(all="ignore"):
                 num_bytes, num_not_finite = dispatch.encode(codec, values - stream.values, payload)
             if not num_not_finite:
@@ -96,22 +97,19 @@ class ResponseStreams:
                 base = stream.version
                 stream.version = version
                 return Body(payload[:num_bytes], codec, base)
-        self._close(key, rank)
-        return Body(values, codec) if is_new and self._open(key, rank, values, version) else Body(values)
-
-    def _open(self, key: int, rank: int, values: Array, version: int) -> bool:
-        if self._spare_bytes is None:
-            self._spare_bytes = self._memory() / 2 or float("inf")
-        if values.nbytes > self._spare_bytes:
+        self._close(stream)
+        if not (is_encoded and is_new):
+            return Body(values)
+        if 0 < self._memory() < 2 * (self._mirrored_bytes + values.nbytes):
             if not self._has_warned:
                 logger.warning("some responses are not compressed: no memory for a shard copy per group; add a server")
             self._has_warned = True
-            return False
-        self._spare_bytes -= values.nbytes
-        self._streams.setdefault(key, {})[rank] = _Stream(values.copy(), version)
-        return True
+            return Body(values)
+        self._mirrored_bytes += values.nbytes
+        stream.values = values.copy()
+        stream.version = version
+        return Body(values, codec)
 
-    def _close(self, key: int, rank: int) -> None:
-        stream = self._streams.get(key, {}).pop(rank, None)
-        if stream is not None and self._spare_bytes is not None:
-            self._spare_bytes += stream.values.nbytes
+    def _close(self, stream: _Stream) -> None:
+        self._mirrored_bytes -= 0 if stream.values is None else stream.values.nbytes
+        stream.values = None

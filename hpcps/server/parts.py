@@ -121,10 +121,9 @@ class ServerParts:
         rule.prepare()
         return rule
 
-    def _on_end_of_data(self, message: EndOfData) -> None:
-        clocks = {~key: clock for key, clock in enumerate(message.shard_clocks)} or {message.part: message.clock}
+    def _on_end_of_data(self, end: EndOfData) -> None:
         now_s = self._context.clock()
-        self.store.execute(self.protocol.on_end(message.group, clocks, generation=message.generation, now_s=now_s))
+        self.store.execute(self.protocol.on_end(end.group, end.clocks, generation=end.generation, now_s=now_s))
 
     # --- frames ------------------------------------------------------------------------------------
 

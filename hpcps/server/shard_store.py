@@ -24,7 +24,7 @@ from hpcps.errors import version_error
 from hpcps.protocol.control_base import Finite, Natural
 from hpcps.protocol.messages import VALUES, Kind, Pull, PushHeader, ResponseHeader
 from hpcps.protocol.update_rule import Rule, RuleSpec
-from hpcps.server.actions import Accumulate, Action, Close, Reject, Response
+from hpcps.server.actions import Accumulate, Action, Close, Reject
 from hpcps.server.context import ServerContext
 from hpcps.server.delta_responses import ResponseStreams
 from hpcps.server.lookahead import Lookahead, has_momentum
@@ -140,8 +140,6 @@ class ShardStore:
                 self.accumulate(action)
             elif isinstance(action, Close):
                 self._close(action)
-            elif isinstance(action, Response):
-                self._respond(self.shards[action.key], action.to)
             else:
                 self._reject(action)
 
@@ -239,6 +237,7 @@ class ShardStore:
     def _reject(self, action: Reject) -> None:
         header, message = action.token
         message.release()
+        self._respond(self.shards[action.key], action.to)
         self._stats.num_refused += 1
         self._stats.refused_weight += header.weight
         quiet = action.dropped_in_a_row > 0 or math.isclose(header.weight, 0.0)

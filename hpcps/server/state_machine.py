@@ -17,7 +17,7 @@ from hpcps.core.layout import Shard
 from hpcps.policy.staleness import StalenessPolicy, usual_staleness
 from hpcps.policy.window import WindowFacts, WindowPolicy
 from hpcps.protocol.messages import CURRENT, PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Reject, Response, Token
+from hpcps.server.actions import Accumulate, Action, Close, Reject, Token
 from hpcps.server.arrivals import GroupCounts, StepTimes
 from hpcps.server.shard_state import KeyState, ShardState, Window
 
@@ -110,8 +110,8 @@ class ServerProtocol:
         if header.is_change and not header.share_frac and not header.weight and state.is_behind(header):
             state.received[header.group] = header.clock  # it passes a turn that it has missed
             self._update_finished(state, [header.group])
-            response = Response(header.key, ((header.sender, header.clock),))
-            return [Reject(header.key, token, "an empty change"), response, *self._close_due(state, now_s=now_s)]
+            empty = Reject(header.key, token, "an empty change", to=((header.sender, header.clock),))
+            return [empty, *self._close_due(state, now_s=now_s)]
         if not header.assigns:
             return self._receive(state, header, token, now_s=now_s) + self._close_due(state, now_s=now_s)
         state.assignments[header.group] = header, token
@@ -231,8 +231,7 @@ class ServerProtocol:
             usual = max(usual, state.num_groups - 1)
         decision = self._staleness_policy.decide(staleness, usual=usual)
         if not decision.accept:
-            refusal = Reject(header.key, token, decision.reason, counts.drop())
-            return [refusal, Response(header.key, ((header.sender, header.clock),))]
+            return [Reject(header.key, token, decision.reason, counts.drop(), ((header.sender, header.clock),))]
         window = state.window
         if not window.groups:
             window.opened_s = now_s

@@ -93,8 +93,7 @@ class WorkerClient(WorkerCollectives):
         self.agreement = StepAgreement(self.rank)
         self._pull_wait = PullWait(config.staleness.pull_wait_frac, config.staleness.pull_wait_s)
         self._num_barriers = 0
-        self._sent_end: dict[int, tuple[int, int]] = {}
-        """The generation and clock of the last `EndOfData`, by optimizer index."""
+        self._sent_end: EndOfData | None = None
 
     def place(self, tensors: tuple[TensorSpec, ...], *, num_moments: int, stages_values: bool = False) -> Route:
         """Split the tensors into shards and assign each to a server. Every worker gets the same result.
@@ -168,7 +167,7 @@ class WorkerClient(WorkerCollectives):
             if refusal:
                 raise PlanMismatchError(refusal, rank=self.rank)
         self._route = route
-        self._sent_end = {}
+        self._sent_end = None
         if self.grouping.generation > 0:
             self.channel.regroup([list(group.workers) for group in self.grouping.groups])
 
@@ -357,14 +356,15 @@ class WorkerClient(WorkerCollectives):
 
         With local steps, only `Merger.flush` does: a window that closed early would leave the other groups behind.
         """
-        if not self.registered or self.rank != self.group.workers[0] or self.protocol.pushes_changes:
-            return
-        generation = self.grouping.generation
-        group = self.group.index
-        for part, clock in enumerate(self.protocol.clocks):
-            if self._sent_end.get(part) != (generation, clock):
-                self._sent_end[part] = generation, clock
-                self.control.send_to_servers(EndOfData(generation=generation, group=group, clock=clock, part=part))
+        if self.registered and not self.protocol.pushes_changes:
+            self.send_end(dict(enumerate(self.protocol.clocks)))
+
+    def send_end(self, clocks: dict[int, int]) -> None:
+        """Send an `EndOfData` for the group. That of changes may repeat, because servers forget it after a flush."""
+        end = EndOfData(generation=self.grouping.generation, group=self.group.index, clocks=clocks)
+        if self.rank == self.group.workers[0] and (end != self._sent_end or self.protocol.pushes_changes):
+            self._sent_end = end
+            self.control.send_to_servers(end)
 
     def barrier(self) -> None:
         """Wait for all workers. No aggregation window waits for this group until its next step."""

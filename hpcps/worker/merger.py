@@ -34,7 +34,6 @@ from hpcps.compression.encoder import Encoded, plain
 from hpcps.core.layout import Shard
 from hpcps.kernels import checksum
 from hpcps.policy.local_steps import LEAST_AUTO_PERIOD
-from hpcps.protocol.control import EndOfData
 from hpcps.protocol.messages import CURRENT, Mark
 from hpcps.worker.assignments import Assignments
 from hpcps.worker.client import Array, WorkerClient
@@ -319,13 +318,7 @@ class Merger:
     # --- internals -------------------------------------------------------------------------------------
 
     def _send_end(self, *, num_left: int = 0) -> None:
-        client = self._client
-        if client.rank == client.group.workers[0]:
-            clocks = [clock + num_left for clock in client.protocol.clocks]
-            generation = client.grouping.generation
-            client.control.send_to_servers(
-                EndOfData(generation=generation, group=client.group.index, clock=0, shard_clocks=clocks)
-            )
+        self._client.send_end({~key: clock + num_left for key, clock in enumerate(self._client.protocol.clocks)})
 
     @property
     def _keys(self) -> range:

@@ -16,7 +16,7 @@ and ddp-fp16 is tuned DDP with torch's fp16 hook.
     race_gain_CONTESTANT_COURSE         throughput over that of tuned DDP
     race_hybrid_to_sync_COURSE          step of hybrid mode over that of sync mode
     race_async_to_sync_COURSE           the same of async mode, both with int8
-    race_rma_COURSE, race_rma_async_... step with one-sided pushes over that with messages; sync and async mode
+    race_rma_async_COURSE               step with one-sided pushes over that with messages, in async mode
     race_path_COURSE, race_path_async_. step on the paths that hpcps chose over that on the best forced ones
     race_script_mixed                   step of the unchanged DDP script under --ddp over that of hpcps's own loop
     race_rows_50_COURSE                 its throughput with input rows of 50 KB over that of tuned DDP

@@ -23,7 +23,7 @@ from window_weights import total_weight
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.core.layout import Shard
 from hpcps.protocol.messages import PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Reject, Response
+from hpcps.server.actions import Accumulate, Action, Close, Reject
 from hpcps.server.shard_state import KeyState
 
 Name = tuple[int, int, int, int]
@@ -55,7 +55,7 @@ class Account:
                 assert (len(action.to), action.total_weight) == (len(headers), total_weight(headers))
             elif isinstance(action, Reject):
                 self.refused.append((action.token, action.reason))
-            if isinstance(action, Close | Response):
+            if isinstance(action, Close | Reject):
                 names = {(action.key, rank - 1, clock) for rank, clock in action.to}
                 assert len(names) == len(action.to) and not names & self.answered, "a push was answered twice"
                 self.answered |= names

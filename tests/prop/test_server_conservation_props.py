@@ -16,7 +16,7 @@ from window_weights import total_weight
 
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.protocol.messages import PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Reject, Response
+from hpcps.server.actions import Accumulate, Action, Close, Reject
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ class Account:
                 self.open[action.key].clear()
             elif isinstance(action, Reject):
                 self.refused.append((action.token, action.reason))
-            if isinstance(action, Close | Response):
+            if isinstance(action, Close | Reject):
                 self.answered += [(action.key, rank - 1, clock) for rank, clock in action.to]
 
 

@@ -9,7 +9,7 @@ from pushes import push_header, server_protocol
 from hpcps.core.config import StalenessConfig, WindowConfig
 from hpcps.errors import ProtocolError
 from hpcps.protocol.messages import PushHeader
-from hpcps.server.actions import Accumulate, Action, Close, Reject, Response
+from hpcps.server.actions import Accumulate, Action, Close, Reject
 from hpcps.server.state_machine import ServerProtocol
 
 WINDOW = WindowConfig(quorum_frac=0.5, deadline="fixed", fixed_s=1.0)
@@ -50,10 +50,9 @@ def short(actions: list[Action]) -> list[tuple[object, ...]]:
         elif isinstance(action, Close):
             lines.append(("close", action.version, action.total_weight, action.step_frac, len(action.to)))
             lines.append(("tell", action.version, tuple(sorted((rank - 1, clock) for rank, clock in action.to))))
-        elif isinstance(action, Response):
-            lines.append(("tell", tuple((rank - 1, clock) for rank, clock in action.to)))
         elif isinstance(action, Reject):
             lines.append(("no", action.token, action.reason))
+            lines += [("tell", ((rank - 1, clock),)) for rank, clock in action.to]
     return lines
 
 
@@ -451,7 +450,7 @@ def test_once_all_groups_have_flushed_a_window_waits_for_all_again() -> None:
 
 def responded(actions):
     """The (rank, clock) pairs of each response. Group g has rank g + 1."""
-    return [each.to for each in actions if isinstance(each, Close | Response)]
+    return [each.to for each in actions if isinstance(each, Close | Reject) and each.to]
 
 
 def send_change(protocol, group, clock, *, assigns=False, **options):

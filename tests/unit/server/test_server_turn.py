@@ -19,7 +19,7 @@ from hpcps.telemetry.event_log import EventLog
 from hpcps.transport.timeline import Timeline
 
 ROLES = Roles(servers=(0, 1), workers=(2, 3))
-END = Control(2, encode_control(EndOfData(generation=0, group=0, clock=1)))
+END = Control(2, encode_control(EndOfData(generation=0, group=0, clocks={0: 1})))
 NOTHING = np.zeros(0, np.uint8)
 PUSH = Push(2, bytes([BulkKind.FRAME]), NOTHING)
 BULK = BulkMessage(0, bytes([BulkKind.FRAME]), NOTHING)
