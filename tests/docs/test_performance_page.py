@@ -41,7 +41,7 @@ def test_a_section_and_its_rows_appear_once_they_have_three_runs(tmp_path: Path)
     assert "TRL" not in shown(tmp_path)
     store(tmp_path, THREE)
     page = shown(tmp_path)
-    assert "### Fine-tuning with TRL" in page
+    assert "## Real computation" in page
     assert f"| torchrun | 4,000 (3,000 to 9,000) | {SPEED_UP} |" in page
     assert "`make bench ONLY=real ARGS=--store`: median and range of 3 runs, at abc." in page
     assert "lora-equal" not in page
