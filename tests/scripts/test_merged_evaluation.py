@@ -175,6 +175,27 @@ def test_all_workers_evaluate_and_save_the_same_rows_of_a_table(mode, place):
     torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("mode", MODES)
+def test_rows_stay_while_the_first_worker_saves_what_all_have_validated_without_a_loader(mode):
+    def worker(job):
+        model = nn.Sequential(ht.ServerEmbedding(3, 6), nn.Linear(6, 3))
+        optimizer = ht.DistributedOptimizer(sgd(model.parameters()), model, job)
+        train = ht.DistributedLoader(DATA, BATCH, job)
+        found = []
+        for _ in job.epochs(3):
+            for _, y in train:
+                step(model.train(), optimizer, y, y)
+            with torch.no_grad():
+                found.append(model.eval()[0](torch.arange(3)))
+            if job.is_first:
+                time.sleep(0.1)  # a straggler
+                assert torch.equal(model.state_dict()["0.weight"], found[-1])
+        return found
+
+    first, *others = run_ranks(worker, num_workers=4, config=MODES[mode]).results
+    torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
+
+
 def test_a_worker_that_evaluates_alone_is_named():
     def worker(job):
         model = make_model()

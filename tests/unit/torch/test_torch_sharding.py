@@ -55,7 +55,7 @@ def make_model() -> torch.nn.Sequential:
 def train(job: Job, sharding: Sharding | None) -> tuple[list[torch.Tensor], list[tuple[int, bool]]]:
     model = make_model()
     optimizer = ht.DistributedOptimizer(torch.optim.Adam(model.parameters(), lr=0.05), model, job, sharding=sharding)
-    generator = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(1 + job.worker_index)
     for _ in range(4):
         x = torch.randn(8, 6, generator=generator)
         optimizer.zero_grad()
