@@ -26,7 +26,7 @@ DDP_BUCKET_BYTES = 25 * MiB
 """The default of ``DistributedDataParallel``."""
 STALE_GAIN_FRAC = 0.04
 """A staler mode is recommended only if it reaches a loss sooner by more than this."""
-COORDINATOR_S = 35e-6
+COORDINATOR_S = 5e-6
 """The coordinator's time per worker and step, as ``make bench ONLY=scale`` measures it."""
 SLOW_LINK_FACTOR = 1.5
 COMPUTE_BOUND_FACTOR = 1.2

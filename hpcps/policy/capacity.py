@@ -29,6 +29,8 @@ Mask = npt.NDArray[np.bool_]
 
 NOISE_FLOOR = 0.02
 """Lower bound on the relative standard deviation of a step, so that steady steps do not make every shift a change."""
+NOISE_STEPS = 5
+"""Beyond this many steps, the median of their differences ignores a change, even one that spans a step."""
 MEDIAN_ERROR = 1.25
 """Standard error of a median relative to that of a mean."""
 MEDIAN_DIFFERENCE = 0.954
@@ -72,9 +74,6 @@ class Lines:
         per_sample_s = 1 / np.asarray(speeds, dtype=np.float64)
         zeros = np.zeros_like(per_sample_s)
         return cls(zeros + np.asarray(fixed_s), per_sample_s, zeros)
-
-    def __len__(self) -> int:
-        return len(self.fixed_s)
 
     def seconds(self, counts: npt.ArrayLike) -> Floats:
         """Predict each worker's step. A worker without samples skips the step."""
@@ -136,6 +135,7 @@ class SpeedFit:
         num_workers: their number.
         slope_sigmas: a line keeps its slope while that is within so many standard errors of the measured one.
         change_steps: the fewest steps that make a change, however far off they are; fewer are stalls.
+        first_noise_frac: bounds the noise in the test while there are so few steps that a change would pass for it.
 
     Attributes:
         lines: the latest fit.
@@ -144,7 +144,10 @@ class SpeedFit:
         noise_frac: relative standard deviation of a step.
     """
 
-    def __init__(self, num_workers: int, *, slope_sigmas: float = 2.0, change_steps: int = 3) -> None:
+    def __init__(
+        self, num_workers: int, *, slope_sigmas: float = 2.0, change_steps: int = 3, first_noise_frac: float = np.inf
+    ) -> None:
+        self._first_noise_frac = first_noise_frac
         self._max_score = ALLOWANCE + 1.05 * THRESHOLD / change_steps
         self._slope_sigmas = slope_sigmas
         self.lines = Lines.of(np.ones(num_workers))
@@ -171,8 +174,9 @@ class SpeedFit:
         tested = _newest(work, np.minimum(counts - self._num_seen, num_kept // 2))
         shifts = (logs - _median(logs, kept & ~tested)[:, None]) * kept
         runs = np.zeros_like(counts)
-        odd = np.abs(shifts[:, 0]) > ALLOWANCE * sigma
-        scores = np.clip(shifts[odd] / sigma[odd, None], -self._max_score, self._max_score)
+        bounded = np.minimum(sigma, np.where(counts <= NOISE_STEPS, self._first_noise_frac, np.inf))
+        odd = np.abs(shifts[:, 0]) > ALLOWANCE * bounded
+        scores = np.clip(shifts[odd] / bounded[odd, None], -self._max_score, self._max_score)
         runs[odd] = _changed_steps(scores, seconds[odd] * np.maximum(1, np.exp(-shifts[odd])))
         self._num_old = np.where(runs, counts - runs, self._num_old)
         self._num_seen = counts
@@ -180,9 +184,9 @@ class SpeedFit:
         num_kept = np.where(runs, runs, num_kept)
         logs[runs > 0] = old_logs[runs > 0]
         level = np.exp(_median(logs, _newest(work, num_kept)))
-        self.lines = Lines(level * self.overhead, level, MEDIAN_ERROR * sigma / np.sqrt(np.maximum(1, num_kept)))
-        changed = np.flatnonzero(runs).tolist()
-        return [Change(at, float(np.exp(np.median(shifts[at, : runs[at]]))), int(runs[at])) for at in changed]
+        error_frac = MEDIAN_ERROR * np.where(runs, bounded, sigma) / np.sqrt(np.maximum(1, num_kept))
+        self.lines = Lines(level * self.overhead, level, error_frac)
+        return [Change(at, float(np.exp(np.median(shifts[at, :n]))), n) for at, n in enumerate(runs.tolist()) if n]
 
     def _measure_noise(self, logs: Floats, num_steps: Ints) -> Floats:
         """Estimate the noise from the differences of consecutive steps, which ignore changes; return a bound on it.

@@ -41,7 +41,6 @@ STALE_FACTOR = 1.5
 """The same for groups whose responses arrive a step late. ``make bench ONLY=stale`` measures 1.3 to 1.7."""
 MAX_CHANGE_LOAD_FRAC = 0.9
 """The part of a period that changes may keep a link busy; the rest is for control messages and jitter."""
-_DEFAULT_STALENESS = StalenessConfig()
 _NORMAL = statistics.NormalDist()
 
 Ranks = tuple[tuple[int, ...], ...]
@@ -148,7 +147,7 @@ class CostModel:
         staleness: StalenessConfig | None = None,
     ) -> None:
         self._cluster = cluster = cluster or ClusterFacts()
-        self._staleness = staleness or _DEFAULT_STALENESS
+        self._staleness = staleness or StalenessConfig()
         self._index = {rank: index for index, rank in enumerate(workers)}
         _, _, self._sizes, self._step_s = np.array(list(workers.values())).T
         self.is_timed = bool(self._step_s.any())

@@ -66,7 +66,6 @@ def choose_groups(
         keeps_members: only the period may change.
     """
     held = present.grouping.ranks
-    whole = (tuple(sorted(speeds)),)
     by_speed, *others = _candidates(model, speeds, size)
     favorite = by_speed if present.follows_speeds and not (periods or model.has_stalls) else held
     candidates = [favorite, by_speed, *others]
@@ -88,7 +87,7 @@ def choose_groups(
     if model.is_timed:
         reason += f"; predicted {format_seconds(chosen.seconds)} per global batch"
     if model.is_timed and len(groups) > 1:
-        whole_s = format_seconds(model.predict(whole).seconds)
+        whole_s = format_seconds(model.predict((tuple(speeds),)).seconds)
         reason += f" and {chosen.step_factor:.2f} times the steps" * bool(period) + f", against {whole_s} in one group"
     return GroupingDecision(
         grouping=Grouping.of(groups, generation=present.grouping.generation + 1, period=period),

@@ -36,6 +36,8 @@ _NUM_SAMPLES = 64
 """Load samples kept per server."""
 _FIRST_ERROR_FRAC = 0.12
 """Divided by the number of load samples after the first, the least error of a rate: few say little of their noise."""
+_FIRST_NOISE_FRAC = 0.15
+"""Bounds the noise of the first load samples. Those of an unchanged server differ by 10 % on a busy host."""
 _MORE = 1.25
 """Factor by which a load, or a time per byte, must be larger to count as different."""
 _EXPIRY_SAMPLES = 16
@@ -62,7 +64,7 @@ class ServerSpeed:
     memory_bytes: float = math.inf
     allowed: bool = True
     _samples: History = field(default_factory=lambda: History(1, num_kept=_NUM_SAMPLES, width=2))
-    _fit: SpeedFit = field(default_factory=lambda: SpeedFit(1, change_steps=2))
+    _fit: SpeedFit = field(default_factory=lambda: SpeedFit(1, change_steps=2, first_noise_frac=_FIRST_NOISE_FRAC))
 
     def add_sample(self, *, busy_s: float, load: float, step_s: float) -> None:
         """Update the estimates by the means of an interval: busy seconds, bytes and seconds per step, all above 0."""

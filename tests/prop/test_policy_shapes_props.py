@@ -32,7 +32,7 @@ def test_rounding_keeps_the_sum_and_the_caps(
 @given(st.lists(st.floats(0.1, 5), min_size=1, max_size=3), st.integers(2, 8), st.integers(3, 12))
 def test_the_multiples_are_the_fastest(costs: list[float], size: int, num_units: int) -> None:
     fits, total = Lines.of([1 / cost for cost in costs]), size * num_units
-    multiples = Multiples(sizes=(size,) * len(fits), is_strict=True)
-    found = split_batch(fits, total, high=[total] * len(fits), multiples=multiples)
-    splits = itertools.product(range(size, total + 1, size), repeat=len(fits))
+    multiples = Multiples(sizes=(size,) * len(costs), is_strict=True)
+    found = split_batch(fits, total, high=[total] * len(costs), multiples=multiples)
+    splits = itertools.product(range(size, total + 1, size), repeat=len(costs))
     assert found.best_s == min(fits.finish_s(split) for split in splits if sum(split) == total)

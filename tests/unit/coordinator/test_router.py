@@ -200,6 +200,13 @@ def test_a_change_within_an_interval_is_not_mistaken_for_a_lesser_one() -> None:
     assert [cluster.report_loads(1, 4) for _ in range(9)] == [[]] * 9
 
 
+def test_a_change_in_the_second_interval_is_not_mistaken_for_noise() -> None:
+    cluster = Cluster(make_route(2, 64))
+    assert cluster.report_loads(1, 1) == cluster.report_loads(1, 2.5) == []
+    assert cluster.finish_all(cluster.report_loads(1, 4)) == 19
+    assert [cluster.report_loads(1, 4) for _ in range(9)] == [[]] * 9
+
+
 def test_draining_needs_no_load_sample() -> None:
     cluster = Cluster(make_route(3, 9), rates=(1e9, 1e9, 4e9))
     assert cluster.finish_all(cluster.router.on_drain(DrainTo(rank=5, servers=[1, 2]))) == 3

@@ -82,7 +82,7 @@ def test_no_mode_is_faster_than_a_whole_sample_or_the_coordinator(plan):
     found = plan("--speeds 4x50:4x1 --links 1Tb/s --model-size 1MB --sample-time 200ms --global-batch 64")
     assert min(step_s(found, mode) for mode in found["modes"]) == 0.2 and found["recommended"] == "sync"
     found = plan("--speeds 2000x1 --links 1Tb/s --model-size 1MB --sample-time 1ms --global-batch 2000")
-    assert (step_s(found), found["limit"]) == (pytest.approx(0.07), "the coordinator")
+    assert (step_s(found), found["limit"]) == (pytest.approx(0.01), "the coordinator")
 
 
 @pytest.mark.usefixtures("without_local_steps")

@@ -19,7 +19,7 @@ def fits_of(*speeds):
 
 def partition(*, min_batch_size=1, max_batch_size=0, dead_band_frac=0.05):
     def decide(lines, total, *, caps=(), current=()):
-        high = [min(cap or total, max_batch_size or total) for cap in caps or [0] * len(lines)]
+        high = [min(cap or total, max_batch_size or total) for cap in caps or [0] * len(lines.fixed_s)]
         return split_batch(lines, total, high=high, least=min_batch_size, current=current, band_frac=dead_band_frac)
 
     return decide
