@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hpcps.core.units import format_bit_rate
-from hpcps.errors import ConfigError
 
 __all__ = ["Cluster", "Host", "HostLink", "RankPlace"]
 
@@ -25,12 +24,6 @@ class Host:
     num_cores: int = 1
     memory_bytes: int = 0
     gpus: tuple[str, ...] = ()
-
-    def __post_init__(self) -> None:
-        if self.num_cores < 1:
-            raise ConfigError(
-                f"cannot describe host {self.name!r}: {self.num_cores} cores, need at least 1; correct the host's facts"
-            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,18 +69,6 @@ class Cluster:
 
     hosts: tuple[Host, ...]
     places: tuple[RankPlace, ...]
-
-    def __post_init__(self) -> None:
-        names = [host.name for host in self.hosts]
-        known = set(names)
-        if len(known) != len(names):
-            raise ConfigError(f"cannot describe a cluster: host names repeat in {names}; name each once")
-        for index, place in enumerate(self.places):
-            if place.rank != index or place.host not in known:
-                raise ConfigError(
-                    f"cannot describe a cluster: place {index} is rank {place.rank} on"
-                    f" {place.host!r}, need rank {index} on one of {names}; list the ranks in order"
-                )
 
     @property
     def world_size(self) -> int:

@@ -17,7 +17,7 @@ BUDGETS = {
     "comm": 480,
     "compression": 380,
     "coordinator": 2090,
-    "core": 2120,
+    "core": 2110,
     "ddp": 4400,
     "demo": 150,
     "embedding": 3000,
