@@ -231,7 +231,7 @@ class CompressionConfig(Section, frozen=True, kw_only=True):
     where: Annotated[
         Literal["auto", "device", "host"],
         "where GPU gradients are encoded: device, host, or auto (the device if its kernels work); also applies to"
-        " responses, and to the sums and optimizer steps of a server with a dedicated GPU, where auto takes the faster",
+        " responses, and to the sums and optimizer steps of a server with a dedicated GPU",
     ] = "auto"
     responses: Annotated[
         Literal["auto", "on", "off"],

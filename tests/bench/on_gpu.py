@@ -13,17 +13,20 @@ import importlib.util
 import os
 import shutil
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import torch
 from runs import ROOT, Figure, launch_words, read_results, run_program
 
 from hpcps.core.layout import Piece, Shard, TensorSpec
+from hpcps.protocol.update_rule import Rule, RuleSpec
 from hpcps.telemetry.reader import read_run
 from hpcps.telemetry.summary import diagnose
 from hpcps.torch.device.devices import device_name
-from hpcps.torch.server.on_device import rules_on, step_s
+from hpcps.torch.server.on_device import rules_on
 from hpcps.torch.server.rules import describe_optimizer
 
 HERE = Path(__file__).resolve().parent
@@ -46,6 +49,20 @@ def alone() -> Iterator[str]:
         (found,) = read_results(run_program(words, name=kind, limit_s=LIMIT_S, log=OUT / f"{kind}.log"))
         yield f"one process, {kind}: {1e3 * found['ours_s']:.2f} ms a step, plain PyTorch {1e3 * found['plain_s']:.2f}"
         yield Figure(name=f"gpu_world1_{kind}", value=found["ratio"], bar=ALONE_BAR, at_most=True).line()
+
+
+def step_s(rule: Rule, shard: Shard, spec: RuleSpec) -> float:
+    """Measure the time from two gradients on the host to updated values on the host."""
+    total = rule.accumulator()
+    taken_s = []
+    gradient = np.ones_like(rule.values)
+    for _ in range(3):
+        began_s = time.perf_counter()
+        for _ in range(2):
+            total.add(gradient.view(np.uint8), 1.0)
+        rule.step(total.mean(2.0), present=[True] * len(shard.pieces), hyper=spec.options, step_frac=1.0)
+        taken_s.append(time.perf_counter() - began_s)
+    return min(taken_s)
 
 
 def server() -> Iterator[str]:

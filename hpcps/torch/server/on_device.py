@@ -1,4 +1,4 @@
-"""Accumulates gradients and updates shards on a server's GPU, if that is faster than the CPU.
+"""Accumulates gradients and updates shards on a server's GPU.
 
     payload ──▶ decode, accumulate, step ──▶ values on the host, where workers read them
 
@@ -8,7 +8,6 @@ Optimizer state and accumulators stay on the device.
 from __future__ import annotations
 
 import logging
-import time
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
@@ -30,13 +29,12 @@ from hpcps.torch.device.responses import DeviceResponses, choose_response_encode
 from hpcps.torch.server import rules as server_optim
 from hpcps.torch.server.rules import TorchRule
 
-__all__ = ["DeviceRule", "ServerDevice", "responses_on", "rules_on", "step_s"]
+__all__ = ["DeviceRule", "ServerDevice", "responses_on", "rules_on"]
 
 logger = logging.getLogger(__name__)
 
 MakeRule: TypeAlias = Callable[[Shard, RuleSpec, Sequence[TensorSpec]], Rule]
 
-_ROUNDS = 3
 _COPIES = 6
 """Device memory per shard, in multiples of its size: values, a gradient, an accumulator and optimizer state."""
 _MAX_MEMORY_FRAC = 0.8
@@ -112,7 +110,7 @@ def rules_on(device: str, *, where: str) -> MakeRule:
 
     Args:
         device: the server's own torch device, or "cpu".
-        where: "host", "device", or "auto" for whichever is faster on the first shard.
+        where: "host", "device", or "auto" for the device if it can step the first shard.
 
     Raises:
         ConfigError: ``where`` is "device" and the device is unusable.
@@ -153,28 +151,12 @@ def _choose(
 ) -> ServerDevice | None:
     try:
         place = ServerDevice(device)
-        device_s = step_s(DeviceRule(shard, spec, tensors=tensors, place=place), shard, spec)
+        rule = DeviceRule(shard, spec, tensors=tensors, place=place)
+        rule.step(np.ones_like(rule.values), present=[True] * len(shard.pieces), hyper=spec.options, step_frac=1.0)
     except Exception as error:  # drivers, compilers and CuPy raise arbitrary types
         if where == "device":
             raise ConfigError(f"cannot serve on {device}: {error}; or set compression.where auto") from error
         logger.info("this server uses no GPU: %s", error)
         return None
-    host_s = step_s(server_optim.make_rule(shard, spec, tensors), shard, spec)
-    is_faster = device_s < host_s
-    winner = device if is_faster else "the CPU"
-    logger.info("%s updates shards: %.2f ms each on the GPU, %.2f ms on the CPU", winner, 1e3 * device_s, 1e3 * host_s)
-    return place if is_faster or where == "device" else None
-
-
-def step_s(rule: Rule, shard: Shard, spec: RuleSpec) -> float:
-    """Measure the time from two gradients on the host to updated values on the host."""
-    total = rule.accumulator()
-    taken_s = []
-    gradient = np.ones_like(rule.values)
-    for _ in range(_ROUNDS):
-        began_s = time.perf_counter()
-        for _ in range(2):
-            total.add(gradient.view(np.uint8), 1.0)
-        rule.step(total.mean(2.0), present=[True] * len(shard.pieces), hyper=spec.options, step_frac=1.0)
-        taken_s.append(time.perf_counter() - began_s)
-    return min(taken_s)
+    logger.info("%s updates shards", device)
+    return place
