@@ -32,7 +32,7 @@ BUDGETS = {
     "runtime": 2060,
     "server": 1450,
     "telemetry": 2090,
-    "torch": 12260,
+    "torch": 12240,
     "transport": 1920,
     "worker": 4020,
 }

@@ -13,6 +13,8 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcps.torch.model.write_watch import bit_sum
+
 __all__ = ["has_known_metrics", "tensor_states", "unknown_part", "unreduced_parameter"]
 
 _TRL = ("trl.trainer.sft_trainer", "trl.trainer.dpo_trainer", "trl.trainer.reward_trainer")
@@ -24,7 +26,6 @@ _STEP_METHODS = (
     *(*_LOSS_METHODS, "collect_features", "track_loss_components"),
 )
 _LOSS_LIBRARIES = ("sentence_transformers.", "transformers.", "torch.")
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def unknown_part(trainer: Any, training_step: Any) -> str:
@@ -85,8 +86,7 @@ def tensor_states(model: torch.nn.Module, *, reads_parameters: bool) -> dict[str
 def _state(tensor: torch.Tensor, *, is_read: bool) -> Any:
     is_plain = is_read and type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout is torch.strided
     if is_plain and not (tensor.is_meta or tensor.is_nested or tensor.is_quantized or tensor.is_complex()):
-        dtype = _INTEGERS[tensor.element_size()]
-        return tensor.detach().view(dtype).sum(dtype=dtype)
+        return bit_sum(tensor)
     return id(tensor), tensor._version
 
 

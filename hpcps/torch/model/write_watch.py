@@ -1,15 +1,14 @@
 """Finds the tensors whose values have changed, however they were written: ``p.data`` has no version counter.
 
 A tensor's signature has the sum of the bits of each block of elements. Its last number also shows a permutation
-within a block: on the CPU it is a checksum. It stays on the device.
+within a block. It stays on the device.
 
-The checksum alone finds every write, so a watch reads float32 on the CPU only once. In place of the sums it keeps a
-sample of the blocks, from which it estimates how much has changed.
+Float32 on the CPU is read only once, for a checksum. In place of the sums the watch then keeps a sample of the
+blocks, from which it estimates how much has changed.
 """
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable, Sequence
 
 import numpy as np
@@ -19,7 +18,7 @@ from numpy.typing import NDArray
 from hpcps.kernels import checksum
 from hpcps.torch.device.arrays import read_together
 
-__all__ = ["WriteWatch", "signature"]
+__all__ = ["WriteWatch", "bit_sum", "signature"]
 
 _BLOCK_ELEMS = 255
 """Odd, so that the sum, which wraps around, changes if all signs or exponents change alike."""
@@ -105,14 +104,14 @@ class _HostValues:
         return max(1, int((new != old).sum())) / max(2, len(old))
 
 
+def bit_sum(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the wrapping sum of the bits of all elements, which is the same on every device and in any order."""
+    values = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
+    return values.view(kind := _AS_INTEGERS[values.itemsize]).sum(dtype=kind).long()
+
+
 def signature(tensor: torch.Tensor) -> torch.Tensor:
     """Return numbers that change with the values of a tensor."""
-    if (array := _host_words(tensor)) is not None:
-        starts = _starts(array.size)
-        found = np.empty(starts.size + 1, np.int32)
-        np.add.reduceat(array, starts, dtype=np.int32, out=found[:-1])
-        found[-1] = checksum(array.view(np.uint8)) % _PRIME
-        return torch.from_numpy(found)
     values = torch.view_as_real(tensor.data) if tensor.is_complex() else tensor.data
     words = values.reshape(-1).view(_AS_INTEGERS[values.itemsize])
     end = words.numel() - words.numel() % _BLOCK_ELEMS
@@ -127,10 +126,3 @@ def _host_words(tensor: torch.Tensor) -> NDArray[np.int32] | None:
     if not (tensor.is_cpu and tensor.dtype is torch.float32 and tensor.numel()):
         return None
     return tensor.detach().numpy().ravel().view(np.int32)
-
-
-@functools.cache
-def _starts(numel: int) -> NDArray[np.intp]:
-    """Of the blocks, and of each element behind the last one."""
-    end = numel - numel % _BLOCK_ELEMS
-    return np.concatenate([np.arange(0, end, _BLOCK_ELEMS), np.arange(end, numel)])

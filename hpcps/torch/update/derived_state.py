@@ -169,5 +169,4 @@ def is_whole(tensor: torch.Tensor) -> bool:
 
 
 def _digest(tensors: Sequence[torch.Tensor]) -> int:
-    # The last number of a signature depends on the kind of device.
-    return hash(tuple(zlib.crc32(signature(each)[:-1].cpu().numpy().tobytes()) for each in tensors))
+    return hash(tuple(zlib.crc32(signature(each).cpu().numpy().tobytes()) for each in tensors))

@@ -24,6 +24,7 @@ from hpcps.core.units import MiB
 from hpcps.errors import ConfigError
 from hpcps.torch.device.arrays import read_together
 from hpcps.torch.model.trained_model import TrainedModel
+from hpcps.torch.model.write_watch import bit_sum
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.client import Array, WorkerClient
 
@@ -41,7 +42,6 @@ _MAX_JOINED_ELEMS = 1 << 10
 """Copying a smaller parameter takes less time than a sum of its own."""
 _STAGED_BYTES = 16 * MiB
 _flatten: Callable[[Sequence[torch.Tensor]], torch.Tensor] = torch._utils._flatten_dense_tensors
-_AS_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass(eq=False, repr=False)
@@ -236,8 +236,7 @@ def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
 
 def _word_sums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """Return the wrapping sum of the bits of each tensor."""
-    words = [_real(each.detach()) for each in tensors]
-    return read_together([each.view(kind := _AS_INTEGERS[each.itemsize]).sum(dtype=kind).long() for each in words])
+    return read_together(list(map(bit_sum, tensors)))
 
 
 def _real(tensor: torch.Tensor) -> torch.Tensor:

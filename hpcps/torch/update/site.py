@@ -111,9 +111,9 @@ class UpdateSite:
             self._worker_update().begin()
             if len(self._client.grouping.groups) > 1:
                 self._local_update().enter_group()
-        self._client.report(
-            OptimizerEvent(on=self._place_name, reason=self._place.reason, model_bytes=self._model_bytes)
-        )
+        model_bytes = sum(param.nbytes for model in self.models for param in model.params)
+        on = "servers" if self.on_servers else "workers"
+        self._client.report(OptimizerEvent(on=on, reason=self._place.reason, model_bytes=model_bytes))
         if self.worker.config.wants_local_steps:
             self._client.report_local_steps(is_supported=self._place.steps_locally)
 
@@ -205,16 +205,8 @@ class UpdateSite:
             choose_push_path(self._client)
 
     @property
-    def _place_name(self) -> str:
-        return "servers" if self.on_servers else "workers"
-
-    @property
     def _remote_states(self) -> Sequence[RemoteState]:
         return self.update.states if isinstance(self.update, ServerUpdate) else ()
-
-    @property
-    def _model_bytes(self) -> int:
-        return sum(param.nbytes for model in self.models for param in model.params)
 
     def _worker_update(self) -> WorkerUpdate:
         params = [param for model in self.models for param in model.params]
