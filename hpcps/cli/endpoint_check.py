@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import socket
-import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +18,7 @@ from hpcps.cli.options import Request
 from hpcps.core.endpoints import as_address, host_of, match_name
 from hpcps.errors import ConfigError, LaunchError
 from hpcps.launch import host_identity
+from hpcps.launch.environment import output_of
 from hpcps.launch.host_identity import HOSTNAMES_VARIABLE, Identity
 from hpcps.launch.slurm import job_hosts
 
@@ -74,8 +74,7 @@ def _among_nodes(
         if not owners and (silent := [node for node in nodes if node not in identities]):
             raise LaunchError(
                 f"cannot find the node of endpoint {host!r}: asking {silent[0]} gave {_excerpt(outputs[silent[0]])};"
-                " write Slurm's names of the nodes",
-                op="launch",
+                " write Slurm's names of the nodes"
             )
         if not owners:
             raise ConfigError(
@@ -108,8 +107,7 @@ def _by_asking(
         if identities[other].addresses != each.addresses:
             raise LaunchError(
                 f"cannot tell the hosts {other} and {name} apart: both call themselves {each.hostname!r}; give each"
-                " host its own hostname",
-                op="launch",
+                " host its own hostname"
             )
     hostnames = {host: identities[names[host]].hostname for host in used}
     return names | {host: first[hostname] for host, hostname in hostnames.items()}, hostnames
@@ -131,8 +129,7 @@ def _unreachable(names: Sequence[str], output: str) -> LaunchError:
     cause = "" if host_identity.addresses_of(name) else f"the name {name} does not resolve, and "
     return LaunchError(
         f"cannot start a process on {', '.join(names)}: {cause}the launcher gave {_excerpt(output)}; correct the"
-        f" endpoints, or make this work without a password: ssh {name} {sys.executable} -m hpcps --version",
-        op="launch",
+        f" endpoints, or make this work without a password: ssh {name} {sys.executable} -m hpcps --version"
     )
 
 
@@ -147,21 +144,7 @@ def ask_hosts(request: Request, environ: Mapping[str, str], hosts: Sequence[str]
 
     def ask(host: str) -> str:
         command = host_command(request, environ, host, [sys.executable, *words])
-        try:
-            output = subprocess.run(
-                command.argv,
-                env=command.environment(environ),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                timeout=_TIMEOUT_S,
-                check=False,
-            ).stdout
-        except subprocess.TimeoutExpired as error:
-            output = error.stdout or b""
-        except OSError as error:
-            return str(error)
-        return output.decode(errors="replace")
+        return output_of(command.argv, env=command.environment(environ), timeout_s=_TIMEOUT_S)
 
     with ThreadPoolExecutor(_MAX_PARALLEL) as pool:
         return dict(zip(hosts, pool.map(ask, hosts), strict=True))

@@ -14,12 +14,12 @@ from hpcps.cli.options import Request, read_request
 from hpcps.cli.run import with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.cli.torchrun_flags import TorchrunFlags, take_torchrun_flags
+from hpcps.core.endpoints import host_of
 from hpcps.core.settings import DEFAULT_SOURCE, SLURM
 from hpcps.errors import ConfigError
 from hpcps.launch import gpus
 from hpcps.launch.allocation import Node, job_nodes
 from hpcps.launch.layout import PER_GPU_VARIABLE, gpu_layout
-from hpcps.launch.mpirun import hosts_from_endpoints
 from hpcps.launch.programs import is_console_script
 from hpcps.launch.slurm import components, job_hosts
 
@@ -38,7 +38,7 @@ def read_launch_request(
     request = read_request(parser, [*flags, "--", *program], environ)
     nodes = job_nodes(environ)
     request = dataclasses.replace(request, nodes=nodes)
-    named = hosts_from_endpoints([*request.resolved.config.worker_endpoints, *request.resolved.config.server_endpoints])
+    named = map(host_of, (*request.resolved.config.worker_endpoints, *request.resolved.config.server_endpoints))
     notes = list(torchrun.notes)
     implies_ddp = is_ddp_implied(request, torchrun)
     if implies_ddp:
@@ -56,7 +56,7 @@ def read_launch_request(
         variables=torchrun.variables,
         may_overcommit=bool(layout),
         nodes=nodes,
-        hosts=tuple(dict.fromkeys([*(host.name for host in named), *(node.name for node in nodes)])),
+        hosts=tuple(dict.fromkeys([*named, *(node.name for node in nodes)])),
         min_hosts=torchrun.num_hosts[0] if torchrun.num_hosts else 0,
     )
     request = _on_gpus(request, environ)
@@ -155,7 +155,7 @@ def _hosts(request: Request, torchrun: TorchrunFlags, environ: Mapping[str, str]
             " whose tasks are placed already; replace these flags by --ddp, or give --nnodes MIN:MAX a MAX that"
             " covers all nodes with workers"
         )
-    named = [host.name for host in hosts_from_endpoints(request.resolved.config.worker_endpoints)]
+    named = list(dict.fromkeys(map(host_of, request.resolved.config.worker_endpoints)))
     available = named or job_hosts(environ)
     least, most = torchrun.num_hosts or (1, len(named) or 1)
     if least > max(len(available), 1):

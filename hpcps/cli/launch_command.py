@@ -112,8 +112,7 @@ def _check_outside_rank(environ: Mapping[str, str]) -> None:
         raise LaunchError(
             f"cannot launch inside a rank: {hint.launcher} started this process"
             f" ({hint.variable}={environ[hint.variable]}), need a process outside a launcher; use hpcps run here,"
-            " or leave out the launcher: one hpcps launch starts the ranks of all hosts",
-            op="launch",
+            " or leave out the launcher: one hpcps launch starts the ranks of all hosts"
         )
     conflict = environment.installed_wheels_conflict()
     if conflict is not None:

@@ -143,15 +143,15 @@ def _slurm_step(environ: Mapping[str, str]) -> LauncherHint | None:
     return None
 
 
-def output_of(argv: Sequence[str]) -> str:
-    """The stdout and stderr of a command; empty if it cannot be run."""
+def output_of(argv: Sequence[str], *, env: Mapping[str, str] | None = None, timeout_s: float = _TIMEOUT_S) -> str:
+    """Return what a program prints within a time limit, errors included; empty if it cannot be started."""
     try:
-        done = subprocess.run(
-            argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
+        output = subprocess.check_output(
+            argv, env=env, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, timeout=timeout_s
         )
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
-    return done.stdout + done.stderr
+    except (OSError, subprocess.SubprocessError) as error:
+        output = getattr(error, "stdout", None) or b""
+    return output.decode(errors="replace")
 
 
 def _count(environ: Mapping[str, str], name: str) -> int | None:
@@ -198,7 +198,6 @@ def check_world(hint: LauncherHint | None, *, mpi_size: int, library: str) -> No
         f" {count} ranks ({hint.variable}={hint.size or hint.rank}), MPI library {name!r} sees a world of 1, need"
         f" {count}; {_remedy(hint.launcher, library)}",
         rank=-1 if hint.rank is None else hint.rank,
-        op="launch",
     )
 
 
@@ -307,8 +306,7 @@ def installed_wheels_conflict(installed: Callable[[str], bool] = is_installed) -
         return None
     return LaunchError(
         f"cannot use MPI of this Python environment: {' and '.join(present)} are both installed and own the same"
-        f" bin/mpirun, need one; pip uninstall -y {' '.join(present)}, then pip install {present[0]}",
-        op="launch",
+        f" bin/mpirun, need one; pip uninstall -y {' '.join(present)}, then pip install {present[0]}"
     )
 
 

@@ -44,8 +44,7 @@ def count_remote_gpus(outputs: Mapping[str, str]) -> list[int]:
         if found is None:
             raise LaunchError(
                 f"cannot count the GPUs of {host}: got {text.strip()[-200:]!r}; check that ssh reaches it, or pass a"
-                " number as --nproc-per-node",
-                op="launch",
+                " number as --nproc-per-node"
             )
         counts.append(int(found[1]))
     return counts

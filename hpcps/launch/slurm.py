@@ -113,8 +113,7 @@ def check_step(environ: Mapping[str, str]) -> None:
         groups = ",".join(map(str, range(size)))
         raise LaunchError(
             f"cannot train with {got} of the {need} tasks of Slurm job {environ['SLURM_JOB_ID']}: srun started one of"
-            f" its {size} components, need one MPI world of all; write srun --het-group={groups} ..., or hpcps launch",
-            op="launch",
+            f" its {size} components, need one MPI world of all; write srun --het-group={groups} ..., or hpcps launch"
         )
 
 

@@ -219,8 +219,7 @@ class _RankFile:
         except OSError as error:
             raise DataError(
                 f"cannot read events of {str(self._path)!r}: {error.strerror}, need read permission; ask the owner to"
-                f" run chmod a+r {shlex.quote(str(self._path))}",
-                op="read_run",
+                f" run chmod a+r {shlex.quote(str(self._path))}"
             ) from error
         text = text.partition(b"\0")[0]  # a crashed host or a network file system can leave zeros at the end
         if text := text[: text.rfind(b"\n") + 1]:
@@ -277,6 +276,5 @@ def _decode(decode: Callable[[bytes], Any], line: bytes, place: str) -> Any:
 def _format_error(place: str, got: str, why: str) -> DataError:
     return DataError(
         f"cannot read events of {place}: got {got}, need one of event format {EVENT_VERSION} ({why}); remove it, or"
-        " read it with the hpcps that wrote it",
-        op="read_run",
+        " read it with the hpcps that wrote it"
     )

@@ -114,8 +114,7 @@ def read_steps(folder: Path, *, rank: int, began_s: float) -> list[npt.NDArray[A
         except (OSError, KeyError, TypeError, ValueError) as error:
             raise DataError(
                 f"cannot read steps of {str(path)!r}: {error}, need a table as hpcps wrote it; copy it again, or remove"
-                " it",
-                op="read_run",
+                " it"
             ) from error
         tables.append(rows[: bisect.bisect_left(rows["step"], True, key=operator.not_)])
     return tables

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 import pytest
 
+from hpcps.core.endpoints import host_of
 from hpcps.errors import ConfigError, LaunchError
-from hpcps.launch.mpirun import HostSlots, Launcher, build_command, find_launcher, hosts_from_endpoints
+from hpcps.launch.mpirun import HostSlots, Launcher, build_command, find_launcher
 from hpcps.launch.slurm import Component
 
 OPEN5 = "mpirun (Open MPI) 5.0.11\n\nReport bugs to https://www.open-mpi.org/community/help/\n"
@@ -236,7 +238,7 @@ def test_each_flag_that_was_added_has_its_reason() -> None:
     ],
 )
 def test_endpoints_are_hosts_with_slots(endpoints: tuple[str, ...], expected: tuple[tuple[str, int], ...]) -> None:
-    assert tuple((host.name, host.slots) for host in hosts_from_endpoints(endpoints)) == expected
+    assert tuple(Counter(map(host_of, endpoints)).items()) == expected
 
 
 @pytest.mark.parametrize(
@@ -260,7 +262,7 @@ def test_endpoints_are_hosts_with_slots(endpoints: tuple[str, ...], expected: tu
 )
 def test_a_wrong_endpoint_is_refused(endpoint: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        hosts_from_endpoints(["good:1", endpoint])
+        host_of(endpoint)
     assert str(caught.value).startswith(f"cannot read endpoint {endpoint!r}: need host or host:port")
 
 
