@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any
 
 from hpcps.comm.channel import Channel
 from hpcps.comm.tracing import TraceRequests
@@ -62,8 +63,6 @@ __all__ = ["CoordinatorService"]
 
 logger = logging.getLogger(__name__)
 
-_SLICE_S = 0.002
-"""Time after which reports give way to the pushes that have arrived meanwhile."""
 _STALE_STEPS = 3
 """The mean staleness, in steps, that deserves a hint. By default a worker has at most two steps in flight."""
 
@@ -99,7 +98,6 @@ class CoordinatorService:
         self._trace_requests = TraceRequests(events.folder) if events.folder is not None else None
         self.state = Coordinator(config, roles.workers, report=self._report)
         self._pauses = Pauses(len(roles.workers))
-        self._control_flow = ControlFlow(len(roles.workers))
         self._has_reported_stale = False
         self._facts: dict[int, ServerFacts] = {}
         self._router: Router | None = None
@@ -109,10 +107,27 @@ class CoordinatorService:
         self._deferred: list[ServerLoad | DrainTo] = []
         """Messages that could start a migration, held back while a checkpoint is in progress."""
         self._own_messages: list[ControlMessage] = []
-        self._reports: deque[StepReport] = deque()
-        self._samples = SampleChecks(len(roles.workers))
         self._logged_sizes: set[bool] = set()
         """The console shows the first sizes of the warm-up (True), and the first after it (False)."""
+        control_flow = ControlFlow(len(roles.workers))
+        samples = SampleChecks(len(roles.workers))
+        self._handlers: dict[type, Callable[[Any], Iterable[tuple[int, ControlMessage]] | None]] = {
+            StepReport: self._on_report,
+            LoaderOpen: self.state.on_loader,
+            LocalStepsSupport: self.state.on_local_steps,
+            RowMigrationRequest: self.state.on_row_migration,
+            StepDropped: self.state.on_dropped,
+            BarrierEnter: self.state.on_barrier,
+            Pause: self._on_pause,
+            ControlFlowCheck: control_flow.check,
+            LongWait: control_flow.check_wait,
+            SampleSketch: samples.check,
+            OrderDigest: samples.check_order,
+            ServerFacts: lambda facts: self._facts.update({facts.server: facts}),
+            DecisionReport: self._on_decision,
+            **dict.fromkeys((ServerLoad, DrainTo, Moved), self._on_routing),
+        }
+        """Each may return messages for workers."""
 
     @property
     def has_facts(self) -> bool:
@@ -161,39 +176,12 @@ class CoordinatorService:
         if len(self._done) == len(self.roles.workers):
             self._show_progress(is_last=True)
 
-    def enqueue(self, report: StepReport) -> None:
-        """Keep a report for `serve_reports`. Workers look ahead, so it can wait for the pushes that steps wait for."""
-        self._reports.append(report)
-
-    def serve_reports(self, *, yields: bool = False) -> None:
-        """Handle the queued reports; with ``yields``, only for `_SLICE_S` once other events have arrived."""
-        end_s = time.monotonic() + _SLICE_S
-        while self._reports:
-            self._on_batch_message(self._reports.popleft())
-            if yields and self._channel.num_events and time.monotonic() > end_s:
-                return
-
     def on_message(self, message: ControlMessage) -> None:
         """Handle a message from a worker or a server."""
-        if isinstance(message, Pause):
-            self._on_pause(message)
-        elif isinstance(message, SampleSketch):
-            self._samples.check(message)
-        elif isinstance(message, ServerFacts):
-            self._facts[message.server] = message
-        elif isinstance(message, ServerLoad | DrainTo) and self.state.checkpoint_hook.saving:
-            self._deferred.append(message)
-        elif isinstance(message, DecisionReport):
-            self._report(message.event)
-            self.state.update_facts(lambda facts: with_event(facts, message.event))
-        elif isinstance(message, ServerLoad | DrainTo | Moved):
-            if isinstance(message, ServerLoad):
-                self._report_stale(message)
-                self._progress.evidence.note_load(message.server, busy_s=message.busy_s, seconds=message.seconds)
-            if len(self.roles.servers) > 1 or not isinstance(message, ServerLoad):
-                self._on_routing(message)
-        else:
-            self._on_batch_message(message)
+        if type(message) not in self._handlers:
+            raise version_error(f"cannot accept {type(message).__name__} on a server", rank=self._channel.rank)
+        for rank, response in self._handlers[type(message)](message) or ():
+            self.send_to_worker(rank, response)
 
     def send_to_servers(self, message: ControlMessage) -> None:
         """Send a message to every server; this one handles it at the end of its turn."""
@@ -211,6 +199,14 @@ class CoordinatorService:
                 self.send_to_worker(rank, message)
 
     def _on_routing(self, message: ServerLoad | DrainTo | Moved) -> None:
+        if not isinstance(message, Moved) and self.state.checkpoint_hook.saving:
+            self._deferred.append(message)
+            return
+        if isinstance(message, ServerLoad):
+            self._report_stale(message)
+            self._progress.evidence.note_load(message.server, busy_s=message.busy_s, seconds=message.seconds)
+            if len(self.roles.servers) == 1:
+                return
         router = self._router
         if router is None:
             raise version_error(
@@ -233,39 +229,19 @@ class CoordinatorService:
             else:
                 self._channel.send(self.roles.servers[server], encode_control(move))
 
-    def _on_batch_message(self, message: ControlMessage) -> None:
-        responses: list[Response] = []
-        if isinstance(message, StepReport):
-            responses = self.state.on_report(message)
-            self._progress.count(message)
-        elif isinstance(message, LoaderOpen):
-            self.state.on_loader(message)
-        elif isinstance(message, LocalStepsSupport):
-            self.state.on_local_steps(message)
-        elif isinstance(message, OrderDigest):
-            self._samples.check_order(message)
-        elif isinstance(message, ControlFlowCheck):
-            self._control_flow.check(message)
-        elif isinstance(message, LongWait):
-            self._control_flow.check_wait(message)
-        elif isinstance(message, RowMigrationRequest):
-            self.state.on_row_migration(message)
-        elif isinstance(message, StepDropped):
-            responses = self.state.on_dropped(message)
-        elif isinstance(message, BarrierEnter):
-            responses = self.state.on_barrier(message)
-        else:
-            raise version_error(f"cannot accept {type(message).__name__} on a server", rank=self._channel.rank)
-        for rank, response in responses:
-            self.send_to_worker(rank, response)
+    def _on_report(self, report: StepReport) -> list[Response]:
+        self._progress.count(report)
+        return self.state.on_report(report)
 
-    def _on_pause(self, message: Pause) -> None:
+    def _on_decision(self, message: DecisionReport) -> None:
+        self._report(message.event)
+        self.state.update_facts(lambda facts: with_event(facts, message.event))
+
+    def _on_pause(self, message: Pause) -> Iterable[tuple[int, ControlMessage]]:
         had_stopped = self._pauses.has_stopped_workers
-        for rank, end in self._pauses.on_pause(message):
-            self.send_to_worker(rank, end)
+        yield from self._pauses.on_pause(message)
         if had_stopped != self._pauses.has_stopped_workers:  # a group that has stopped training holds back no other
-            for rank, response in self.state.set_ssp(self._config.staleness.ssp if had_stopped else 0):
-                self.send_to_worker(rank, response)
+            yield from self.state.set_ssp(self._config.staleness.ssp if had_stopped else 0)
 
     def _report_stale(self, load: ServerLoad) -> None:
         """Hint, once per job, that a learning rate that works in sync mode may be too large at this staleness."""

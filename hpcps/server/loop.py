@@ -22,7 +22,6 @@ from hpcps.core.host_memory import free_memory
 from hpcps.core.layout import Roles
 from hpcps.core.pacing import REAL_DEVICE, Device
 from hpcps.errors import version_error
-from hpcps.protocol.batch_messages import StepReport
 from hpcps.protocol.control import ClockSync, Done, EndOfData, Register, RegisterResponse, ServerFacts
 from hpcps.protocol.control_base import ControlMessage
 from hpcps.protocol.control_wire import check_sender, decode_control, encode_control
@@ -175,8 +174,6 @@ class ServerLoop:
             else:
                 self._on_bulk(event)
         was_due = self._parts is not None and self._parts.poll()
-        if self._coordinator is not None:
-            self._coordinator.serve_reports(yields=True)
         if events or was_due:
             self.stats.working_s += self.clock() - began_s
             self._report_load()
@@ -208,11 +205,6 @@ class ServerLoop:
         if isinstance(message, ClockSync):
             self._traces.on_tick(message, event.came_s)
             return
-        if self._coordinator is not None:
-            if isinstance(message, StepReport):
-                self._coordinator.enqueue(message)
-                return
-            self._coordinator.serve_reports()  # a worker's messages keep their order
         self._dispatch(message, event.source)
         ready = self._coordinator is None or self._coordinator.has_facts
         if ready and len(self._registered) == len(self.roles.workers):

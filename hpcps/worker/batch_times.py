@@ -8,9 +8,9 @@ skip it. Spans are read late, once the device has finished them.
 
 from __future__ import annotations
 
-import statistics
 from collections import deque
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from hpcps.worker.padding import PaddedTime
 from hpcps.worker.stopwatch import Span
@@ -30,8 +30,7 @@ NUM_SLOW_SIZES = 2
 """Consecutive new sizes whose first batch must be slow, because a single slow batch may be a stall."""
 
 
-@dataclass(slots=True, kw_only=True)
-class TimedBatch:
+class TimedBatch(Struct, kw_only=True):
     """The measurements of one batch.
 
     Attributes:
@@ -67,6 +66,7 @@ class BatchTimes:
     """The batches of one worker since its last report.
 
     Attributes:
+        unread: batches that the device may still be computing.
         num_features: reported for each batch.
         shape_cost: what a new local batch size costs.
         padded: what padding costs.
@@ -76,28 +76,25 @@ class BatchTimes:
         self.num_features = 0
         self.shape_cost = ShapeCost()
         self.padded = PaddedTime()
-        self._unread: list[TimedBatch] = []
+        self.unread: list[TimedBatch] = []
         self._unreported: list[TimedBatch] = []
         self._overhead_s: deque[tuple[int, float]] = deque(maxlen=_OVERHEAD_STEPS)
         """For each recent step, the local batch size and the time per sample after the gradients: logging and so on."""
-        self._open_overhead_s: list[tuple[int, float]] = []
-        """The size of each batch since the last step and all of that time, which only for the last includes a step."""
-
-    def add(self, batch: TimedBatch) -> None:
-        """Add a batch that the device may still be computing."""
-        self._unread.append(batch)
+        self._open_samples = self._open_count = 0
+        self._open_s = 0.0
+        """Since the last step: all samples, those of the last batch, and that time, which includes only one step."""
 
     def read(self) -> float:
         """Read the spans of the added batches, which the device must have finished, and return their total time."""
         total_s = 0.0
-        for batch in self._unread:
-            batch.compute_s = sum(span.seconds() for span in batch.compute)
+        for batch in self.unread:
+            batch.compute_s = sum(map(Span.seconds, batch.compute))
             if not batch.is_repeat:
                 batch.overhead_s = self._usual_overhead_s(batch)
             if batch.count:
                 self._keep(batch)
             total_s += batch.compute_s + batch.overhead_s
-        self._unread.clear()
+        self.unread.clear()
         return total_s
 
     def take(self) -> tuple[list[float], list[float]]:
@@ -128,15 +125,16 @@ class BatchTimes:
 
     def _usual_overhead_s(self, batch: TimedBatch) -> float:
         if batch.before is not None:
-            self._open_overhead_s.append((batch.before[0], batch.before[1].seconds()))
-        if self._open_overhead_s and batch.begins_step:
-            counts, times_s = zip(*self._open_overhead_s, strict=True)
-            self._overhead_s.append((counts[-1], sum(times_s) / sum(counts)))
-            self._open_overhead_s = []
-        if not self._overhead_s:
-            return 0.0
-        alike = [seconds for count, seconds in self._overhead_s if count == batch.count]
-        return batch.count * statistics.median_low(alike or [seconds for _, seconds in self._overhead_s])
+            self._open_count = batch.before[0]
+            self._open_samples += self._open_count
+            self._open_s += batch.before[1].seconds()
+        if self._open_samples and batch.begins_step:
+            self._overhead_s.append((self._open_count, self._open_s / self._open_samples))
+            self._open_samples = 0
+            self._open_s = 0.0
+        own = batch.count
+        times_s = [s for count, s in self._overhead_s if count == own] or [s for _, s in self._overhead_s] or [0.0]
+        return own * sorted(times_s)[(len(times_s) - 1) // 2]
 
 
 class ShapeCost:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -64,7 +65,7 @@ class Compression:
         self._states: dict[int, _ShardState] = {}
         self._step = 1
         self._raw_bytes = 0
-        self._reported = np.zeros((2, 3), np.int64)
+        self._reported = (0,) * 6
         self.counts_sums = True
         """Whether `volume` includes the group's sum; it does unless the group also pushes to the servers."""
         self._warned_not_finite = False
@@ -144,11 +145,12 @@ class Compression:
         counters = self._channel.counters
         traffic = self._channel.exchange.traffic
         with_servers = counters.pushed_bytes, counters.response_bytes, self._raw_bytes
-        total = np.array([with_servers, (traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes)], np.int64)
-        pushed, summed = total - self._reported
+        total = *with_servers, traffic.sent_bytes, traffic.received_bytes, traffic.raw_bytes
+        push, pull, raw, sent, received, summed = map(operator.sub, total, self._reported)
         self._reported = total
-        fresh = pushed + summed if self.counts_sums else pushed
-        return dict(zip(("push_bytes", "pull_bytes", "raw_bytes"), fresh.tolist(), strict=True))
+        if self.counts_sums:
+            return {"push_bytes": push + sent, "pull_bytes": pull + received, "raw_bytes": raw + summed}
+        return {"push_bytes": push, "pull_bytes": pull, "raw_bytes": raw}
 
     def reroute(self, shard: Shard) -> None:
         """Follow a shard to another server, and keep its residual."""

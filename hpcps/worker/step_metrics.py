@@ -75,7 +75,7 @@ class StepMetrics:
         self._last_count = 0
         self._step: dict[str, Any] = {}
         """Fields of the step event, until the last optimizer has stepped."""
-        self._last_step: list[float] = []
+        self._last_event: StepEvent | None = None
         self._stepped: set[int] = set()
         """Optimizers that have contributed to ``_step``."""
         self._step_compute_s = 0.0
@@ -139,7 +139,8 @@ class StepMetrics:
         if work is not None:
             self._group_work += work.group
             self._group_samples += assignment.group_count
-        self.add_inputs(num_elems)
+        if num_elems:
+            self.add_inputs(num_elems)
         alike = work is None and not self.micro_batch
         width = num_elems / assignment.count if alike and assignment.count else 0.0
         self._observer.begin_batch(assignment.count, alike=alike, width=width, even_size=even_size)
@@ -215,7 +216,7 @@ class StepMetrics:
 
     def end_compute(self) -> None:
         """Record that the gradients are computed, and pause. An emulated device sleeps first."""
-        if self._batch.assignment is not None:
+        if self.emulates and self._batch.assignment is not None:
             self._pace(self._batch.cost)
         self._timed.compute.append(self._busy.finish())
         self._waits.append(self._busy.take_waits())
@@ -227,7 +228,7 @@ class StepMetrics:
 
     def begin_update(self) -> None:
         """Pause for a step. The time since the gradients counts for their batch, unless the step has several."""
-        self.pause()
+        self._busy.pause()
         # On a device it counts as overhead, because reading it in this step would need another wait.
         if self._timed.compute and not self._step_batches and self._busy.clock is None:
             self._timed.compute.append(self._busy.take())
@@ -259,16 +260,9 @@ class StepMetrics:
         now_s = time.monotonic()
         self.sync_device()
         self.record_batch()
-        if optimizer_index in self._stepped or self._step_batches:
+        if self._stepped and (optimizer_index in self._stepped or self._step_batches):
             self.close_step()
-        if not self._stepped:
-            self.num_steps += 1
-            self._step = {"epoch": self.epoch, "staleness": staleness}
-        self._stepped.add(optimizer_index)
-        self.num_samples += self._step_samples
-        self._staleness = max(self._staleness, staleness)
-        self._step["staleness"] = max(self._step["staleness"], staleness)
-        more: dict[str, float] = {
+        step = {
             "num_samples": self._step_samples,
             "compute_s": self._step_compute_s,
             "wait_s": waited_s,
@@ -276,13 +270,20 @@ class StepMetrics:
             **self._client.compression.volume(),
             **fields,
         }
-        for name, value in more.items():
-            self._step[name] = self._step.get(name, 0) + value
+        if self._stepped:
+            self._step |= {name: self._step.get(name, 0) + value for name, value in step.items()}
+            self._step["staleness"] = max(self._step["staleness"], staleness)
+        else:
+            self.num_steps += 1
+            self._step = {"epoch": self.epoch, "staleness": staleness, **step}
+        self._stepped.add(optimizer_index)
+        self.num_samples += self._step_samples
+        self._staleness = max(self._staleness, staleness)
         self._num_batches += self._step_batches
         self._client.compression.end_step()
         self._step_ended_s = now_s
         self._waits.clear()
-        self.resume()
+        self._busy.resume()
         self._batches_per_step = max(self._batches_per_step, self._step_batches)
         self._step_samples = 0
         self._step_batches = 0
@@ -295,9 +296,8 @@ class StepMetrics:
     def close_step(self) -> None:
         """Write the event of the last step, unless it is already written."""
         if self._stepped:
-            event = StepEvent(step=self.num_steps, **self._step)
-            self._events.write(event)
-            self._last_step = [getattr(event, name) for name in STEP_FIELDS]
+            self._last_event = StepEvent(step=self.num_steps, **self._step)
+            self._events.write(self._last_event)
             self._observer.end_step(self._num_batches)
             if self.num_steps == 1:
                 self._observer.reset_peaks()  # they lack the optimizer state
@@ -329,7 +329,7 @@ class StepMetrics:
         timed.begins_step = not self._step_batches
         timed.is_repeat = assignment is self._recorded
         self._recorded = assignment
-        self._times.add(timed)
+        self._times.unread.append(timed)
         self._read_times()
         if not timed.is_repeat:
             self._step_samples += assignment.count
@@ -361,7 +361,7 @@ class StepMetrics:
             "staleness": self._staleness,
             "num_samples": self._num_unreported,
             "sent_s": time.monotonic(),
-            "step": self._last_step,
+            "step": [getattr(self._last_event, name) for name in STEP_FIELDS] if self._last_event else [],
             "batches_per_step": self._batches_per_step,
             "merge_wait_s": self._client.merge_wait_s,
             **observed._asdict(),
@@ -372,7 +372,7 @@ class StepMetrics:
         self._weights = {}
         self._num_unreported = 0
         self._staleness = 0
-        self._last_step = []
+        self._last_event = None
         self._client.merge_wait_s = 0.0
         return report
 
@@ -380,7 +380,7 @@ class StepMetrics:
         self.device.pace(self.num_steps + 1, cost, began_s=self._batch_began_s)
 
     def _read_times(self) -> None:
-        if not self._busy.is_behind:
+        if self._times.unread and not self._busy.is_behind:
             self._step_compute_s += self._times.read()
 
     def _has_new_graphs(self) -> bool:

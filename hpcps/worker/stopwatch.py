@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 import time
-from collections import deque
 from typing import Any, Protocol
 
 __all__ = ["Clock", "Span", "Stopwatch"]
@@ -40,7 +39,7 @@ class Span:
 
     def __init__(self) -> None:
         self.known_s = 0.0
-        self._intervals: deque[tuple[Clock, Any, Any, float]] = deque()
+        self._intervals: list[tuple[Clock, Any, Any, float]] = []
 
     def add(self, clock: Clock, since: Any, until: Any, *, max_s: float = math.inf) -> None:
         """Add the time between two events, up to ``max_s``. Never waits."""
@@ -55,7 +54,7 @@ class Span:
         return self.known_s
 
     def _read_oldest(self) -> None:
-        clock, since, until, max_s = self._intervals.popleft()
+        clock, since, until, max_s = self._intervals.pop(0)
         self.known_s += min(max_s, max(0.0, clock.seconds(since, until)))  # events of two streams have no order
 
 

@@ -149,7 +149,8 @@ class TrainingLoop:
         """Report to the coordinator if that is due, so that it publishes the next ``depth`` batches in time."""
         for hook in self.hooks:
             hook.before_assignment()
-        self.client.control.process()
+        if self.client.channel.num_events:
+            self.client.control.process()
         index = epoch.num_assigned + depth - 1
         if epoch.take_report(index) or self.metrics.ran_out_of_memory:
             self._report(epoch, index=index, done=epoch.num_done)
@@ -199,8 +200,10 @@ class TrainingLoop:
         self, epoch: Epoch, assignment: BatchAssignment, *, fetch_s: float, work: BatchWork | None = None
     ) -> None:
         """Make a training batch current; reading it took ``fetch_s``."""
-        self.leave_epochs(lambda each: each.exited)
-        nested = any(each.trains and each.num_yielded > each.num_done > 0 for each in self._epochs if each is not epoch)
+        nested = False
+        if len(self._epochs) > 1:
+            self.leave_epochs(lambda each: each.exited)
+            nested = any(each.trains and each.num_yielded > each.num_done > 0 for each in self._epochs if each != epoch)
         if not nested:
             self.adopt(assignment)
         self._check_exits(epoch)

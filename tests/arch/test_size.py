@@ -16,7 +16,7 @@ BUDGETS = {
     "cli": 2960,
     "comm": 480,
     "compression": 380,
-    "coordinator": 2090,
+    "coordinator": 2060,
     "core": 2110,
     "ddp": 4400,
     "demo": 150,
@@ -30,11 +30,11 @@ BUDGETS = {
     "policy": 1800,
     "protocol": 710,
     "runtime": 2060,
-    "server": 1450,
+    "server": 1440,
     "telemetry": 2080,
     "torch": 12240,
     "transport": 1920,
-    "worker": 4020,
+    "worker": 4030,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150
