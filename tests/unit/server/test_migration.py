@@ -171,12 +171,19 @@ def test_the_sum_of_all_gradients_arrives_in_every_mode(
 def test_groups_and_shards_change_at_once(random_moves: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Servers learn of a new grouping by its first push, so a shard reaches servers that have not, or already have."""
     generations: list[int] = []
-    take_over = ServerProtocol.take_over
+    take_over, hand_over = ServerProtocol.take_over, ServerProtocol.hand_over
+    newest: dict[ServerProtocol, int] = {}  # of the shards that have left: a server may hold none
+
+    def note_leaving(self: ServerProtocol, key: int, *, now_s: float) -> object:
+        newest[self] = max(newest.get(self, 0), self._keys[key].generation)
+        return hand_over(self, key, now_s=now_s)
 
     def note(self: ServerProtocol, given: KeyState, *, now_s: float) -> list[Action]:
-        generations.extend(given.generation - state.generation for state in self._keys.values())
+        known = max([newest.get(self, 0), *(state.generation for state in self._keys.values())])
+        generations.append(given.generation - known)
         return take_over(self, given, now_s=now_s)
 
+    monkeypatch.setattr(ServerProtocol, "hand_over", note_leaving)
     monkeypatch.setattr(ServerProtocol, "take_over", note)
     batch, epochs, rate = 8, 3, 0.5
     config = CONFIG.replace(
