@@ -12,9 +12,11 @@ import operator
 from collections.abc import Sequence
 from typing import NamedTuple
 
-__all__ = ["MISFIT_FRAC", "REFUSALS", "Finding", "LossChecks", "LossReport"]
+__all__ = ["NUM_SIZES", "REFUSALS", "Finding", "LossChecks", "LossReport", "misfit"]
 
-MISFIT_FRAC = 1e-4
+NUM_SIZES = 4
+"""The length of `LossReport.sizes`. Further terms share its entries."""
+_MISFIT_FRAC = 1e-4
 """Relative error of a weight below which it counts as right; counts are rounded to float32."""
 _NUM_EQUAL_COUNTS = 3
 """Steps with implausibly equal counts on all members after which a count is taken to be a global one."""
@@ -48,7 +50,8 @@ REFUSALS = {
     Finding.BY_SIZE: "the loss divides a sum by a number that fits the local batch of {samples:.0f}, and may be len(x)"
     ' or a constant; pass loss="mean" to DistributedOptimizer if it follows the batch, as in reduction="batchmean", or'
     ' loss="sum" if it is a constant',
-    Finding.TIMES_SAMPLES: f"a factor of the loss equals the local batch size, and may make it a sum; {_REMEDY}",
+    Finding.TIMES_SAMPLES: "a factor of the loss, or the number of its terms, equals the local batch size, and may make"
+    f" it a sum; {_REMEDY}",
     Finding.DISAGREEMENT: "the workers' losses have different terms; compute each term on all of them, and one that"
     f" may have no targets as a masked sum over count.clamp(min=1). Or declare the loss: {_REMEDY}",
     Finding.GLOBAL_COUNT: f"the loss is divided by a tensor that is equal on all workers, unlike a count; {_REMEDY}",
@@ -73,6 +76,7 @@ class LossReport(NamedTuple):
         num_elems: elements of that sum.
         samples: the local batch size.
         unproven_elems: the sum of `LoaderUse.unproven_elems` over its backward passes.
+        sizes: the elements of the plain means in its last loss.
     """
 
     kind: float = 0.0
@@ -83,6 +87,18 @@ class LossReport(NamedTuple):
     num_elems: float = 0.0
     samples: float = 0.0
     unproven_elems: float = 0.0
+    sizes: Sequence[float] = (0.0,) * NUM_SIZES
+
+
+def misfit(reports: Sequence[LossReport]) -> bool:
+    """Whether losses need other weights than they got. A plain mean must follow the samples, or have a fixed size."""
+    reports = [each for each in reports if math.isfinite(each.misfit)]
+    if any(abs(each.misfit - reports[0].misfit) > _MISFIT_FRAC for each in reports):
+        return True
+    return any(
+        len(set(sizes)) > 1 and len({size / each.samples for size, each in zip(sizes, reports, strict=True)}) > 1
+        for sizes in zip(*(each.sizes for each in reports), strict=True)
+    )
 
 
 class LossChecks:
@@ -112,8 +128,7 @@ class LossChecks:
             found |= Finding.DISAGREEMENT
         if self._is_count_global(reports):
             found |= Finding.GLOBAL_COUNT
-        misfits = [each.misfit for each in reports if math.isfinite(each.misfit)]
-        if misfits and max(misfits) - min(misfits) > MISFIT_FRAC:
+        if misfit(reports):
             found |= Finding.MISFIT
         return found
 

@@ -32,9 +32,9 @@ BUDGETS = {
     "runtime": 2060,
     "server": 1440,
     "telemetry": 2080,
-    "torch": 12240,
+    "torch": 12270,
     "transport": 1920,
-    "worker": 4030,
+    "worker": 4040,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

@@ -196,6 +196,24 @@ def test_rows_stay_while_the_first_worker_saves_what_all_have_validated_without_
     torch.testing.assert_close(others, [first] * 3, rtol=0, atol=0)
 
 
+def test_all_workers_validate_the_same_moving_average():
+    def worker(job):
+        model = make_model()
+        average = torch.optim.swa_utils.AveragedModel(model)
+        optimizer, train, _ = prepare(job, model)
+        found = []
+        for _ in job.epochs(2):
+            for x, y in train:
+                step(model, optimizer, x, y)
+                average.update_parameters(model)
+            with torch.no_grad():
+                found.append(score(average.eval(), [DATA.tensors]))
+        return found
+
+    first, *others = run_ranks(worker, num_workers=4, config=settings()).results
+    assert others == [first] * 3
+
+
 def test_a_worker_that_evaluates_alone_is_named():
     def worker(job):
         model = make_model()

@@ -293,7 +293,7 @@ class GroupGradients:
         params = self.reducer.params
         self._parameter_hooks.add_before(params)
         if self._worker.num_workers > 1:
-            self._parameter_hooks.add_after(params)
+            self._parameter_hooks.add_after(params, chunk_bytes=self._worker.config.comm.shard_bytes)
 
     @property
     def _is_shared(self) -> bool:

@@ -47,15 +47,15 @@ class ParameterHooks:
                 self._handles.append(param.requires_grad_(True).register_hook(self._switch))
                 param.requires_grad_(was_trained)  # torch keeps the hook
 
-    def add_after(self, params: Sequence[Any]) -> None:
-        """Note the arrivals of these parameters."""
+    def add_after(self, params: Sequence[Any], *, chunk_bytes: int) -> None:
+        """Note the arrivals of these parameters, whose gradients are sent in chunks of at most that size."""
         num_bytes = 0
         for index in range(len(self._indices), len(params)):
             param = params[index]
             self._indices[id(param)] = index
             self._handles.append(param.register_post_accumulate_grad_hook(self._arrived.append))
             num_bytes += param.nbytes
-            if num_bytes >= _BYTES_PER_CALL:
+            if num_bytes >= min(_BYTES_PER_CALL, chunk_bytes):
                 num_bytes = 0
                 self._handles.append(param.register_post_accumulate_grad_hook(self._after))
 

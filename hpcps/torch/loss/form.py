@@ -13,6 +13,7 @@ import functools
 import itertools
 import math
 import operator
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -63,6 +64,11 @@ class BatchTerm:
         return self.count is not None or self.term.is_selected
 
     @property
+    def is_plain_mean(self) -> bool:
+        """Whether it is a mean over all values of a tensor, which may or may not have a dimension for the samples."""
+        return self.term.is_mean and not self.is_counted
+
+    @property
     def is_divided(self) -> bool:
         """Whether it is a sum that the script divides by a count."""
         return self.count is not None and not self.term.is_mean
@@ -75,7 +81,7 @@ class LossForm(NamedTuple):
         kind: the kind of the whole loss.
         terms: the terms that depend on the batch; none if the kind is unknown.
         penalties: the terms that depend on parameters alone.
-        is_times_samples: the script multiplies the whole loss by a Python number that equals the local batch size.
+        is_times_samples: a factor of the whole loss, or the number of its terms, equals the local batch size.
     """
 
     kind: LossKind
@@ -109,7 +115,10 @@ def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
         elif term.kind is not TermKind.PARAMETERS:
             parts.append([term])
     own = [each[0] for each in parts]
-    if not own:
+    # A loop over the samples gives each the same terms. Equally many heads would have a row for each sample.
+    repeats = Counter(term.name for term in own if samples and term.shape[:1] != (samples,))
+    is_by_sample = bool(samples and samples > 1) and any(count % (samples or 1) == 0 for count in repeats.values())
+    if not own or (is_by_sample and all(term.num_averaged == samples for term in own)):
         return LossForm(kind=LossKind.MEAN, penalties=penalties)
     shared = [each for each in own[0].multipliers if all(any(each is c for c in term.multipliers) for term in own)]
     factors = _script_numbers(shared)
@@ -126,7 +135,7 @@ def describe_loss(terms: Sequence[LossTerm], samples: int | None) -> LossForm:
         kind=LossKind.COUNTED if is_counted else LossKind.MEAN,
         terms=described,
         penalties=penalties,
-        is_times_samples=rows > 1 and rows in factors and rows not in _numbers(own[0].divisors),
+        is_times_samples=is_by_sample or (rows > 1 and rows in factors and rows not in _numbers(own[0].divisors)),
     )
 
 

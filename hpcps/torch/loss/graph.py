@@ -80,6 +80,7 @@ class LossTerm(NamedTuple):
         num_elems: values that the mean is over, including ignored ones; 1 for a sum.
         total_weight: for a mean cross entropy or NLL loss, the class weights of its targets that are not ignored.
         is_selected: the mean is over the values that a mask has selected.
+        num_averaged: the scalars, it among them, that the script has stacked and averaged; else 0.
         multipliers: constants between the term and the loss.
         divisors: likewise.
     """
@@ -93,6 +94,7 @@ class LossTerm(NamedTuple):
     num_elems: int = 1
     total_weight: torch.Tensor | None = None
     is_selected: bool = False
+    num_averaged: int = 0
     multipliers: tuple[Constant, ...] = ()
     divisors: tuple[Constant, ...] = ()
 
@@ -182,18 +184,43 @@ def _linear_inputs(path: LossTerm) -> list[LossTerm] | None:
     name = path.name
     edges = list(input_edges(path.node))
     if name in ("Mean", "Sum"):
-        is_of_scalars = operation(edges[0][1][0]) == "Stack" and len(_shape(edges[0][1])) == 1
-        if _shape(edges[0][1]) and not is_of_scalars:
+        if (shape := _shape(edges[0][1])) and not _is_stack(edges[0][1]):
             return None
-    elif any(math.prod(_shape(edge)) != 1 for _, edge in edges):
+        if shape and name == "Mean":
+            path = path._replace(num_averaged=shape[0])
+    elif not (all(math.prod(_shape(edge)) == 1 for _, edge in edges) or _is_stack((node, path.output))):
         return None
     elif name in ("Mul", "Div"):
         if (constant := _constant_of(node)) is None:
             return None
+        if torch.is_tensor(constant) and constant.numel() > 1:  # the weights of stacked tasks
+            constant = constant.abs().min()
         path = _with_constant(path, node, constant)
     elif name not in _LINEAR and name != "Stack":
         return None
     return [path._replace(node=edge[0], output=edge[1], consumer=(node, index)) for index, edge in edges]
+
+
+def _is_stack(edge: Edge) -> bool:
+    """Whether a tensor is a stack of scalars, at most multiplied by constants."""
+    while operation(edge[0]) == "Mul" and is_by_constant(edge[0]):
+        edge = next(input_edges(edge[0]))[1]
+    return operation(edge[0]) == "Stack" and len(_shape(edge)) == 1
+
+
+def _holds_terms(root: Edge) -> bool:
+    """Whether a tensor is computed from stacked scalars, or has a scalar added to it: those need their own weights."""
+    stack = [(root, True)]
+    seen = set()
+    while stack:
+        edge, is_added = stack.pop()
+        if _is_stack(edge) or (is_added and not _shape(edge) and not _is_of_parameters(edge[0])):
+            return True
+        if (name := operation(edge[0])) in ("Add", "Sub", "Neg", "Mul", "Div") and edge not in seen:
+            seen.add(edge)
+            is_added &= name not in ("Mul", "Div") or is_by_constant(edge[0])
+            stack += [(each, is_added) for _, each in input_edges(edge[0])]
+    return False
 
 
 def _read_reduction(path: LossTerm) -> LossTerm:
@@ -230,6 +257,8 @@ def _read_reduction(path: LossTerm) -> LossTerm:
         num_outputs = math.prod(shape)
         if operation(node) not in ("Mean", "Sum") or 0 not in (getattr(node, "_saved_dim", None) or ()):
             break
+    if _holds_terms(edge):
+        return path
     path = path._replace(kind=TermKind.REDUCTION, shape=shape, is_mean=is_mean, num_elems=num_elems)
     if is_mean and _is_selected(edge):
         path = path._replace(is_selected=True)

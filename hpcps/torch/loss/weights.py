@@ -32,7 +32,7 @@ from hpcps.torch.loss.form import BatchTerm, LossForm, LossKind, as_multiplier, 
 from hpcps.torch.loss.graph import LossTerm, activation_shapes, reaches, read_terms
 from hpcps.torch.reduce.reducer import Reducer
 from hpcps.worker.context import WorkerContext
-from hpcps.worker.loss_checks import MISFIT_FRAC, REFUSALS, Finding, LossChecks, LossReport
+from hpcps.worker.loss_checks import NUM_SIZES, REFUSALS, Finding, LossChecks, LossReport, misfit
 from hpcps.worker.step_state import EMPTY_DENSITY, Floats, LocalBatch, MicroBatch, Phase, StepState
 
 __all__ = ["LossWeights"]
@@ -193,7 +193,8 @@ class LossWeights:
             return
         form = describe_loss(terms, int(batch.samples) if batch.batch_id else None)
         # The script may divide a sum's gradient by its batch size, or sum the same gathered rows on all workers.
-        sums = [each for each in form.terms if each.is_sum and (self._is_gathered(each) or not is_hooked)]
+        gathered = (self._worker.batch.num_gathered or -1,)
+        sums = [each for each in form.terms if each.is_sum and (each.term.shape[:1] == gathered or not is_hooked)]
         if sums or not self._are_loss_scales(form.loss_scales):
             form = LossForm(kind=LossKind.UNKNOWN)
         earlier = self._last if self._gradient is self._state.gradient and self._state.phase is Phase.LOCAL else None
@@ -257,7 +258,7 @@ class LossWeights:
             self._unproven = math.inf
         if has_gradient and self._unproven:
             report = report._replace(unproven_elems=self._unproven)
-        return [*report]
+        return [*report[:-1], *report.sizes]
 
     def on_summary(self, rows: Floats) -> None:
         """Compare the members' `facts`."""
@@ -266,7 +267,7 @@ class LossWeights:
             self._refusal = ""
         if not self._is_started:
             return
-        reports = [LossReport(*row) for row in rows.tolist()]
+        reports = [LossReport._make([*row[:-NUM_SIZES], row[-NUM_SIZES:]]) for row in rows.tolist()]
         if not (found := self._checks.decide(reports)):
             return
         for finding, text in REFUSALS.items():
@@ -316,7 +317,7 @@ class LossWeights:
             self._scale_terms([(each, 1 / factor) for each in form.penalties])
         density = _inherited(earlier)
         return _Reading(
-            report=LossReport(kind=form.kind, is_weighted=True, misfit=-math.log(density)),
+            report=LossReport(kind=form.kind, is_weighted=True, misfit=-math.log(density), samples=batch.samples),
             batch_id=batch.batch_id,
             signature=form.signature,
             density=density,
@@ -351,7 +352,8 @@ class LossWeights:
             density = _density(form.terms[0], counts[0], batch)
             if earlier is not None and not math.isclose(density, earlier.density):
                 findings |= Finding.ACCUMULATED
-        misfit = _misfit(form.terms, counts, [batch.samples * density * each for each in factors])
+        sizes = [float(each.num_elems) for each in form.terms if each.is_plain_mean]
+        log_misfit = _log_misfit(form.terms, counts, [batch.samples * density * each for each in factors])
         for at, each in enumerate(form.terms):
             if each.is_sum:
                 factors[at] = batch.sum_scale * batch.group_samples / batch.samples
@@ -361,7 +363,8 @@ class LossWeights:
             kind=form.kind,
             is_weighted=density != 1 or any(each != 1 for each in factors),
             findings=findings,
-            misfit=misfit,
+            misfit=log_misfit,
+            sizes=[sum(sizes[at::NUM_SIZES]) for at in range(NUM_SIZES)],
             count_value=counts[0] if is_divided else 0.0,
             num_elems=form.terms[0].num_elems if is_divided else 0.0,
             samples=batch.samples,
@@ -422,12 +425,8 @@ class LossWeights:
                 count = float(next(given))
                 counts.append(0.0 if each.is_divided and is_clamped(each.term, count) else count)
             else:
-                counts.append(batch.samples if each.is_sum or self._is_gathered(each) else float(each.num_elems))
+                counts.append(batch.samples if each.is_sum or each.is_plain_mean else float(each.num_elems))
         return counts
-
-    def _is_gathered(self, each: BatchTerm) -> bool:
-        """Whether a term is over the rows of all workers."""
-        return each.term.shape[:1] == (self._worker.batch.num_gathered or -1,)
 
 
 def _density(term: BatchTerm, count: float, batch: LocalBatch) -> float:
@@ -449,7 +448,7 @@ def _is_pooled(batch: LocalBatch, earlier: _Reading | None) -> bool:
     return batch.micro is not None or (earlier is not None and earlier.is_pooled)
 
 
-def _misfit(terms: Sequence[BatchTerm], counts: Sequence[float], weights: Sequence[float]) -> float:
+def _log_misfit(terms: Sequence[BatchTerm], counts: Sequence[float], weights: Sequence[float]) -> float:
     """Return `LossReport.misfit`. The terms get different coefficients, so that their errors do not cancel."""
     needed = [abs(count * term.divisor) for term, count in zip(terms, counts, strict=True)]
     if not (needed and all(needed) and all(weights)):
@@ -462,7 +461,7 @@ def _joined(earlier: _Reading, reading: _Reading) -> _Reading:
     findings = Finding(int(earlier.report.findings) | int(reading.report.findings))
     is_same_loop = reading.micro is not None and reading.micro.shares_loop(earlier.micro)
     is_comparable = is_same_loop and earlier.micro != reading.micro and earlier.signature == reading.signature
-    if is_comparable and abs(earlier.report.misfit - reading.report.misfit) > MISFIT_FRAC:
+    if is_comparable and misfit([earlier.report, reading.report]):
         findings |= Finding.MISFIT  # micro-batches must agree as the members of a group do
     report = reading.report._replace(
         kind=earlier.report.kind,

@@ -38,6 +38,8 @@ class MergedReads(Pauses):
         super().__init__(worker, Notices(worker), merge=merge, end_pushes=end_pushes)
         self._models = models
         self._trained: set[torch.nn.Module] = set()
+        self._classes = {type(model.module) for model in models}
+        """Another module of such a class may be a moving average, which merges cover too."""
         self._is_counted = False
         """The current batch is among the steps."""
         self._asked_step = -1
@@ -88,11 +90,11 @@ class MergedReads(Pauses):
     def _on_method(self, module: torch.nn.Module, method: str) -> None:
         if method in _METHODS and self._is_watching and self._may_merge:
             # The forward pass of a wrapper calls that of the model.
-            if self._trained.isdisjoint([module] if method == "forward" else module.modules()):
-                return
+            parts = [module] if method == "forward" else list(module.modules())
+            is_trained = not self._trained.isdisjoint(parts)
             if method == "load_state_dict":  # later reads must find what the script has loaded, buffers included
-                self._is_merged = True
-            else:
+                self._is_merged = is_trained
+            elif is_trained or (method != "forward" and any(type(each) in self._classes for each in parts)):
                 self.on_read()
 
     def _on_question(self, question: Pause) -> None:
@@ -106,6 +108,8 @@ class MergedReads(Pauses):
         client = self.worker.client
         message = self._message(**fields)
         if message.waits:
+            if self._passed is not None:  # or timing would decide whether a reader at that place gets a merge
+                client.control.send_to_coordinator(self._passed)
             following = client.roles.workers[(self.worker.worker_index + 1) % self.worker.num_workers]
             client.channel.send(following, encode_control(message))
         elif not fields:

@@ -56,6 +56,10 @@ def masked(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
     return (model(x).square().sum(2) * (y >= 0)).sum() / (y >= 0).sum()
 
 
+def by_sample(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> list[torch.Tensor]:
+    return [cross_entropy(scores, own) for scores, own in zip(model(x), y, strict=True)]
+
+
 def penalty(model: nn.Module) -> torch.Tensor:
     return 0.1 * sum(param.square().sum() for param in model.parameters())
 
@@ -140,6 +144,9 @@ EXACT: dict[str, Loss] = {
     ),
     "selected values": lambda m, x, y: m(x)[y >= 0].square().mean(),
     "selected errors": lambda m, x, y: labels(m, x, y) + mse_loss(m(x)[y == 1], x[y == 1][:, :3]).nan_to_num(),
+    "weighted tasks": lambda m, x, y: (WEIGHTS[:2] * torch.stack([tokens(m, x, y), m(x).square().mean()])).mean(),
+    "added tasks": lambda m, x, y: (WEIGHTS[:2] * torch.stack([tokens(m, x, y), m(x).square().mean()])).sum(),
+    "inputs of a fixed size": lambda m, x, y: labels(m, x, y) + m(x).square().mean() + m(X[0]).square().mean(),
     "lasso": lambda m, x, y: tokens(m, x, y) + 0.01 * torch.cat([p.view(-1) for p in m.parameters()]).norm(1),
     "orthogonality": lambda m, x, y: summed(m, x, y) + 0.01 * (m.weight @ m.weight.T - torch.eye(3)).square().sum(),
     "pull to given weights": lambda m, x, y: labels(m, x, y) + mse_loss(m.weight, X[2, :3], reduction="sum"),
@@ -180,6 +187,12 @@ REFUSED: dict[str, tuple[Loss, Finding]] = {
     "root": (lambda m, x, y: mse_loss(m(x), x[..., :3]).sqrt(), Finding.UNKNOWN),
     "mean times samples": (lambda m, x, y: labels(m, x, y) * len(x), Finding.TIMES_SAMPLES),
     "mean times its fraction": (lambda m, x, y: labels(m, x, y) * (len(x) / BATCH), Finding.MISFIT),
+    "a mean beside each sample": (lambda m, x, y: (tokens(m, x, y) + m(x).square()).mean(), Finding.UNKNOWN),
+    "learned weights": (
+        lambda m, x, y: (m.bias[:2].exp() * torch.stack([tokens(m, x, y), labels(m, x, y)])).mean(),
+        Finding.UNKNOWN,
+    ),
+    "a term for each sample": (lambda m, x, y: sum(by_sample(m, x, y)), Finding.TIMES_SAMPLES),
     "mean over ragged values": (lambda m, x, y: m(x.flatten(0, 1)[y.flatten() >= 0]).square().mean(), Finding.MISFIT),
 }
 
@@ -311,6 +324,11 @@ def test_accumulation_in_no_sync_adds_the_means_of_the_batches(loss: Loss) -> No
     y = Y.clone()
     y[10:BATCH, 1:] = -100
     assert_exact(lambda m, x, y: loss(m, x, y) / 2, every=2, no_sync=True, num_samples=3 * BATCH + 2, y=y)
+
+
+@pytest.mark.parametrize("config", [RunConfig(), UNEVEN], ids=["equal", "uneven"])
+def test_the_mean_of_a_loop_over_samples_is_weighted_by_samples(config: RunConfig) -> None:
+    assert_exact(lambda m, x, y: torch.stack(by_sample(m, x, y)).mean(), config, num_samples=4 * BATCH)
 
 
 def test_a_term_that_only_some_workers_have_is_refused() -> None:
