@@ -48,14 +48,14 @@ class ParameterHooks:
                 param.requires_grad_(was_trained)  # torch keeps the hook
 
     def add_after(self, params: Sequence[Any], *, chunk_bytes: int) -> None:
-        """Note the arrivals of these parameters, whose gradients are sent in chunks of at most that size."""
+        """Note the arrivals of these parameters, whose gradients are sent in chunks of at most that size; 0: any."""
         num_bytes = 0
         for index in range(len(self._indices), len(params)):
             param = params[index]
             self._indices[id(param)] = index
             self._handles.append(param.register_post_accumulate_grad_hook(self._arrived.append))
             num_bytes += param.nbytes
-            if num_bytes >= min(_BYTES_PER_CALL, chunk_bytes):
+            if num_bytes >= min(_BYTES_PER_CALL, chunk_bytes or _BYTES_PER_CALL):
                 num_bytes = 0
                 self._handles.append(param.register_post_accumulate_grad_hook(self._after))
 
