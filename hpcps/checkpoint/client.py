@@ -14,7 +14,7 @@ import logging
 import shlex
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import msgspec
 import numpy as np
@@ -40,7 +40,6 @@ from hpcps.core.paths import absolute_path
 from hpcps.errors import ConfigError, DataError, StorageError
 from hpcps.protocol.arrays import write_arrays
 from hpcps.protocol.batch_messages import BatchAssignment, LoaderOpen
-from hpcps.protocol.control_base import ControlMessage
 from hpcps.worker.client import Array
 from hpcps.worker.epoch import Epoch
 from hpcps.worker.interfaces import Fingerprints, LoopHooks, WorkerInit
@@ -49,8 +48,6 @@ from hpcps.worker.training_loop import TrainingLoop
 __all__ = ["CheckpointClient", "WorkerState"]
 
 logger = logging.getLogger(__name__)
-
-_Response = TypeVar("_Response", bound=ControlMessage)
 
 
 class WorkerState(Script, Protocol):
@@ -195,7 +192,7 @@ class CheckpointClient(LoopHooks):
             every_s=config.every_s,
             keep=config.keep,
         )
-        found = self._ask(request, ResumeResponse, "the servers to read a checkpoint")
+        found = self._client.control.ask(request, ResumeResponse, "the servers to read a checkpoint")
         if found.refusal:
             raise ConfigError(found.refusal)
         if self._is_first:
@@ -438,14 +435,6 @@ class CheckpointClient(LoopHooks):
         """Return for each flag whether any worker has set it. Collective over the workers."""
         return [any(each) for each in zip(*self.loop.gather_bytes(bytes(flags), what), strict=True)]
 
-    def _ask(self, request: ControlMessage, kind: type[_Response], what: str) -> _Response:
-        control = self._client.control
-        responses: list[_Response] = []
-        control.register(kind, responses.append)
-        control.send_to_coordinator(request)
-        control.wait(what, until=lambda: bool(responses))
-        return responses.pop()
-
     def _query(self, *, is_final: bool) -> SaveDecision:
         """Ask the coordinator whether, and where, to save between two epochs or at the end of training."""
         self._num_queries += 1
@@ -456,7 +445,8 @@ class CheckpointClient(LoopHooks):
             is_final=is_final,
             in_epoch=self.replay.in_epoch,
         )
-        return self._ask(query, SaveDecision, "the other workers to end training" if is_final else "the next epoch")
+        what = "the other workers to end training" if is_final else "the next epoch"
+        return self._client.control.ask(query, SaveDecision, what)
 
     def _save_final(self) -> str:
         """Save the end of training, and wait for the result. Returns why it has failed; empty: it has not."""

@@ -262,12 +262,9 @@ class Job:
 
     def _sync_metrics(self) -> None:
         """Let this thread's torchmetrics objects use the job while it is open."""
-        from hpcps.torch.metrics.metric_sync import end_metric_sync, start_metric_sync
+        from hpcps.torch.metrics.metric_sync import sync_metrics_over
 
-        if self._closed:
-            end_metric_sync()
-        else:
-            start_metric_sync(self.loop)
+        sync_metrics_over(None if self._closed else self.loop)
 
     def barrier(self) -> None:
         """Wait for all workers. Collective."""

@@ -130,6 +130,14 @@ class ControlClient:
             should_wake = partial(self._should_wake, num_events, handles if ready else None)
             self._channel.wait(should_wake, what, deadline_s=end_s - now_s, at_most_s=long_s - now_s)
 
+    def ask(self, request: ControlMessage, kind: type[_Message], what: str) -> _Message:
+        """Send a message to the coordinator, and wait for its response of some class."""
+        responses: list[_Message] = []
+        self.register(kind, responses.append)
+        self.send_to_coordinator(request)
+        self.wait(what, until=lambda: bool(responses))
+        return responses.pop()
+
     def wait_at_most(self, seconds: float, until: Callable[[], bool]) -> bool:
         """Process events until a condition holds or the time is up; return whether it holds."""
         end_s = time.monotonic() + seconds

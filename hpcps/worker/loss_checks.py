@@ -76,7 +76,8 @@ class LossReport(NamedTuple):
         num_elems: elements of that sum.
         samples: the local batch size.
         unproven_elems: the sum of `LoaderUse.unproven_elems` over its backward passes.
-        sizes: the elements of the plain means in its last loss.
+        divisor: the product of the script's divisors of the plain means in its last loss.
+        sizes: their elements, each times its divisor.
     """
 
     kind: float = 0.0
@@ -87,6 +88,7 @@ class LossReport(NamedTuple):
     num_elems: float = 0.0
     samples: float = 0.0
     unproven_elems: float = 0.0
+    divisor: float = 1.0
     sizes: Sequence[float] = (0.0,) * NUM_SIZES
 
 
@@ -95,10 +97,13 @@ def misfit(reports: Sequence[LossReport]) -> bool:
     reports = [each for each in reports if math.isfinite(each.misfit)]
     if any(abs(each.misfit - reports[0].misfit) > _MISFIT_FRAC for each in reports):
         return True
-    return any(
-        len(set(sizes)) > 1 and len({size / each.samples for size, each in zip(sizes, reports, strict=True)}) > 1
-        for sizes in zip(*(each.sizes for each in reports), strict=True)
-    )
+    may_be_fixed = len({each.divisor for each in reports}) == 1
+    for sizes in zip(*(each.sizes for each in reports), strict=True):
+        if any(sizes) and not (may_be_fixed and len(set(sizes)) == 1):
+            per_sample = [size / each.samples for size, each in zip(sizes, reports, strict=True)]
+            if not math.isclose(min(per_sample), max(per_sample), rel_tol=_MISFIT_FRAC):
+                return True
+    return False
 
 
 class LossChecks:

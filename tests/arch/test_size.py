@@ -12,7 +12,7 @@ from layers import PACKAGE
 
 BUDGETS = {
     ".": 80,
-    "checkpoint": 4040,
+    "checkpoint": 4030,
     "cli": 2960,
     "comm": 480,
     "compression": 380,
@@ -29,12 +29,12 @@ BUDGETS = {
     "launch": 1530,
     "policy": 1800,
     "protocol": 710,
-    "runtime": 2060,
+    "runtime": 2050,
     "server": 1440,
     "telemetry": 2080,
-    "torch": 12270,
+    "torch": 12140,
     "transport": 1920,
-    "worker": 4040,
+    "worker": 4190,
 }
 """By folder of hpcps/; "." stands for the files at its top."""
 SLACK = 150

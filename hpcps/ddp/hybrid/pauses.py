@@ -1,4 +1,4 @@
-"""Finds the places at which a DDP script pauses (``torch/update/pauses.py``).
+"""Finds the places at which a DDP script pauses (``worker/pauses.py``).
 
 It reads the model when it saves, copies, loads, moves or evaluates it, or exhausts a loader. ``parameters()`` also
 serves clipping, ``zero_grad`` and moving averages, so it counts as a read only when the script calls it more often than
@@ -20,7 +20,7 @@ from hpcps.torch.intercept.patches import watch_exhaustion
 from hpcps.torch.intercept.read_patches import watch_reads
 from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.intercept.wait_patches import watch_collectives
-from hpcps.torch.update import pauses
+from hpcps.worker import pauses
 from hpcps.worker.context import WorkerContext
 
 __all__ = ["Pauses"]
@@ -42,6 +42,8 @@ class Pauses(pauses.Pauses):
     Attributes:
         collective_site: where the script last called a collective of all workers; empty for one of hpcps.
     """
+
+    _site = staticmethod(script_site)
 
     def __init__(
         self,

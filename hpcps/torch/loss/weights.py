@@ -352,7 +352,8 @@ class LossWeights:
             density = _density(form.terms[0], counts[0], batch)
             if earlier is not None and not math.isclose(density, earlier.density):
                 findings |= Finding.ACCUMULATED
-        sizes = [float(each.num_elems) for each in form.terms if each.is_plain_mean]
+        means = [each for each in form.terms if each.is_plain_mean]
+        sizes = [abs(each.num_elems * each.divisor) for each in means]
         log_misfit = _log_misfit(form.terms, counts, [batch.samples * density * each for each in factors])
         for at, each in enumerate(form.terms):
             if each.is_sum:
@@ -364,6 +365,7 @@ class LossWeights:
             is_weighted=density != 1 or any(each != 1 for each in factors),
             findings=findings,
             misfit=log_misfit,
+            divisor=math.prod(each.divisor for each in means),
             sizes=[sum(sizes[at::NUM_SIZES]) for at in range(NUM_SIZES)],
             count_value=counts[0] if is_divided else 0.0,
             num_elems=form.terms[0].num_elems if is_divided else 0.0,
@@ -450,7 +452,9 @@ def _is_pooled(batch: LocalBatch, earlier: _Reading | None) -> bool:
 
 def _log_misfit(terms: Sequence[BatchTerm], counts: Sequence[float], weights: Sequence[float]) -> float:
     """Return `LossReport.misfit`. The terms get different coefficients, so that their errors do not cancel."""
-    needed = [abs(count * term.divisor) for term, count in zip(terms, counts, strict=True)]
+    needed = [
+        abs(count * (1 if term.is_plain_mean else term.divisor)) for term, count in zip(terms, counts, strict=True)
+    ]
     if not (needed and all(needed) and all(weights)):
         return math.nan
     return sum(math.sqrt(at + 1) * math.log(each / weights[at]) for at, each in enumerate(needed))

@@ -23,7 +23,7 @@ from hpcps.torch.intercept.imports import when_imported
 from hpcps.torch.state.serialization import pack_tree, unpack_tree
 from hpcps.worker.training_loop import TrainingLoop
 
-__all__ = ["end_metric_sync", "start_metric_sync"]
+__all__ = ["sync_metrics_over"]
 
 logger = logging.getLogger(__name__)
 
@@ -43,18 +43,14 @@ class _Current(threading.local):
 _current = _Current()
 
 
-def start_metric_sync(loop: TrainingLoop) -> None:
-    """From now on, let this thread's metrics combine their states over the workers of a job."""
-    is_needed = loop.worker.num_workers > 1 and not loop.config.ddp
-    _current.loop = weakref.ref(loop) if is_needed else None
-    _current.owes_warning = is_needed and loop.worker.worker_index == 0
-    if is_needed:
-        _patch_on_import()
-
-
-def end_metric_sync() -> None:
-    """Keep this thread's metrics local, because its job is over."""
+def sync_metrics_over(loop: TrainingLoop | None) -> None:
+    """From now on, let this thread's metrics combine their states over the workers of a job; None: keep them local."""
     _current.loop = None
+    _current.owes_warning = False
+    if loop is not None and loop.worker.num_workers > 1 and not loop.config.ddp:
+        _current.loop = weakref.ref(loop)
+        _current.owes_warning = loop.worker.worker_index == 0
+        _patch_on_import()
 
 
 @functools.cache

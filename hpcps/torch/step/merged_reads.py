@@ -14,10 +14,11 @@ import torch
 from hpcps.protocol.batch_messages import Pause
 from hpcps.protocol.control_wire import encode_control
 from hpcps.torch.intercept.read_patches import watch_reads
+from hpcps.torch.intercept.sites import script_site
 from hpcps.torch.model.trained_model import TrainedModel
-from hpcps.torch.update.pauses import Pauses
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.notices import Notices
+from hpcps.worker.pauses import Pauses
 
 __all__ = ["MergedReads"]
 
@@ -26,6 +27,8 @@ _METHODS = ("state_dict", "load_state_dict", "train", "forward", "__reduce_ex__"
 
 class MergedReads(Pauses):
     """The pauses of one worker that trains some ``models``. It counts batches, because a group may skip a step."""
+
+    _site = staticmethod(script_site)
 
     def __init__(
         self,

@@ -56,13 +56,18 @@ def test_race(bench: Bench, tmp_path: Path) -> None:
     assert " cores of " in runs[0].origin.machine
 
 
+def test_overhead(bench: Bench) -> None:
+    texts = bench("overhead --cases tiny memory --store", measure=lambda _, arguments, key: 1 + ("hpcps" in arguments))
+    assert texts["overhead"].count(f"/ DDP's | {TWICE} |") == 2
+
+
 def test_real(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(_: str, name: str, **__: object) -> dict:
         return {"steps_s": [4, 1, 1] if name == "hpcps" else [4, 4, 4], "parameters": [], "s_star": 2}
 
     monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1})
     texts = bench("real --pairs 3 --store", run=run, DATA=mock.MagicMock())
-    assert [texts[name].count(f"| 4,000 (4,000 to 4,000) | {TWICE} |") for name in ("lora", "convnet")] == [5, 5]
+    assert texts["real"].count(f"| 4,000 (4,000 to 4,000) | {TWICE} |") == 10
 
 
 def test_article(bench: Bench) -> None:

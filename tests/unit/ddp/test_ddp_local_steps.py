@@ -15,7 +15,7 @@ from position_optimizers import DualAveraging, WithMasterWeights
 from torch import nn
 from torch.nn import functional
 
-from hpcps.torch.update import pauses
+from hpcps.worker import pauses
 
 CAPACITY = {"prior": [3, 3, 1, 1], "rebalance": False, "warmup_steps": 1000}
 run = partial(with_hpcps, num_workers=4, sync_mode="hybrid", sync_group_size=2, local_steps=4, capacity=CAPACITY)

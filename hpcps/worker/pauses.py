@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpcps.protocol.batch_messages import Pause, PauseEnd
-from hpcps.torch.intercept.sites import script_site
 from hpcps.worker.context import WorkerContext
 from hpcps.worker.notices import Notices
 
@@ -44,6 +43,9 @@ class Pauses:
     Attributes:
         is_split: there are several groups.
     """
+
+    _site: Callable[[], str]
+    """Returns the script's current file and line."""
 
     def __init__(
         self, worker: WorkerContext, notices: Notices, *, merge: Callable[[], bool], end_pushes: Callable[[], None]
@@ -138,10 +140,10 @@ class Pauses:
             if wants_merge and not control.wait_at_most(limit_s, lambda: bool(self._responses)):
                 self._timed_out_step = self._num_steps
                 self.notices.warn(
-                    f"the script reads its model at {script_site()}, but for {limit_s:.0f} s the other workers have"
+                    f"the script reads its model at {self._site()}, but for {limit_s:.0f} s the other workers have"
                     " neither trained nor ended, so it gets the parameters of its own group; call"
                     " a barrier on all ranks after it",
-                    key=f"unmerged read at {script_site()}",
+                    key=f"unmerged read at {self._site()}",
                     is_local=True,
                 )
                 self._send(call=call)
@@ -164,7 +166,7 @@ class Pauses:
         if len(self._merged_steps) == _MERGING_STEPS > self._num_steps - self._merged_steps[0]:
             self.notices.warn(
                 "the groups merge in every step, so local steps save nothing, because the script saves, copies or"
-                f" evaluates its model in every step (at {script_site()}); do that less often, update a moving average"
+                f" evaluates its model in every step (at {self._site()}); do that less often, update a moving average"
                 " from parameters(), or pass --sync-mode sync",
                 key="merges",
             )
