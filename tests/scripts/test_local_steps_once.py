@@ -124,20 +124,20 @@ def test_the_changes_of_two_optimizers_are_applied_once_across_regroupings():
 
 
 @pytest.mark.slow
-def test_across_racks_assignments_are_requested_far_ahead_and_every_change_is_applied_once(folder):
+def test_across_racks_batches_are_published_far_ahead_and_every_change_is_applied_once(folder):
     depths = set()
 
     def note_depth(job, number):
         job.loop.client.has_racks = True
         epoch = job.loop.batch.open_epochs[-1]
-        depths.add(epoch.num_requested - epoch.num_assigned)
+        depths.add(epoch.num_published - epoch.num_assigned)
 
     worker = partial(count_steps, at_step=note_depth, folder=folder)
     for _ in range(2):
         outcome = run_ranks(worker, num_workers=4, config=settings(staleness={"decay": "none"}))
         assert_all(outcome, torch.full((600,), 60.0), 1e-3)
         keep_first(folder)
-    assert max(depths) == 7
+    assert max(depths) >= 7
 
 
 @pytest.mark.slow

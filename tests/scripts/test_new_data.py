@@ -230,8 +230,7 @@ def test_a_resume_does_not_skip_new_data(
     interrupt(tmp_path, LONG_DAYS[kind](0), step)
     with pytest.raises(DataError, match="middle of an epoch of loader 0: it has other samples .* --start-from"):
         run(tmp_path, two_epochs, LONG_DAYS[kind](1))
-    num_beyond = 2 * (step > 10 and kind != "class")  # batches that were assigned beyond the end of the stream
-    assert run(tmp_path, two_epochs, LONG_DAYS[kind](0)) == 20 - step + num_beyond
+    assert run(tmp_path, two_epochs, LONG_DAYS[kind](0)) == 20 - step
     assert not run(tmp_path, two_epochs, LONG_DAYS[kind](0))
     assert "other samples" not in caplog.text and "cannot be compared" not in caplog.text
 
