@@ -86,7 +86,7 @@ def wrap(job: Job | None, model: nn.Module = MODEL) -> tuple[nn.Module, Any]:
 
 def train(job: Job | None, backward: Backward = mean, *, batch: int = BATCH, num_samples: int = len(X)) -> Any:
     model, optimizer = wrap(job)
-    x, y = X[:num_samples], Y[:num_samples]
+    x, y = (each[torch.arange(num_samples) % len(X)] for each in (X, Y))
     pooled = zip(x.split(batch), y.split(batch), strict=True)
     for inputs in ht.DistributedLoader(TensorDataset(x, y), batch, job, shuffle=False) if job else pooled:
         optimizer.zero_grad()
@@ -203,6 +203,7 @@ def test_several_groups_say_once_whose_statistics_they_use(
 ) -> None:
     follow(monkeypatch, cycle([[[1, 2], [3]], [[1], [2, 3]]] if mode == "hybrid" else [[[1], [2], [3]]]), every=1)
     config = UNEVEN.replace(sync_mode=mode)
-    results = run_ranks(lambda job: train(job, batch=6), num_workers=3, config=config).results
+    # Groups form once all workers are timed, and two batches later.
+    results = run_ranks(lambda job: train(job, batch=6, num_samples=4 * len(X)), num_workers=3, config=config).results
     torch.testing.assert_close(results[0], results[2])
     assert caplog.text.count("the statistics of each group's batch") == 1
