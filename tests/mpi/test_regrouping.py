@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import sys
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +18,7 @@ from scripted_groups import Groups, cycle, follow
 import hpcps
 import hpcps.torch as ht
 from hpcps.transport import messages
+from hpcps.transport.in_order import InOrder
 from hpcps.transport.tags import Tag
 
 SAMPLES, EPOCHS, LOCAL_BATCH, FEATURES = 600, 2, 2, 6
@@ -81,18 +83,19 @@ def events(folder: Path, name: str) -> list[dict[str, float]]:
 
 def hand_on_late(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let responses wait at the first worker, which forwards them, as if its link were slower than the others'."""
-    since_s: dict[int, float] = {}
-    may_start = messages.Messenger._may_start
+    send = messages.Messenger.send
+    queue_of = functools.cache(InOrder)
 
-    def later(self: messages.Messenger, message: messages._Outgoing, busy: Collection[int]) -> bool:
-        waited_s = time.monotonic() - since_s.setdefault(id(message), time.monotonic())
-        if message.tag is Tag.RESPONSE and self.envelopes.rank == 1 and waited_s < 0.02:
-            return False
-        since_s.pop(id(message))
-        return may_start(self, message, busy)
+    def later(self: messages.Messenger, rank: int, tag: Tag, *args: object, **options: object) -> None:
+        start = functools.partial(send, self, rank, tag, *args, **options)
+        if tag is Tag.RESPONSE and self.world.rank == 1:
+            due_s = time.monotonic() + 0.02
+            queue_of(self.transport).call(start, when=lambda: time.monotonic() >= due_s)
+        else:
+            start()
 
     monkeypatch.setattr(messages, "_INLINE_BYTES", 512)  # so that the bodies of this small model follow as messages
-    monkeypatch.setattr(messages.Messenger, "_may_start", later)
+    monkeypatch.setattr(messages.Messenger, "send", later)
 
 
 @pytest.mark.slow
