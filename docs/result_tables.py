@@ -200,7 +200,6 @@ def _converge(converge: Results) -> Table:
 def _article(article: Results, target: Results) -> Table:
     steps = [
         ("groups of three", "DDP", "article", "ddp/groups"),
-        ("groups of three, `--compression auto`", "DDP", "article", "ddp/groups-auto"),
         ("sync mode, `--optimizer-on servers`", "DDP", "article", "ddp/servers"),
         ("speeds 3:2:1:1, 1 Gb/s", "tuned DDP", "fast-net", "ddp-tuned/lossless"),
         ("eight equal workers that only communicate, 1 Gb/s", "DDP", "eight", "ddp/whole"),

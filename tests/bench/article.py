@@ -1,8 +1,8 @@
 """Six workers in groups of three with two servers, and the cost of the exchange, beside torch DDP (gloo). As root.
 
     part        runs                                  figures
-    article     race.py's cluster of that name        throughput over plain DDP's: in groups of three, the same with
-                                                      --compression auto, and in sync mode with the servers' optimizer
+    article     race.py's cluster of that name        throughput over plain DDP's: in groups of three, and in sync mode
+                                                      with the servers' optimizer
     fast-net    race.py's cluster of that name        throughput over tuned DDP's
     eight       net.py's eight workers at 1 Gb/s      step over DDP's
     cpu         exchange_cpu.py's two workers         CPU time of the lossless exchange over gloo's
@@ -33,7 +33,7 @@ from storing import Store, add_store_option
 
 NUM_NET_STEPS = 65
 PARTS = {
-    "article": ("ddp", "groups", "groups-auto", "servers"),
+    "article": ("ddp", "groups", "servers"),
     "fast-net": ("ddp-tuned", "lossless"),
     "eight": ("ddp", "whole"),
     "cpu": ("alone", "gloo", "lossless"),
@@ -72,14 +72,7 @@ ROWS = {
         "article",
         "ddp",
         "groups",
-        1.4,
-        DDP_S / ideal_step_s("article", sum_models(3, 1) / 4),
-    ),
-    "auto": Row(
-        "article",
-        "ddp",
-        "groups-auto",
-        1.6,
+        1.65,
         DDP_S / ideal_step_s("article", sum_models(3, 1) / 4),
     ),
     "servers": Row(

@@ -72,7 +72,6 @@ HPCPS_FLAGS = {
     "async-spread": "--sync-mode async",
     "async-local": "--sync-mode async --local-steps 2",
     "groups": "--heterogeneous --sync_mode hybrid --sync_group_size 3",
-    "groups-auto": "--heterogeneous --sync_mode hybrid --sync_group_size 3 --compression auto",
     "servers": "--heterogeneous --optimizer-on servers",
     "trainer": "--ddp --heterogeneous on",
     "script": "--ddp",

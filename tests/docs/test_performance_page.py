@@ -109,7 +109,6 @@ def test_the_templates_hold_no_measured_ratio() -> None:
     assert set(re.findall(r"(?<![\d.])\d+\.\d\d+", PAGE + HEADLINE)) == {PROMISED}
 
 
-@pytest.mark.parametrize("contestant", ["groups", "groups-auto"])
-def test_the_promise_is_missed_as_the_templates_say(contestant: str) -> None:
-    cell = placeholder_texts(read_tables(RESULTS))[f"article.article.step_s.ddp/{contestant}"]
+def test_the_promise_is_missed_as_the_templates_say() -> None:
+    cell = placeholder_texts(read_tables(RESULTS))["article.article.step_s.ddp/groups"]
     assert float(cell.split()[0]) < float(PROMISED)
