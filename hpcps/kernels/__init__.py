@@ -1,9 +1,10 @@
 """The CPU kernels of the servers and codecs: the C++ extension if it is built, else a bit-identical numpy fallback.
 
 Numeric arrays are one-dimensional, contiguous, float32 or float64, and are never converted or copied. Payloads are
-one-dimensional, contiguous uint8 arrays with any alignment. A wrong array type raises ``TypeError``; a wrong size, or
-misaligned or overlapping memory, raises ``ValueError``; both before any effect. The extension releases the GIL, and its
-codecs and RowTable use several threads for large arrays. `hpcps.kernels.reference` documents the functions and classes.
+one-dimensional, contiguous uint8 arrays with any alignment. An invalid payload, id or option raises ``ValueError``
+before any effect. So does the extension for a wrong size, or misaligned or overlapping memory, and ``TypeError`` for a
+wrong array type. It releases the GIL, and its codecs and RowTable use several threads for large arrays.
+`hpcps.kernels.reference` documents the functions and classes.
 
 Environment variables, read once at import: ``HPCPS_NATIVE=off`` forces numpy; ``HPCPS_ISA`` (portable, avx2, auto)
 selects the extension's instruction set.
@@ -11,10 +12,14 @@ selects the extension's instruction set.
 
 from __future__ import annotations
 
+import importlib
+import os
 from collections.abc import Iterable
+from types import ModuleType
 from typing import TYPE_CHECKING
 
-from hpcps.kernels.load import load_kernels
+from hpcps.errors import ConfigError
+from hpcps.kernels import reference
 from hpcps.kernels.reference.arrays import Bytes, RealArray
 from hpcps.kernels.reference.checksum import BLOCK_BYTES, finish_checksum
 
@@ -29,15 +34,39 @@ __all__ = [
     "decode",
     "decode_accumulate",
     "encode",
+    "fallback_reason",
     "find_in_tables",
     "isa",
-    "pool_rows",
-    "unpool_rows",
     "num_threads",
+    "pool_rows",
     "set_num_threads",
     "unique_ids",
-    "fallback_reason",
+    "unpool_rows",
 ]
+
+_MODULE = "hpcps._native"
+
+
+def load_kernels() -> tuple[ModuleType, str]:
+    """Return the kernels to use and, if they are the numpy fallback, the reason and the fix."""
+    setting = os.environ.get("HPCPS_NATIVE", "").lower() or "auto"
+    if setting not in ("auto", "off"):
+        raise ConfigError(f"cannot choose kernels: HPCPS_NATIVE is {setting!r}, need auto or off; correct or unset it")
+    if setting == "off":
+        return reference, "cannot use the built kernels: HPCPS_NATIVE is 'off'; unset it"
+    try:
+        return importlib.import_module(_MODULE), ""
+    except ModuleNotFoundError:
+        return reference, (
+            f"cannot import {_MODULE}: it was not built; install a C++17 compiler and the Python headers, then"
+            " install hpcps again with HPCPS_EXT=on to see what fails"
+        )
+    except ImportError as error:
+        cause = str(error.__cause__ or error)
+        if cause.startswith("cannot "):  # the extension's message is already complete
+            return reference, cause
+        return reference, f"cannot import {_MODULE}: {cause}; install hpcps again with HPCPS_EXT=on"
+
 
 _loaded, _why_not = load_kernels()
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from hpcps.kernels.load import load_kernels
+from hpcps.kernels import load_kernels
 from hpcps.kernels.reference import columns as reference
 from hpcps.kernels.reference.columns import Array
 

@@ -25,7 +25,7 @@ BUDGETS = {
     "files": 110,
     "forecast": 550,
     "integrations": 170,
-    "kernels": 1380,
+    "kernels": 1178,
     "launch": 1530,
     "policy": 1800,
     "protocol": 710,

@@ -13,7 +13,7 @@ import pytest
 
 from hpcps.core.codecs import Codec
 from hpcps.errors import NotBuiltError
-from hpcps.kernels.gpu import codecs, topk
+from hpcps.kernels.gpu import codecs
 from hpcps.kernels.gpu.arrays import address_of
 from hpcps.kernels.gpu.module import BuiltModule, find_module, kernel_source, load_module
 
@@ -123,14 +123,14 @@ def test_state_word_offsets_match_python():
     state = enumerators(text, "HPCPS_STATE_BYTES")
     assert state[:2] == ["HPCPS_STATE_BYTES", "HPCPS_STATE_NOT_FINITE"]
     assert state.index("HPCPS_STATE_WORDS") == codecs._STATE_WORDS
-    assert state.index("HPCPS_STATE_SCANNED") == topk._STATE_SCANNED
-    assert state.index("HPCPS_STATE_GAP_BYTES") == topk._STATE_GAP_BYTES
+    assert state.index("HPCPS_STATE_SCANNED") == codecs._STATE_SCANNED
+    assert state.index("HPCPS_STATE_GAP_BYTES") == codecs._STATE_GAP_BYTES
     assert "HPCPS_READ_SOUND = 4," in text
     read = ["header"] * 3 + enumerators(text, "HPCPS_READ_HEADER")  # the header has four words
-    assert read.index("HPCPS_READ_SOUND") == topk._READ_SOUND
-    assert read.index("HPCPS_READ_COUNT") == topk._READ_COUNT
-    assert read.index("HPCPS_READ_SPAN") == topk._READ_SPAN
-    assert read.index("HPCPS_READ_WORDS") == topk._READ_WORDS
+    assert read.index("HPCPS_READ_SOUND") == codecs._READ_SOUND
+    assert read.index("HPCPS_READ_COUNT") == codecs._READ_COUNT
+    assert read.index("HPCPS_READ_SPAN") == codecs._READ_SPAN
+    assert read.index("HPCPS_READ_WORDS") == codecs._READ_WORDS
 
 
 def test_codec_ids_match_the_wire_format():

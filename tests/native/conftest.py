@@ -10,3 +10,9 @@ from codec_cases import IMPLEMENTATIONS
 def codecs(request):
     """The codecs, once of each implementation."""
     return request.param
+
+
+@pytest.fixture(params=IMPLEMENTATIONS[:1])
+def built(request):
+    """The extension, which alone checks the arrays that it is given."""
+    return request.param

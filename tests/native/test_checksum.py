@@ -133,7 +133,8 @@ def test_values_fit_a_signed_field(checksum):
     assert max(values) > 2**62
 
 
-def test_wrong_arrays_are_refused(checksum):
+def test_wrong_arrays_are_refused(built):
+    checksum = built.checksum
     with pytest.raises(TypeError, match="cannot checksum data: dtype float32, need uint8; view it as uint8"):
         checksum(np.zeros(4, dtype=np.float32))
     with pytest.raises(TypeError, match="cannot checksum data: its elements are not contiguous"):

@@ -236,10 +236,10 @@ def test_the_threads_serve_several_callers_and_a_forked_child():
     assert run_program(POOL_PROGRAM) == "[] 0\n"
 
 
-def test_the_number_of_threads_is_kept(codecs):
-    before = codecs.num_threads()
+def test_the_number_of_threads_is_kept(built):
+    before = built.num_threads()
     try:
-        codecs.set_num_threads(3)
-        assert codecs.num_threads() == 3
+        built.set_num_threads(3)
+        assert built.num_threads() == 3
     finally:
-        codecs.set_num_threads(before)
+        built.set_num_threads(before)

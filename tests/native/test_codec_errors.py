@@ -30,11 +30,11 @@ def read_only(array: np.ndarray) -> np.ndarray:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [-1, 7, 8, 255])
-def test_an_unknown_codec_is_refused_with_its_number(codecs, number):
+def test_an_unknown_codec_is_refused_with_its_number(built, codecs, number):
     acc = np.zeros(NUMEL, dtype=np.float32)
     want = rf"unknown codec {number}, need 0 to 6; see hpcps.core.codecs.Codec$"
     with pytest.raises(ValueError, match=f"^cannot encode x: {want}"):
-        codecs.encode(number, floats(), buf())
+        built.encode(number, floats(), buf())
     with pytest.raises(ValueError, match=f"^cannot decode payload: {want}"):
         codecs.decode(number, buf(), acc)
     with pytest.raises(ValueError, match=rf"^cannot decode_accumulate payloads\[1\]: {want}"):
@@ -96,12 +96,12 @@ ENCODE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ENCODE)
-def test_encode_refuses_wrong_arguments_before_any_effect(codecs, case):
+def test_encode_refuses_wrong_arguments_before_any_effect(built, case):
     (number, x, out, *rest), kind, message = ENCODE[case]
     residual, keep = rest[0] if rest else None, rest[1] if len(rest) > 1 else 0
     before = [np.array(array) for array in (x, out, residual)]
     with pytest.raises(kind) as caught:
-        codecs.encode(number, x, out, residual=residual, keep=keep)
+        built.encode(number, x, out, residual=residual, keep=keep)
     assert message is None or str(caught.value).startswith(f"cannot encode {message}")
     after = [np.array(array) for array in (x, out, residual)]
     assert all(np.array_equal(a, b) for a, b in zip(before, after, strict=True))
@@ -109,42 +109,47 @@ def test_encode_refuses_wrong_arguments_before_any_effect(codecs, case):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("text", CODECS)
-def test_exactly_the_bytes_of_the_spec_are_enough_and_one_less_is_not(codecs, text):
+def test_exactly_the_bytes_of_the_spec_are_enough_and_one_less_is_not(built, text):
     spec = CodecSpec.parse(text)
     for numel in (1, 255, 256, 257, 5000):
         x, out = floats(numel), buf(text, numel)
-        codecs.encode(int(spec.codec), x, out, keep=spec.keep(numel))
+        built.encode(int(spec.codec), x, out, keep=spec.keep(numel))
         with pytest.raises(ValueError, match=f"bytes, need {out.size} for {numel} elements"):
-            codecs.encode(int(spec.codec), x, out[1:], keep=spec.keep(numel))
+            built.encode(int(spec.codec), x, out[1:], keep=spec.keep(numel))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [int(codec) for codec in Codec if codec > 1])
-def test_only_values_sent_as_they_are_may_be_float64(codecs, number):
+def test_only_values_sent_as_they_are_may_be_float64(built, number):
     name = Codec(number).name.lower()
     acc = floats(dtype="float64")
     with pytest.raises(TypeError, match=f"^cannot encode x: dtype float64, codec {name} needs float32; convert it"):
-        codecs.encode(number, acc, buf("none"), keep=0)
+        built.encode(number, acc, buf("none"), keep=0)
     with pytest.raises(TypeError, match=f"^cannot decode out: dtype float64, codec {name} needs float32; convert it"):
-        codecs.decode(number, buf(), acc)
+        built.decode(number, buf(), acc)
     with pytest.raises(TypeError, match=f"^cannot decode_accumulate acc: dtype float64, codec {name} needs float32"):
-        codecs.decode_accumulate(acc, [buf()], [number], [1.0])
+        built.decode_accumulate(acc, [buf()], [number], [1.0])
 
 
-def test_arrays_that_share_memory_are_refused(codecs):
+def test_a_lossy_payload_is_not_decoded_as_float64(codecs):
+    with pytest.raises(TypeError, match="dtype float64, codec fp16 needs float32"):
+        codecs.decode_accumulate(floats(dtype="float64"), [buf()], [2], [1.0])
+
+
+def test_arrays_that_share_memory_are_refused(built):
     buffer = np.zeros(8 * NUMEL, dtype=np.uint8)
     real = buffer.view(np.float32)
     x, payload = real[:NUMEL], buffer[4 * NUMEL - 8 : 6 * NUMEL - 8]
     with pytest.raises(ValueError, match="^cannot encode out: it shares memory with x; pass separate arrays$"):
-        codecs.encode(2, x, payload)
+        built.encode(2, x, payload)
     with pytest.raises(ValueError, match="^cannot encode residual: it shares memory with x; pass separate arrays$"):
-        codecs.encode(2, x, buf(), residual=x)
+        built.encode(2, x, buf(), residual=x)
     with pytest.raises(ValueError, match="^cannot encode residual: it shares memory with out; pass separate arrays$"):
-        codecs.encode(2, floats(), payload, residual=x)
+        built.encode(2, floats(), payload, residual=x)
     with pytest.raises(ValueError, match="^cannot decode payload: it shares memory with out; pass separate arrays$"):
-        codecs.decode(2, payload, x)
+        built.decode(2, payload, x)
     with pytest.raises(ValueError, match=r"^cannot decode_accumulate payloads\[1\]: it shares memory with acc; pass"):
-        codecs.decode_accumulate(x, [buf(), payload], [2, 2], [1.0, 1.0])
+        built.decode_accumulate(x, [buf(), payload], [2, 2], [1.0, 1.0])
     assert not buffer.any()
 
 
@@ -166,12 +171,12 @@ def test_inputs_may_be_read_only(codecs):
     assert (acc == 1).all()
 
 
-def test_outputs_may_not_be_read_only(codecs):
+def test_outputs_may_not_be_read_only(built):
     acc, payload = read_only(floats()), buf()
     with pytest.raises(TypeError):
-        codecs.decode(2, payload, acc)
+        built.decode(2, payload, acc)
     with pytest.raises(TypeError):
-        codecs.decode_accumulate(acc, [payload], [2], [1.0])
+        built.decode_accumulate(acc, [payload], [2], [1.0])
     assert (acc == 1).all()
 
 
@@ -195,17 +200,17 @@ DECODE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", DECODE)
-def test_decode_refuses_wrong_arguments_before_any_effect(codecs, case):
+def test_decode_refuses_wrong_arguments_before_any_effect(built, case):
     (number, payload, out), kind, message = DECODE[case]
     before = out.copy()
     with pytest.raises(kind) as caught:
-        codecs.decode(number, payload, out)
+        built.decode(number, payload, out)
     assert message is None or str(caught.value).startswith(f"cannot decode {message}")
     assert np.array_equal(out, before)
 
 
-def test_decode_accumulate_names_the_wrong_payload_and_the_wrong_count(codecs):
-    acc, good = np.zeros(NUMEL, dtype=np.float32), encode(codecs, "fp16", values("normal", NUMEL))[0]
+def test_decode_accumulate_names_the_wrong_payload_and_the_wrong_count(built):
+    acc, good = np.zeros(NUMEL, dtype=np.float32), encode(built, "fp16", values("normal", NUMEL))[0]
     for wrong, message in (
         (None, "it is no array; pass a list of arrays"),
         (floats(150), "dtype float32, need uint8; view it as uint8"),
@@ -213,12 +218,12 @@ def test_decode_accumulate_names_the_wrong_payload_and_the_wrong_count(codecs):
         (np.zeros(1200, np.uint8)[::2], "its elements are not contiguous; pass a contiguous array"),
     ):
         with pytest.raises(TypeError) as caught:
-            codecs.decode_accumulate(acc, [good, wrong], [2, 2], [1.0, 1.0])
+            built.decode_accumulate(acc, [good, wrong], [2, 2], [1.0, 1.0])
         assert str(caught.value) == f"cannot decode_accumulate payloads[1]: {message}"
     for lengths in ((0, 0, 0), (2, 1, 2), (2, 2, 1), (1, 2, 2), (0, 1, 1)):
         num_payloads, num_codecs, num_weights = lengths
         with pytest.raises(ValueError) as caught:
-            codecs.decode_accumulate(acc, [good] * num_payloads, [2] * num_codecs, [1.0] * num_weights)
+            built.decode_accumulate(acc, [good] * num_payloads, [2] * num_codecs, [1.0] * num_weights)
         assert str(caught.value) == (
             f"cannot decode_accumulate payloads: {num_payloads} payloads, {num_codecs} codecs and {num_weights}"
             " weights, need as many of each and at least 1; correct the lists"
@@ -238,11 +243,11 @@ def test_codecs_may_be_given_by_name(codecs):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [0, -1, 4097])
-def test_a_number_of_threads_out_of_range_is_refused(codecs, number):
-    before = codecs.num_threads()
+def test_a_number_of_threads_out_of_range_is_refused(built, number):
+    before = built.num_threads()
     with pytest.raises(ValueError) as caught:
-        codecs.set_num_threads(number)
+        built.set_num_threads(number)
     assert str(caught.value) == (
         f"cannot set the number of threads: {number}, need 1 to 4096; set it to the cores of this process"
     )
-    assert codecs.num_threads() == before >= 1
+    assert built.num_threads() == before >= 1

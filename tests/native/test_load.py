@@ -10,8 +10,7 @@ import sys
 import pytest
 
 from hpcps import kernels as native
-from hpcps.kernels import reference
-from hpcps.kernels.load import load_kernels
+from hpcps.kernels import load_kernels, reference
 
 DIGEST_PROGRAM = """
 import hashlib, numpy as np

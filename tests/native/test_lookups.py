@@ -41,7 +41,6 @@ def test_pooling_has_the_bits_of_the_reference(dim, has_offsets, options):
     assert results[0] == results[1]
 
 
-@BOTH
 @pytest.mark.parametrize("name", ["pool_rows", "unpool_rows"])
 @pytest.mark.parametrize(
     ("places", "offsets", "width", "text"),
@@ -54,19 +53,19 @@ def test_pooling_has_the_bits_of_the_reference(dim, has_offsets, options):
         ([0, 1], [], 4, "input: its rows have another width"),
     ],
 )
-def test_invalid_bags_change_nothing(kernels, name, places, offsets, width, text):
+def test_invalid_bags_change_nothing(built, name, places, offsets, width, text):
     out = np.ones((2, 3), np.float32)
     with pytest.raises(ValueError, match=f"^cannot pool {text}"):
-        getattr(kernels, name)(np.zeros((2, width), np.float32), np.int64(places), np.int64(offsets), out)
+        getattr(built, name)(np.zeros((2, width), np.float32), np.int64(places), np.int64(offsets), out)
     assert out.all()
 
 
 @BOTH
-def test_an_id_is_found_only_in_its_own_table(kernels):
+def test_an_id_is_found_only_in_its_own_table(built, kernels):
     known = np.array([1, 5, 2, 5]), np.array([0, 2, 2, 4])
     ids = np.array([5, 2, 5, 5, 1, 2])
     places = np.empty_like(ids)
     kernels.find_in_tables(*known, ids, np.array([0, 2, 3, 6]), places)
     assert places.tolist() == [1, -1, -1, 3, -1, 2]
     with pytest.raises(ValueError, match="^cannot find offsets: need 4 that ascend from 0 to 6"):
-        kernels.find_in_tables(*known, ids, np.array([0, 2, 3, 7]), places)
+        built.find_in_tables(*known, ids, np.array([0, 2, 3, 7]), places)

@@ -141,13 +141,13 @@ def test_a_table_that_fills_up_keeps_its_rows_and_needs_4_bytes_per_id(is_copyin
 
 
 @pytest.mark.parametrize("num_ids", [2000, 2**40])
-def test_consecutive_parts_are_listed_together(make, num_ids):
+def test_consecutive_parts_are_listed_together(built, make, num_ids):
     table = make(num_ids, 1, rule="sgd")
     table.write(np.arange(0, 2000, 2), np.zeros(1000, np.float32), 0.0)
     assert table.touched(240, 16).tolist() == sorted(each for part in range(240, 256) for each in table.touched(part))
     assert table.touched(0, 256).tolist() == list(range(0, 2000, 2))
     with pytest.raises(ValueError, match="17 parts, need 1 to 16"):
-        table.touched(240, 17)
+        built.RowTable(num_ids, 1, seed=0, scale=0.0, rule="sgd").touched(240, 17)
 
 
 def resident_bytes() -> int:
@@ -183,9 +183,9 @@ def test_a_table_of_four_times_its_memory_is_the_same(tmp_path):
         assert np.array_equal(look_up(bounded, ids, dim), look_up(free, ids, dim))
 
 
-def test_an_invalid_memory_limit_is_refused(codecs, tmp_path):
+def test_an_invalid_memory_limit_is_refused(built, tmp_path):
     with pytest.raises(ValueError, match="^cannot make a RowMemory: 9 bytes, need at least 16 MiB$"):
-        codecs.RowMemory(str(tmp_path), 9)
+        built.RowMemory(str(tmp_path), 9)
 
 
 @needs_built

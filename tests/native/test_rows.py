@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -137,6 +138,8 @@ def test_threads_may_read_while_one_steps(num_ids):
 
 IDS, ROWS = np.array([4, 5]), np.ones(2 * DIM, np.float32)
 # method, arguments, the error, and its message after "cannot "
+FROM_THE_WIRE = "need 0 to|with options|the factor"
+"""Ids and options, which numpy checks too."""
 REFUSED = {
     "a large id": ("look_up", (np.array([4, 50]), ROWS), ValueError, "look_up ids[1]: row 50, need 0 to 49; correct"),
     "a negative id": ("restore", (np.array([-1, 5]), ROWS, ROWS), ValueError, "restore ids[0]: row -1, need 0 to 49"),
@@ -191,7 +194,11 @@ REFUSED = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", REFUSED)
+@pytest.mark.parametrize(
+    ("codecs", "case"),
+    [pytest.param(native, case, marks=needs_built) for case in REFUSED]
+    + [(reference, case) for case, (*_, message) in REFUSED.items() if re.search(FROM_THE_WIRE, message)],
+)
 def test_wrong_arguments_are_refused_before_any_effect(make, case):
     method, arguments, kind, message = REFUSED[case]
     table = make()
@@ -228,17 +235,17 @@ def test_each_id_of_a_batch_is_found_once(codecs, low: int, high: int, size: int
     assert np.array_equal(unique[:num_unique][places], ids)
 
 
-def test_too_small_an_output_for_unique_ids_is_refused(codecs) -> None:
+def test_too_small_an_output_for_unique_ids_is_refused(built) -> None:
     ids, other = np.zeros((2, 3), np.int64)
     with pytest.raises(ValueError, match="3, 2 and 3 elements; pass arrays of one size"):
-        codecs.unique_ids(ids, np.empty(2, np.int64), other)
+        built.unique_ids(ids, np.empty(2, np.int64), other)
     with pytest.raises(ValueError, match="places: it shares memory with unique"):
-        codecs.unique_ids(ids, other, other)
+        built.unique_ids(ids, other, other)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_known", [0, 1, 9, 400])
-def test_ids_are_found_among_others(codecs, num_known: int) -> None:
+def test_ids_are_found_among_others(built, codecs, num_known: int) -> None:
     rng = np.random.default_rng(0)
     known, some = np.sort(rng.permutation(600)[:num_known]), rng.integers(0, 600, 60)
     ids = np.concatenate([np.arange(-2, 603).repeat(2), np.sort(some), some])
@@ -247,7 +254,7 @@ def test_ids_are_found_among_others(codecs, num_known: int) -> None:
     codecs.find_in_tables(*arguments, places)
     assert places.tolist() == [place_of.get(each, -1) for each in ids]
     with pytest.raises(ValueError, match="pass one per id"):
-        codecs.find_in_tables(*arguments, places[:2])
+        built.find_in_tables(*arguments, places[:2])
 
 
 @needs_built
@@ -269,7 +276,7 @@ def test_rows_that_are_written_keep_their_state(kernels):
     assert (values.tolist(), state.tolist()) == ([6, 5], [2, 3, 0.5, 0.5])
 
 
-def test_extra_slots_are_stored_but_not_updated(codecs):
+def test_extra_slots_are_stored_but_not_updated(built, codecs):
     table = codecs.RowTable(9, 1, seed=1, scale=1, rule="sgd", extra_slots=3)
     table.restore(ids := np.array([4]), np.float32([1]), np.float32([2, 3, 4]))
     table.step([ids], [np.float32([1])], 1.0, {"lr": 0.5})
@@ -277,4 +284,4 @@ def test_extra_slots_are_stored_but_not_updated(codecs):
     assert (values.tolist(), state.tolist()) == ([0.5], [2, 3, 4])
     for wrong in (-1, 17):
         with pytest.raises(ValueError, match=f"^cannot make a RowTable: extra_slots {wrong}, need 0 to 16$"):
-            codecs.RowTable(9, 1, seed=1, scale=1, rule="sgd", extra_slots=wrong)
+            built.RowTable(9, 1, seed=1, scale=1, rule="sgd", extra_slots=wrong)

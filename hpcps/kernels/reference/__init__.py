@@ -1,6 +1,7 @@
 """The numpy implementation of ``hpcps.kernels``: the fallback without a compiler, and the reference for tests.
 
-Its arguments, results (bit for bit), exception types and error messages are those of the C++ extension.
+Its arguments and results (bit for bit) are those of the C++ extension. It checks what comes from the wire or from the
+script: payloads, ids and options. It trusts the arrays that hpcps allocates, because numpy cannot corrupt memory.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.kernels.reference.arrays import check_bytes
-
 __all__ = ["BLOCK_BYTES", "checksum", "checksum_terms", "finish_checksum"]
 
 Words: TypeAlias = npt.NDArray[np.uint64]
@@ -43,7 +41,6 @@ def checksum(data: npt.NDArray[np.uint8]) -> int:
 
 def checksum_terms(data: npt.NDArray[np.uint8], first_block: int) -> int:
     """Return what bytes that begin at this 16-byte block of a longer input add to its `checksum`."""
-    check_bytes(data, "checksum data")
     num_blocks, num_tail = divmod(data.size, BLOCK_BYTES)
     whole = data[: num_blocks * BLOCK_BYTES].view("<u8")
     total = 0

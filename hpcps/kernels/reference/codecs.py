@@ -9,40 +9,17 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.kernels.reference.arrays import (
-    Bytes,
-    Floats,
-    RealArray,
-    check_bytes,
-    check_input,
-    check_no_overlap,
-    check_real,
-    check_writable,
-    check_written,
-)
+from hpcps.kernels.reference.arrays import Bytes, Floats, RealArray
 from hpcps.kernels.reference.dense import BLOCK, ENCODERS, int8_scales, num_blocks, read_int8, read_term
-from hpcps.kernels.reference.topk import decode_topk, encode_topk, max_bytes, topk_error
+from hpcps.kernels.reference.topk import decode_topk, encode_topk, topk_error
 
-__all__ = [
-    "NAMES",
-    "TOPK_MAX_ELEMS",
-    "payload_bytes",
-    "decode",
-    "decode_accumulate",
-    "encode",
-    "num_threads",
-    "set_num_threads",
-]
+__all__ = ["NAMES", "payload_bytes", "decode", "decode_accumulate", "encode", "num_threads", "set_num_threads"]
 
 NAMES = ("none", "fp32", "fp16", "bf16", "int8", "onebit", "topk")
 """Indexed by wire number (`hpcps.core.codecs.Codec`)."""
 _NONE, _FP32, _FP16, _BF16, _INT8, _ONEBIT, _TOPK = range(len(NAMES))
 _CHUNK_ELEMS = 1 << 14
 """Elements per pass: whole blocks, and few enough that temporaries stay in the L2 cache."""
-TOPK_MAX_ELEMS = 0xFFFFFFFF
-_MAX_THREADS = 4096
-
-_num_threads = 1
 
 
 def encode(
@@ -67,7 +44,6 @@ def encode(
         TypeError: wrong array type.
         ValueError: unknown codec, mismatched lengths, or overlapping or misaligned memory.
     """
-    _check_encode(codec, x, out, residual, keep)
     with np.errstate(all="ignore"):
         if codec == _TOPK:
             return encode_topk(x, out, residual, keep)
@@ -102,10 +78,10 @@ def decode(codec: int, payload: Bytes, out: RealArray) -> None:
             fp32.
 
     Raises:
-        TypeError: wrong array type.
-        ValueError: the payload is invalid for this length, or memory is overlapping or misaligned.
+        TypeError: the codec cannot hold float64.
+        ValueError: the payload is invalid for this length.
     """
-    _check_decode(codec, payload, out)
+    _check_payload(payload, "decode payload", codec, out)
     if codec == _NONE or (codec == _FP32 and out.dtype == np.float32):
         out.view(np.uint8)[:] = payload  # multiplying by 1 would change the bits of some NaNs
         return
@@ -133,7 +109,8 @@ def decode_accumulate(
         ValueError: the lists differ in length, a payload is invalid (the message says which and why), or memory is
             overlapping or misaligned. acc is unchanged.
     """
-    _check_accumulate(acc, payloads, codecs, weights)
+    for index, (codec, payload) in enumerate(zip(codecs, payloads, strict=True)):
+        _check_payload(payload, f"decode_accumulate payloads[{index}]", codec, acc)
     with np.errstate(all="ignore"):
         _accumulate(acc, payloads, codecs, [acc.dtype.type(weight) for weight in weights], assign)
 
@@ -201,53 +178,13 @@ def payload_bytes(codec: int, numel: int, itemsize: int) -> int:
     return (itemsize * numel, 4 * numel, 2 * numel, 2 * numel, blocks + numel, 4 * blocks + -(-numel // 8))[codec]
 
 
-def _check_codec(codec: int, what: str) -> None:
+def _check_payload(payload: Bytes, what: str, codec: int, written: RealArray) -> None:
     if not 0 <= codec < len(NAMES):
         raise ValueError(
             f"cannot {what}: unknown codec {int(codec)}, need 0 to {len(NAMES) - 1}; see hpcps.core.codecs.Codec"
         )
-
-
-def _check_dtype(array: RealArray, what: str, codec: int) -> None:
-    if array.dtype == np.float64 and codec not in (_NONE, _FP32):
+    if written.dtype == np.float64 and codec not in (_NONE, _FP32):
         raise TypeError(f"cannot {what}: dtype float64, codec {NAMES[codec]} needs float32; convert it first")
-
-
-def _check_keep(codec: int, numel: int, keep: int) -> None:
-    if codec != _TOPK:
-        if keep:
-            raise ValueError(f"cannot encode x: keep is {keep}, codec {NAMES[codec]} takes none; leave it out")
-        return
-    if numel > TOPK_MAX_ELEMS:
-        raise ValueError(f"cannot encode x: {numel} elements, topk takes at most {TOPK_MAX_ELEMS}; cut it into shards")
-    if not min(1, numel) <= keep <= numel:
-        raise ValueError(
-            f"cannot encode x: keep is {keep}, topk of {numel} elements needs {min(1, numel)} to {numel};"
-            " see CodecSpec.keep"
-        )
-
-
-def _check_encode(codec: int, x: RealArray, out: Bytes, residual: RealArray | None, keep: int) -> None:
-    _check_codec(codec, "encode x")
-    check_real(x, "encode x")
-    _check_dtype(x, "encode x", codec)
-    _check_keep(codec, x.size, keep)
-    check_bytes(out, "encode out")
-    check_writable(out, "encode out")
-    need = max_bytes(x.size, keep) if codec == _TOPK else payload_bytes(codec, x.size, x.itemsize)
-    if out.size < need:
-        raise ValueError(
-            f"cannot encode out: {out.size} bytes, need {need} for {x.size} elements with {NAMES[codec]};"
-            " see CodecSpec.wire_bytes"
-        )
-    check_no_overlap(out, "encode out", x, "x")
-    if residual is not None:
-        check_input(residual, "encode residual", x, "x")
-        check_writable(residual, "encode residual")
-        check_no_overlap(residual, "encode residual", out, "out")
-
-
-def _check_payload(payload: Bytes, what: str, codec: int, written: RealArray) -> None:
     if codec == _TOPK:
         problem = topk_error(payload, written.size)
     else:
@@ -258,46 +195,14 @@ def _check_payload(payload: Bytes, what: str, codec: int, written: RealArray) ->
         raise ValueError(f"cannot {what}: {problem}; the payload is damaged or of another array")
 
 
-def _check_decode(codec: int, payload: Bytes, out: RealArray) -> None:
-    _check_codec(codec, "decode payload")
-    check_written(out, "decode out")
-    _check_dtype(out, "decode out", codec)
-    check_bytes(payload, "decode payload")
-    check_no_overlap(payload, "decode payload", out, "out")
-    _check_payload(payload, "decode payload", codec, out)
-
-
-def _check_accumulate(acc: RealArray, payloads: list[Any], codecs: Sequence[int], weights: Sequence[float]) -> None:
-    check_written(acc, "decode_accumulate acc")
-    if not payloads or not len(payloads) == len(codecs) == len(weights):
-        raise ValueError(
-            f"cannot decode_accumulate payloads: {len(payloads)} payloads, {len(codecs)} codecs and {len(weights)}"
-            " weights, need as many of each and at least 1; correct the lists"
-        )
-    names = [f"decode_accumulate payloads[{index}]" for index in range(len(payloads))]
-    for what, codec, payload in zip(names, codecs, payloads, strict=True):
-        _check_codec(codec, what)
-        _check_dtype(acc, "decode_accumulate acc", codec)
-        check_bytes(payload, what)
-        check_no_overlap(payload, what, acc, "acc")
-    for what, codec, payload in zip(names, codecs, payloads, strict=True):
-        _check_payload(payload, what, codec, acc)
-
-
 def set_num_threads(number: int) -> None:
     """Set the maximum threads per codec call. Results do not depend on it, and the numpy kernels always use one.
 
     Raises:
         ValueError: the number is below 1 or above 4096.
     """
-    global _num_threads
-    if not 1 <= number <= _MAX_THREADS:
-        raise ValueError(
-            f"cannot set the number of threads: {number}, need 1 to {_MAX_THREADS}; set it to the cores of this process"
-        )
-    _num_threads = number
 
 
 def num_threads() -> int:
     """Return the maximum threads per codec call: initially the size of the CPU affinity mask, or 1 in numpy."""
-    return _num_threads
+    return 1

@@ -20,12 +20,8 @@ def pool_rows(rows: Floats, places: Ids, offsets: Ids, out: Floats, *, mean: boo
         out: shape [bags, dim]; receives the result.
         mean: divide by the size of the bag.
         padding: a row that belongs to no bag.
-
-    Raises:
-        ValueError: a size, place or offset is invalid.
     """
-    _check_width(rows, out)
-    places, bags, sizes = _members(places, offsets, num_rows=len(rows), num_bags=len(out), padding=padding)
+    places, bags, sizes = _members(places, offsets, num_bags=len(out), padding=padding)
     out[:] = 0
     np.add.at(out, bags, rows[places])
     if mean:
@@ -36,8 +32,7 @@ def unpool_rows(
     gradients: Floats, places: Ids, offsets: Ids, out: Floats, *, mean: bool = False, padding: int = -1
 ) -> None:
     """The backward pass of `pool_rows`: ``gradients`` has a row per bag, and may be a slice of a wider matrix."""
-    _check_width(gradients, out)
-    places, bags, sizes = _members(places, offsets, num_rows=len(out), num_bags=len(gradients), padding=padding)
+    places, bags, sizes = _members(places, offsets, num_bags=len(gradients), padding=padding)
     out[:] = 0
     np.add.at(out, places, (gradients / sizes if mean else gradients)[bags])
 
@@ -51,38 +46,15 @@ def find_in_tables(known: Ids, known_offsets: Ids, ids: Ids, offsets: Ids, place
         ids: the ids to find.
         offsets: the same for these.
         places: receives the index of each id in ``known``, or -1.
-
-    Raises:
-        ValueError: a size or offset is invalid.
     """
-    _check_offsets("find", known_offsets, offsets.size - 1, known.size)
-    _check_offsets("find", offsets, offsets.size - 1, ids.size)
-    if places.size != ids.size:
-        raise ValueError("cannot find places: their number differs from that of the ids; pass one per id")
     for first, last, begin, end in zip(known_offsets, known_offsets[1:], offsets, offsets[1:], strict=False):
         found = first + np.searchsorted(known[first:last], ids[begin:end])
         places[begin:end] = np.where(np.isin(ids[begin:end], known[first:last]), found, -1)
 
 
-def _members(places: Ids, offsets: Ids, *, num_rows: int, num_bags: int, padding: int) -> tuple[Ids, Ids, Floats]:
+def _members(places: Ids, offsets: Ids, *, num_bags: int, padding: int) -> tuple[Ids, Ids, Floats]:
     """The row and the bag of each id that is no padding, and a column with each bag's divisor."""
-    if offsets.size:
-        _check_offsets("pool", offsets, num_bags, places.size)
-    elif places.size % num_bags if num_bags else places.size:
-        raise ValueError("cannot pool places: they do not make bags of one size; pass offsets")
-    if ((places < 0) | (places >= num_rows)).any():
-        raise ValueError(f"cannot pool places: need 0 to {num_rows - 1}; correct them")
     bags = np.repeat(np.arange(num_bags), np.diff(offsets) if offsets.size else places.size // max(1, num_bags))
     counts = places != padding
     sizes = np.bincount(bags[counts], minlength=num_bags).clip(min=1)
     return places[counts], bags[counts], sizes.astype(np.float32)[:, None]
-
-
-def _check_offsets(verb: str, offsets: Ids, num_parts: int, total: int) -> None:
-    if not 0 < offsets.size == num_parts + 1 or offsets[0] or offsets[-1] != total or (np.diff(offsets) < 0).any():
-        raise ValueError(f"cannot {verb} offsets: need {num_parts + 1} that ascend from 0 to {total}; correct them")
-
-
-def _check_width(given: Floats, out: Floats) -> None:
-    if given.shape[1] != out.shape[1]:
-        raise ValueError("cannot pool input: its rows have another width; pass matrices of one width")

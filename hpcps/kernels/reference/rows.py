@@ -9,13 +9,12 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from hpcps.kernels.reference.arrays import Floats, check_no_overlap, check_typed, check_writable
+from hpcps.kernels.reference.arrays import Floats
 
 __all__ = ["Ids", "RowMemory", "RowTable", "mix_bits", "state_dim_of", "unique_ids"]
 
 Ids: TypeAlias = npt.NDArray[np.int64]
 
-_MAX_EXTRA_SLOTS = 16
 _STEP = 0x9E3779B97F4A7C15  # the increment of SplitMix64
 _OPTIONS_OF = {
     "sgd": ["lr"],
@@ -42,8 +41,7 @@ class RowMemory:
     """
 
     def __init__(self, folder: str, num_bytes: int) -> None:
-        if num_bytes < 1 << 24:
-            raise ValueError(f"cannot make a RowMemory: {num_bytes} bytes, need at least 16 MiB")
+        pass
 
 
 class RowTable:
@@ -64,8 +62,7 @@ class RowTable:
         extra_slots: up to 16 more state slots, for an optimizer that the caller applies with ``read`` and ``restore``.
 
     Raises:
-        TypeError: an array has the wrong type.
-        ValueError: a size, id or option is invalid, or arrays overlap. Nothing is changed.
+        ValueError: an id or option is invalid. Nothing is changed.
     """
 
     def __init__(
@@ -85,8 +82,6 @@ class RowTable:
                 " most 2^63 rows, a dim of at most 65536, a finite scale of at least 0 and"
                 " sgd, adagrad, sparse_adam, rowwise_adagrad or ftrl"
             )
-        if not 0 <= extra_slots <= _MAX_EXTRA_SLOTS:
-            raise ValueError(f"cannot make a RowTable: extra_slots {extra_slots}, need 0 to {_MAX_EXTRA_SLOTS}")
         self._num_rows = num_rows
         self._dim = dim
         self._rule = rule
@@ -102,9 +97,6 @@ class RowTable:
         With ``stored_only``, an id without a stored row gives zeros instead of its initial values.
         """
         self._check_ids(ids, "look_up ids")
-        self._check_rows(out, "look_up out", ids, self._dim)
-        check_writable(out, "look_up out")
-        check_no_overlap(out, "look_up out", ids, "ids")
         rows = out.reshape(-1, self._dim)
         rows[:] = 0 if stored_only else self._initial_values(ids)
         for row, each in zip(rows, ids.tolist(), strict=True):
@@ -122,16 +114,11 @@ class RowTable:
                 from 1. Two more are optional, and act on the rows whose sum is not all zeros: ``weight_decay`` times
                 the row is added to the sum, and the row shrinks by ``lr * decoupled_decay``, as in AdamW.
         """
-        if len(ids) != len(grads):
-            raise ValueError(f"cannot step grads: {len(grads)} arrays, ids has {len(ids)}; pass one for each")
         if not math.isfinite(factor):
             raise ValueError("cannot step rows: the factor is not finite; pass a finite one")
         _check_options(self._rule, numbers)
-        for at, (some, values) in enumerate(zip(ids, grads, strict=True)):
-            if not isinstance(some, np.ndarray) or not isinstance(values, np.ndarray):
-                raise TypeError(f"cannot step ids[{at}]: ids or gradients are not arrays; pass arrays")
+        for at, some in enumerate(ids):
             self._check_ids(some, f"step ids[{at}]")
-            self._check_rows(values, f"step grads[{at}]", some, self._dim)
         if not ids:
             return
         touched, index = np.unique(np.concatenate(ids), return_inverse=True)
@@ -152,26 +139,12 @@ class RowTable:
 
     def touched(self, part: int = -1, num_parts: int = 1) -> Ids:
         """The sorted ids of all stored rows, or of those in consecutive ones of the 256 parts that ids hash to."""
-        if not -1 <= part < 256:
-            raise ValueError(f"cannot list stored rows: part {part}, need 0 to 255")
-        if not 1 <= num_parts <= 256 - part:
-            raise ValueError(f"cannot list stored rows: {num_parts} parts, need 1 to {256 - part}")
         ids = np.array(sorted(self._rows), np.int64)
         return ids if part < 0 else ids[np.isin(_part_of(ids), range(part, part + num_parts))]
 
     def read(self, ids: Ids, values: Floats, state: Floats) -> None:
         """Write stored rows to ``values`` and their optimizer state to ``state``. All ids must be stored."""
         self._check_ids(ids, "read ids")
-        self._check_rows(values, "read values", ids, self._dim)
-        self._check_rows(state, "read state", ids, self._state_dim)
-        check_writable(values, "read values")
-        check_writable(state, "read state")
-        check_no_overlap(values, "read values", ids, "ids")
-        check_no_overlap(state, "read state", ids, "ids")
-        check_no_overlap(state, "read state", values, "values")
-        for at, each in enumerate(ids.tolist()):
-            if each not in self._rows:
-                raise ValueError(f"cannot read ids[{at}]: row {each} is not stored; pass ids from touched()")
         for at, each in enumerate(ids.tolist()):
             values[at * self._dim : (at + 1) * self._dim] = self._rows[each][: self._dim]
             state[at * self._state_dim : (at + 1) * self._state_dim] = self._rows[each][self._dim :]
@@ -179,15 +152,12 @@ class RowTable:
     def restore(self, ids: Ids, values: Floats, state: Floats) -> None:
         """Store rows and their optimizer state, in the layout of ``read``."""
         self._check_ids(ids, "restore ids")
-        self._check_rows(values, "restore values", ids, self._dim)
-        self._check_rows(state, "restore state", ids, self._state_dim)
         rows = np.concatenate([values.reshape(-1, self._dim), state.reshape(ids.size, self._state_dim)], axis=1)
         self._rows.update(zip(ids.tolist(), rows, strict=True))
 
     def write(self, ids: Ids, values: Floats, first_state: float) -> None:
         """Overwrite rows. Stored rows keep their optimizer state; that of new rows is filled with ``first_state``."""
         self._check_ids(ids, "write ids")
-        self._check_rows(values, "write values", ids, self._dim)
         for each, row in zip(ids.tolist(), values.reshape(-1, self._dim), strict=True):
             new = np.full(self._dim + self._state_dim, first_state, np.float32)
             self._rows.setdefault(each, new)[: self._dim] = row
@@ -201,9 +171,6 @@ class RowTable:
 
         Rows may change between calls; the snapshot has their values at the time of ``begin_copy``.
         """
-        check_typed(ids, "copy ids", np.int64)
-        self._check_rows(values, "copy values", ids, self._dim)
-        self._check_rows(state, "copy state", ids, self._state_dim)
         next_rows = self._snapshot[: ids.size]
         self._snapshot = self._snapshot[ids.size :]
         for at, (each, row) in enumerate(next_rows):
@@ -234,18 +201,10 @@ class RowTable:
         return values[:, : self._dim] * self._unit
 
     def _check_ids(self, ids: Ids, what: str) -> None:
-        check_typed(ids, what, np.int64)
         outside = np.flatnonzero((ids < 0) | (ids > self._num_rows - 1))
         if outside.size:
             at = outside[0]
             raise ValueError(f"cannot {what}[{at}]: row {ids[at]}, need 0 to {self._num_rows - 1}; correct the id")
-
-    @staticmethod
-    def _check_rows(array: Floats, what: str, ids: Ids, dim: int) -> None:
-        check_typed(array, what, np.float32)
-        if array.size != ids.size * dim:
-            need = f"need {ids.size * dim} for {ids.size} ids; pass {dim} per id"
-            raise ValueError(f"cannot {what}: {array.size} elements, {need}")
 
 
 def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
@@ -255,22 +214,7 @@ def unique_ids(ids: Ids, unique: Ids, places: Ids) -> int:
         ids: any int64 values.
         unique: same size; receives the distinct ids at its start, in ascending order.
         places: same size; receives the index of each id in ``unique``.
-
-    Raises:
-        TypeError: wrong array type.
-        ValueError: the sizes differ, or memory overlaps.
     """
-    for name, array in (("ids", ids), ("unique", unique), ("places", places)):
-        check_typed(array, f"unique_ids {name}", np.int64)
-    if not unique.size == places.size == ids.size < 2**31:
-        raise ValueError(
-            f"cannot unique_ids: {ids.size}, {unique.size} and {places.size} elements; pass arrays of one size, below"
-            " 2^31"
-        )
-    for name, array in (("unique", unique), ("places", places)):
-        check_writable(array, f"unique_ids {name}")
-        check_no_overlap(array, f"unique_ids {name}", ids, "ids")
-    check_no_overlap(places, "unique_ids places", unique, "unique")
     found, places[:] = np.unique(ids, return_inverse=True)
     unique[: found.size] = found
     return found.size

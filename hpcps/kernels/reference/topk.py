@@ -15,7 +15,7 @@ import numpy.typing as npt
 from hpcps.kernels.reference.arrays import Bytes, Floats
 from hpcps.kernels.reference.dense import half_bits, of_half
 
-__all__ = ["header_error", "decode_topk", "encode_topk", "max_bytes", "topk_error"]
+__all__ = ["header_error", "decode_topk", "encode_topk", "topk_error"]
 
 Indices: TypeAlias = npt.NDArray[np.int64]
 
@@ -31,12 +31,6 @@ _INFINITY_BITS = np.uint32(0x7F800000)
 _CHUNK_ELEMS = 1 << 14
 _SAMPLE_ELEMS = 1 << 15
 """Sample size for the threshold estimate; it affects only the speed, not the result."""
-
-
-def max_bytes(numel: int, keep: int) -> int:
-    """Return the maximum payload size for ``keep`` of ``numel`` elements; equals `CodecSpec.wire_bytes`."""
-    max_count = keep * 51 // 50
-    return _HEADER_BYTES + min(_GAP_BYTES * max_count, max_count + numel // 127) + 2 * max_count
 
 
 def encode_topk(x: Floats, out: Bytes, residual: Floats | None, keep: int) -> tuple[int, int]:
