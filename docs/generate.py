@@ -16,8 +16,8 @@ import hpcps
 import hpcps.errors
 import hpcps.integrations
 import hpcps.torch
-from hpcps.cli.help import HELP_FLAGS
 from hpcps.cli.main import COMMANDS
+from hpcps.cli.options import HELP_FLAGS
 from hpcps.core.patch_table import PATCHES, Patch, Use
 from hpcps.core.settings import DERIVED_DEFAULTS, SETTINGS, toml_literal
 from hpcps.integrations import ddp as adapter

@@ -47,12 +47,6 @@ class SavedTable:
     num_steps: int = 0
     accesses: SavedTable | None = None
 
-    def export_bytes(self, *, whole: bool) -> int:
-        """The size of its export: all rows if ``whole`` and the ids are bounded, else the saved rows with their ids."""
-        if whole and self.num_rows != ANY_ID:
-            return 4 * self.num_rows * self.dim
-        return self.num_stored * (8 + 4 * self.dim)
-
 
 def chunk_rows(dim: int) -> int:
     """How many rows of this width are handled at a time."""

@@ -30,7 +30,7 @@ from hpcps.core.settings import DEFAULT_SOURCE
 from hpcps.errors import ConfigError
 from hpcps.launch.descriptors import BASE, raise_limit
 from hpcps.launch.host_identity import is_own
-from hpcps.launch.slurm import has_private_shm, is_requeued, job_id, requeue
+from hpcps.launch.slurm import is_requeued, job_id, requeue
 from hpcps.runtime.supervisor import EXIT_TIMEOUT_S, TIMEOUT_VARIABLE, Supervisor, SupervisorThread
 from hpcps.runtime.supervisor_protocol import ADDRESS_VARIABLE, FAILED, LOST
 
@@ -98,7 +98,6 @@ def with_requeue_defaults(request: Request, environ: Mapping[str, str]) -> Reque
 
 def run_job(request: Request, environ: Mapping[str, str]) -> int:
     """Run the attempts within this launch, ask Slurm for another one if need be, and return the exit code."""
-    _warn_of_private_shm(request)
     outcome = run_attempts(request, environ)
     code = outcome.code
     if request.requeue and (code == REQUEUE or outcome.is_lost):
@@ -237,15 +236,6 @@ def _newest(request: Request, reported_dir: str) -> list[Path]:
     config = request.resolved.config.checkpoint
     directory = absolute_path(config.dir or read_record(config).directory or config.default_dir or reported_dir)
     return CheckpointDirectory(Path(directory)).newest_first()[:1] if directory else []
-
-
-def _warn_of_private_shm(request: Request) -> None:
-    """Warn if the in-memory checkpoints of a job that requeues itself will not reach its next attempt."""
-    if request.requeue and request.resolved.config.checkpoint.replicas and has_private_shm():
-        say(
-            "this site gives each job a private /dev/shm, so a requeue loses the in-memory checkpoints of --replicas"
-            " and resumes from disk; add --restarts N to recover within the job"
-        )
 
 
 def _why_not_requeue(request: Request, environ: Mapping[str, str], outcome: Outcome) -> str:

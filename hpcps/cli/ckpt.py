@@ -11,20 +11,16 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from hpcps.core.paths import user_path
-from hpcps.core.units import GiB, counted, format_bytes
+from hpcps.core.units import counted, format_bytes
 from hpcps.errors import HpcpsError, StorageError
-
-if TYPE_CHECKING:
-    from hpcps.checkpoint.saved_table import SavedTable
 
 __all__ = ["main", "make_parser"]
 
 _PARTIAL = "partial: still being written, or its job was killed"
 _SUFFIXES = (".safetensors", ".pt", ".pth")
-_LARGE_TABLES_BYTES = GiB
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -128,7 +124,6 @@ def _export(options: argparse.Namespace) -> int:
     from hpcps.checkpoint.export import insert_tables, read_states, write_states
     from hpcps.checkpoint.increments import write_increment
     from hpcps.checkpoint.reader import CheckpointReader
-    from hpcps.checkpoint.saved_table import saved_tables
 
     path = newest_checkpoint(options.path)
     saved = CheckpointReader(path)
@@ -139,21 +134,10 @@ def _export(options: argparse.Namespace) -> int:
             print(f"{out}: the changes from {options.since[-1]} to {path}", *lines, sep="\n    ")
             return 0
         models, optimizers = read_states(saved)
-        sizes = saved.metadata.get("tables", [])
-        _announce_size(out, saved_tables(sizes, saved.tables()), whole=whole)
         insert_tables(models, saved, whole=whole, folder=out.parent)
         write_states(out, models, optimizers)
     print(f"{out}: {'the model' if out.suffix == '.safetensors' else 'model and optimizer'} of {path}")
     return 0
-
-
-def _announce_size(out: Path, tables: Sequence[SavedTable], *, whole: bool) -> None:
-    """Say how much space large tables will take, while the user can still interrupt."""
-    num_bytes = sum(table.export_bytes(whole=whole) for table in tables)
-    if num_bytes >= _LARGE_TABLES_BYTES:
-        trained_bytes = sum(table.export_bytes(whole=False) for table in tables)
-        hint = f" ({format_bytes(trained_bytes)} with --trained-rows)" if trained_bytes < num_bytes else ""
-        print(f"hpcps ckpt: writing {format_bytes(num_bytes)} of embedding tables to {out}{hint}", file=sys.stderr)
 
 
 def _apply(options: argparse.Namespace) -> int:

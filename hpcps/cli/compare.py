@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hpcps.cli import launch, run
-from hpcps.cli.help import TieredParser
-from hpcps.cli.options import Request, add_flags, add_launcher_flags, add_output_directory, read_request
+from hpcps.cli.options import Request, TieredParser, add_flags, add_launcher_flags, add_output_directory, read_request
 from hpcps.cli.script_kind import Kind, kind_of
 from hpcps.core.config import GRADIENT_SAMPLES
 from hpcps.core.settings import DEFAULT_SOURCE

@@ -83,12 +83,11 @@ def _speeds(text: str) -> tuple[float, ...]:
 
 def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> int:
     """Run the command; returns the job's exit code."""
-    from hpcps.launch.environment import launcher_hint
+    from hpcps.launch.environment import launched_rank
 
     options = make_parser().parse_args(arguments)
     directory = options.out.absolute()
-    hint = launcher_hint(environ)
-    if hint is None or hint.size == 1:
+    if launched_rank(environ) is None:
         _make_directory(directory)
         speeds = options.emulate_speeds or _SPEEDS
         flags = [f"--out={directory}", f"--epochs={options.epochs}", f"--emulate-speeds={_join(speeds)}"]

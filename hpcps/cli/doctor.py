@@ -18,8 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hpcps.cli.help import TieredParser
-from hpcps.cli.options import add_flags, read_request
+from hpcps.cli.options import TieredParser, add_flags, read_request
 from hpcps.core.paths import user_path
 from hpcps.errors import ChannelError, ConfigError, HpcpsError, LaunchError
 
@@ -138,7 +137,7 @@ def _examine(environ: Mapping[str, str], *, launcher: str) -> RankHealth:
     from hpcps.core.host_memory import free_memory
     from hpcps.launch import probes
     from hpcps.launch.health import RankHealth
-    from hpcps.launch.patch_targets import missing_targets
+    from hpcps.launch.probes import missing_targets
 
     errors: list[tuple[str, str]] = []
 

@@ -8,8 +8,7 @@ import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from hpcps.cli.endpoint_check import ask_hosts
-from hpcps.cli.launch_command import ALLOCATIONS
+from hpcps.cli.launch_command import ALLOCATIONS, ask_hosts
 from hpcps.cli.options import Request, read_request
 from hpcps.cli.run import with_defaults
 from hpcps.cli.script_kind import Kind, kind_of
@@ -18,10 +17,9 @@ from hpcps.core.endpoints import host_of
 from hpcps.core.settings import DEFAULT_SOURCE, SLURM
 from hpcps.errors import ConfigError
 from hpcps.launch import gpus
-from hpcps.launch.allocation import Node, job_nodes
 from hpcps.launch.layout import PER_GPU_VARIABLE, gpu_layout
 from hpcps.launch.programs import is_console_script
-from hpcps.launch.slurm import components, job_hosts
+from hpcps.launch.slurm import Node, components, job_hosts, job_nodes
 
 __all__ = ["is_ddp_implied", "read_launch_request"]
 

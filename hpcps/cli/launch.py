@@ -12,8 +12,7 @@ import shlex
 import sys
 from collections.abc import Mapping, Sequence
 
-from hpcps.cli.help import HELP_FLAGS, TieredParser
-from hpcps.cli.options import Request, add_flags, add_launcher_flags, requeue_defaults
+from hpcps.cli.options import HELP_FLAGS, Request, TieredParser, add_flags, add_launcher_flags, requeue_defaults
 from hpcps.cli.run import check_program, print_settings
 from hpcps.cli.script_kind import warn_of_torchrun_script
 from hpcps.cli.torchrun_flags import add_torchrun_flags, take_torchrun_flags
@@ -61,9 +60,8 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         if asks := [flag for flag in take_torchrun_flags(parser, arguments)[1] if flag in HELP_FLAGS]:
             parser.parse_args(asks)  # before the imports
         from hpcps.cli.attempts import exit_timeout_s, run_job, with_requeue_defaults
-        from hpcps.cli.endpoint_check import check_endpoints
         from hpcps.cli.implied_flags import read_launch_request
-        from hpcps.cli.launch_command import job_command
+        from hpcps.cli.launch_command import check_endpoints, job_command
 
         exit_timeout_s(environ)  # refuses a wrong value before any effect
         request, notes = read_launch_request(parser, arguments, environ)
@@ -97,8 +95,7 @@ def start_ranks(name: str, request: Request, environ: Mapping[str, str]) -> int:
         HpcpsError: nothing can be launched.
     """
     from hpcps.cli.child import run_child
-    from hpcps.cli.endpoint_check import check_endpoints
-    from hpcps.cli.launch_command import job_command
+    from hpcps.cli.launch_command import check_endpoints, job_command
 
     command = job_command(check_endpoints(request, environ), environ, name=name)
     return run_child(command.argv, command.environment(environ))[0]

@@ -7,12 +7,13 @@ error that suggests the nearest one; abbreviations are not accepted.
 from __future__ import annotations
 
 import argparse
+import copy
 import difflib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from hpcps.core import settings
 from hpcps.core.config import DEFAULT_DIR
@@ -21,12 +22,15 @@ from hpcps.core.setting_values import SWITCHES
 from hpcps.errors import ConfigError
 
 if TYPE_CHECKING:
-    from hpcps.launch.allocation import Node
     from hpcps.launch.layout import Layout
+    from hpcps.launch.slurm import Node
 
 __all__ = [
+    "EVERYDAY_FLAGS",
+    "HELP_FLAGS",
     "LAUNCHER_HELP",
     "Request",
+    "TieredParser",
     "add_flags",
     "add_launcher_flags",
     "add_output_directory",
@@ -75,6 +79,48 @@ _SETTING_FLAGS = (
 _BARE_IS_ON = ("--ddp", "--heterogeneous", "--fault-tolerant")
 _LAUNCH_ONLY = ("--num-ranks", "--dry-run", "--restarts", "--launcher", "--requeue")
 _SHORT = {"-n": "--num-ranks", "-h": "--help", "-r": "--redirects", "-t": "--tee"}
+
+HELP_FLAGS = ("--help", "--help-all")
+EVERYDAY_FLAGS = (
+    "--worker-num",
+    "--server-num",
+    "--ddp",
+    "--heterogeneous",
+    "--sync-mode",
+    "--compression",
+    "--loss",
+    "--checkpoint-dir",
+    "--restarts",
+    "--log-dir",
+)
+"""The flags that most jobs get by with."""
+
+
+# Two levels of help for the commands that take the settings' flags: ``--help`` and ``--help-all``.
+
+
+class TieredParser(argparse.ArgumentParser):
+    """A parser whose ``--help`` lists only the ``everyday`` flags. Other arguments are argparse's."""
+
+    def __init__(self, *, everyday: Collection[str] = EVERYDAY_FLAGS, **options: Any) -> None:
+        super().__init__(allow_abbrev=False, **options)
+        self._everyday = {*everyday, *HELP_FLAGS}
+        self.add_argument("--help-all", action=_HelpAll, nargs=0, help="show all flags and exit")
+
+    def format_help(self) -> str:
+        short = copy.copy(self)
+        short._action_groups = []
+        for group in map(copy.copy, self._action_groups):
+            group._group_actions = [each for each in group._group_actions if self._everyday & {*each.option_strings}]
+            if group._group_actions:
+                short._action_groups.append(group)
+        return argparse.ArgumentParser.format_help(short)
+
+
+class _HelpAll(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
+        print(argparse.ArgumentParser.format_help(parser), end="")
+        parser.exit()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,7 +13,7 @@ __all__ = ["main", "make_parser"]
 
 def make_parser() -> argparse.ArgumentParser:
     """The parser of this command's arguments."""
-    from hpcps.forecast.flags import FLAGS
+    from hpcps.forecast.inputs import FLAGS
 
     parser = argparse.ArgumentParser(
         prog="hpcps plan",

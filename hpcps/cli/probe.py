@@ -14,9 +14,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpcps.cli import run
-from hpcps.cli.help import TieredParser
 from hpcps.cli.launch import start_ranks
-from hpcps.cli.options import add_flags, add_launcher_flags, add_output_directory, read_request
+from hpcps.cli.options import TieredParser, add_flags, add_launcher_flags, add_output_directory, read_request
 from hpcps.cli.output import write_private
 from hpcps.errors import DataError
 
@@ -54,12 +53,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     Raises:
         HpcpsError: the command line is invalid, or the script trains too few steps to measure.
     """
-    from hpcps.launch.environment import launcher_hint
+    from hpcps.launch.environment import launched_rank
     from hpcps.launch.slurm import components
 
-    hint = launcher_hint(environ)
-    is_rank = hint is not None and hint.size != 1
-    with run.report_once(is_rank=is_rank):
+    rank = launched_rank(environ)
+    with run.report_once(is_rank=rank is not None):
         request = read_request(make_parser(), arguments, environ)
         directory = make_parser().parse_args(request.flags).out.absolute()
         given = [flag for flag in request.flags if not flag.startswith("--out=")]
@@ -71,18 +69,17 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     wants_ranks = (
         config.worker_num or config.worker_endpoints or sum(each.num_tasks for each in components(environ)) > 1
     )
-    if not is_rank and (request.num_ranks > 1 or (wants_ranks and not request.num_ranks)):
+    if rank is None and (request.num_ranks > 1 or (wants_ranks and not request.num_ranks)):
         return start_ranks("probe", request, environ)
     began_s = time.time()
-    is_first = not (is_rank and hint is not None and hint.rank)
-    if is_first:
+    if not rank:
         print(f"hpcps probe: {_NOTICE}", file=sys.stderr, flush=True)
     try:
         run.main([*flags, "--", *request.program], environ)
     except SystemExit as end:
         if end.code:
             raise
-    if is_first:
+    if not rank:
         _print_profile(directory, began_s=began_s)
     return 0
 

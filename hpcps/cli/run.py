@@ -18,8 +18,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 
-from hpcps.cli.help import TieredParser
-from hpcps.cli.options import Request, add_flags, read_request
+from hpcps.cli.options import Request, TieredParser, add_flags, read_request
 from hpcps.cli.script_kind import explain_if_never_joined, warn_of_torchrun_script
 from hpcps.core.config import RunConfig
 from hpcps.core.endpoints import host_of
@@ -55,12 +54,11 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
 
     Returns: 0, or 2 for an invalid command line. A ``SystemExit`` of the script propagates.
     """
-    from hpcps.launch.environment import launcher_hint
+    from hpcps.launch.environment import launched_rank
 
-    hint = launcher_hint(environ)
-    is_first = hint is None or hint.size == 1 or not hint.rank
+    rank = launched_rank(environ)
     try:
-        with report_once(is_rank=hint is not None and hint.size != 1):
+        with report_once(is_rank=rank is not None):
             request = read_request(make_parser(), arguments, environ)
             assignments = make_parser().parse_args(request.flags).default or []
             request, defaults = with_defaults(request, dict(map(parse_assignment, assignments)), environ)
@@ -72,7 +70,7 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
         print(f"hpcps run: {error}", file=sys.stderr)
         return 2
     if request.show_config:
-        if is_first:
+        if not rank:
             print_settings(request)
         return 0
     from hpcps.runtime.process import PROCESS
@@ -84,12 +82,12 @@ def main(arguments: Sequence[str], environ: Mapping[str, str] = os.environ) -> i
     PROCESS.is_run_command = True
     if address := os.environ.pop(ADDRESS_VARIABLE, ""):  # processes that the script starts are no ranks
         PROCESS.link.is_launched = True
-        PROCESS.link.connect(address, rank=0 if hint is None else hint.rank or 0, name="hpcps launch")
+        PROCESS.link.connect(address, rank=rank or 0, name="hpcps launch")
     if request.resolved.config.checkpoint.is_on:
         from hpcps.checkpoint.signals import interrupts
 
         interrupts.install()
-    if not request.resolved.config.ddp and is_first and hint is not None and hint.size != 1:
+    if not request.resolved.config.ddp and rank == 0:
         warn_of_torchrun_script(request.program)
     _execute(request.program, request.resolved.config)
     return 0
@@ -210,8 +208,7 @@ def _patch_torch(program: Sequence[str]) -> None:
 
 def _seed() -> None:
     """Make a script that sets no seed start alike in both runs of ``hpcps compare``, and differently on each rank."""
-    from hpcps.launch.environment import launcher_hint
+    from hpcps.launch.environment import launched_rank
     from hpcps.torch.device.rng import seed_all
 
-    hint = launcher_hint(os.environ)
-    seed_all(0 if hint is None else hint.rank or 0)
+    seed_all(launched_rank(os.environ) or 0)

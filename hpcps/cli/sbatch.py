@@ -16,8 +16,15 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from hpcps.cli.help import EVERYDAY_FLAGS, TieredParser
-from hpcps.cli.options import LAUNCHER_HELP, add_flags, read_request, requeue_defaults, split_arguments
+from hpcps.cli.options import (
+    EVERYDAY_FLAGS,
+    LAUNCHER_HELP,
+    TieredParser,
+    add_flags,
+    read_request,
+    requeue_defaults,
+    split_arguments,
+)
 from hpcps.cli.run import check_program, program_words
 from hpcps.cli.script_kind import warn_of_torchrun_script
 from hpcps.cli.torchrun_flags import take_torchrun_flags

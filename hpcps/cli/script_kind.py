@@ -85,16 +85,14 @@ def warn_of_torchrun_script(program: Sequence[str], command: str = "hpcps run") 
 @contextlib.contextmanager
 def explain_if_never_joined(process: ProcessState) -> Iterator[None]:
     """Point to ``--ddp`` if a script that runs on several ranks ends or fails without having joined a job."""
-    from hpcps.launch.environment import launcher_hint
+    from hpcps.launch.environment import launched_rank
 
-    hint = launcher_hint(os.environ)
-    is_reporter = hint is not None and hint.size != 1 and not hint.rank
+    rank = launched_rank(os.environ)
+    is_reporter = rank == 0
     try:
         yield
     except Exception as error:  # the first rank to fail ends the others, so each reports for itself
-        is_reporter = (
-            hint is not None and hint.size != 1 and bool(re.search(r"\bRANK\b|MASTER_|WORLD_SIZE", str(error)))
-        )
+        is_reporter = rank is not None and bool(re.search(r"\bRANK\b|MASTER_|WORLD_SIZE", str(error)))
         raise
     finally:
         if is_reporter and not process.has_joined and "torch" in sys.modules:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.inspect import BoolType, FloatType, IntType, LiteralType, Type, VarTupleType, type_info
 
-from hpcps.core.hostlist import expand_hosts
+from hpcps.core.endpoints import expand_hosts
 from hpcps.core.units import parse_bytes, parse_rate, parse_seconds
 from hpcps.errors import ConfigError
 

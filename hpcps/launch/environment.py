@@ -29,6 +29,7 @@ __all__ = [
     "is_cray_mpich",
     "is_installed",
     "kill_launcher",
+    "launched_rank",
     "mpi_defaults",
     "mpi_family",
     "notify_launcher",
@@ -124,6 +125,12 @@ def launcher_hint(environ: Mapping[str, str]) -> LauncherHint | None:
         if rank is not None:
             return LauncherHint(launcher=launcher, size=0, rank=rank, variable=rank_name)
     return None
+
+
+def launched_rank(environ: Mapping[str, str]) -> int | None:
+    """This process's rank by its launcher; None unless a launcher has started it as one of several."""
+    hint = launcher_hint(environ)
+    return None if hint is None or hint.size == 1 else hint.rank or 0
 
 
 def in_slurm_step(environ: Mapping[str, str]) -> bool:

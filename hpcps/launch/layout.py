@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from hpcps.launch.allocation import Node
+from hpcps.launch.slurm import Node
 
 __all__ = ["FIRST_LAYOUT_VARIABLE", "PER_GPU_VARIABLE", "Layout", "gpu_layout", "replace_lost"]
 

@@ -1,4 +1,4 @@
-"""Queries the enclosing Slurm job (components, tasks, remaining time), and requeues it.
+"""Queries the enclosing Slurm job (components, nodes, tasks, remaining time), and requeues it.
 
 The facts come from the given environment and from Slurm's commands. An ordinary job has one component.
 A ``run`` argument runs a command and returns its output.
@@ -11,22 +11,23 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
-from hpcps.core.hostlist import expand_hosts
+from hpcps.core.endpoints import expand_hosts
 from hpcps.errors import LaunchError
 from hpcps.launch.environment import in_slurm_step, output_of
 
 __all__ = [
     "Component",
+    "Node",
     "check_step",
     "component_of",
     "components",
     "gpu_flag",
     "has_cpus_per_gpu",
-    "has_private_shm",
     "inherited_requests",
     "is_requeued",
     "job_hosts",
     "job_id",
+    "job_nodes",
     "requeue",
     "seconds_left",
     "settings_of",
@@ -36,6 +37,11 @@ _REQUESTS = re.compile(
     r"SLURM_(GPUS|GPUS_PER_(TASK|NODE|SOCKET)|(CPUS|MEM)_PER_GPU|NTASKS_PER_(NODE|GPU|SOCKET|CORE)|(GPU|TRES)_BIND"
     r"|TRES_PER_TASK|NO_KILL)(_(HET|PACK)_GROUP_\d+)?"
 )
+
+_NODE_LINE = re.compile(r"^\s+Nodes=(\S+) CPU_IDs=.* GRES=(\S*)", re.MULTILINE)
+_GPUS = re.compile(r"(?:^|,)gpu(?::[^:,(]+)??(?::|\(CNT:)(\d+)(?=[(),]|$)")
+"""Matches ``gpu:2(IDX:0-1)``, ``gpu:a100:4(IDX:0-3)`` and ``gpu:a100(CNT:4)``."""
+_PER_TASK = re.compile(r"\bTresPerTask=\S*gpu\S*?[:=](\d+)(?=[,\s]|$)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,12 +161,6 @@ def seconds_left(environ: Mapping[str, str], run: Callable[[Sequence[str]], str]
     return float(min(limits_s, default=0))
 
 
-def has_private_shm(run: Callable[[Sequence[str]], str] = output_of) -> bool:
-    """True if the site gives each job its own /dev/shm, which Slurm deletes when the job ends or is requeued."""
-    plugins = r"^(?:JobContainerType|NamespaceType) *= *(?:\w+/)?(?:tmpfs|linux)\b"
-    return re.search(plugins, run(["scontrol", "show", "config"]), re.MULTILINE) is not None
-
-
 def has_cpus_per_gpu(run: Callable[[Sequence[str]], str] = output_of) -> bool:
     """True if the site, or one of its partitions, has a default number of CPUs per GPU."""
     return any("DefCpuPerGPU=" in run(["scontrol", "show", what]) for what in ("config", "partition"))
@@ -169,3 +169,74 @@ def has_cpus_per_gpu(run: Callable[[Sequence[str]], str] = output_of) -> bool:
 def _number(environ: Mapping[str, str], name: str) -> int:
     text = environ.get(name, "")
     return int(text) if text.isascii() and text.isdigit() else 0
+
+
+# Lists the nodes of the enclosing Slurm job, each with its tasks and GPUs.
+#
+# Slurm's variables give the GPUs of one node only, so those of all nodes come from ``scontrol``.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Node:
+    """One node of a Slurm job.
+
+    Args:
+        name: Slurm's name for it.
+        component: its component in a heterogeneous job.
+        num_tasks: the job's tasks on it; 1 if the user gave no count.
+        num_gpus: the job's GPUs on it.
+        gpus_per_task: GPUs per task, as the user requested; 0 if not given.
+    """
+
+    name: str
+    component: int = 0
+    num_tasks: int = 1
+    num_gpus: int = 0
+    gpus_per_task: int = 0
+
+
+def job_nodes(environ: Mapping[str, str], run: Callable[[Sequence[str]], str] = output_of) -> tuple[Node, ...]:
+    """The nodes of this job in the order of their tasks; none outside Slurm. ``run`` returns a command's output."""
+    num_parts = len(components(environ))
+    if not num_parts or "SLURM_JOB_CPUS_PER_NODE" not in environ:
+        return ()
+    records = re.split(
+        r"^(?=JobId=)", run(["scontrol", "--details", "show", "job", environ["SLURM_JOB_ID"]]), flags=re.M
+    )
+    nodes = []
+    for index in range(num_parts):
+        suffix = f"_HET_GROUP_{index}" if num_parts > 1 else ""
+        # The id of a job array's last task also lists the other tasks.
+        record = next(
+            (each for each in records if each.startswith(f"JobId={environ.get(f'SLURM_JOB_ID{suffix}')} ")), ""
+        )
+        gpus = _gpus_by_node(record)
+        per_task = _PER_TASK.search(record)
+        names = expand_hosts([environ.get(f"SLURM_JOB_NODELIST{suffix}", "")])
+        nodes += [
+            Node(
+                name=name,
+                component=index,
+                num_tasks=num_tasks,
+                num_gpus=gpus.get(name, 0),
+                gpus_per_task=int(per_task[1]) if per_task else 0,
+            )
+            for name, num_tasks in zip(names, _tasks_per_node(environ, suffix, len(names)), strict=True)
+        ]
+    return tuple(nodes)
+
+
+def _gpus_by_node(record: str) -> dict[str, int]:
+    return {
+        name: sum(map(int, _GPUS.findall(resources)))
+        for names, resources in _NODE_LINE.findall(record)
+        for name in expand_hosts([names])
+    }
+
+
+def _tasks_per_node(environ: Mapping[str, str], suffix: str, num_nodes: int) -> list[int]:
+    """Read a list such as ``4(x2),1``. If the user gave no count of tasks, Slurm lists the CPUs there."""
+    found = re.findall(r"(\d+)(?:\(x(\d+)\))?", environ.get(f"SLURM_TASKS_PER_NODE{suffix}", ""))
+    counts = [int(count) for count, times in found for _ in range(int(times or 1))]
+    is_given = f"SLURM_NTASKS{suffix}" in environ or f"SLURM_NTASKS_PER_NODE{suffix}" in environ
+    return counts if is_given and len(counts) == num_nodes else [1] * num_nodes

@@ -52,11 +52,10 @@ from hpcps.runtime.assembly import (
     layout_of,
     run_server,
 )
-from hpcps.runtime.endpoints import locate_endpoints
 from hpcps.runtime.failures import install_hooks
 from hpcps.runtime.job import Job
 from hpcps.runtime.process import Aborter, ProcessState
-from hpcps.runtime.start_settings import SCRIPT, follow_hosts, with_absolute_paths
+from hpcps.runtime.start_settings import SCRIPT, follow_hosts, locate_endpoints, with_absolute_paths
 from hpcps.telemetry.displays import open_displays
 from hpcps.telemetry.event_log import EventLog
 from hpcps.telemetry.logs import archive_previous_run, open_logs, run_dir

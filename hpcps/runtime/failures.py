@@ -22,7 +22,7 @@ from typing import NoReturn, TypeGuard
 from hpcps.comm.channel import Channel
 from hpcps.core.patching import patch
 from hpcps.errors import ConfigError, HpcpsError, LaunchError
-from hpcps.launch.environment import kill_launcher, launcher_hint, notify_launcher
+from hpcps.launch.environment import kill_launcher, launched_rank, launcher_hint, notify_launcher
 from hpcps.launch.sockets import call_after
 from hpcps.runtime.interpreter import exit_code, finish_script, flush_files
 from hpcps.runtime.process import Aborter, ProcessState
@@ -55,9 +55,8 @@ def abort_on_error(process: ProcessState) -> Iterator[None]:
 
     If the script ends normally and left its job open, the job is closed.
     """
-    hint = launcher_hint(os.environ)
-    if hint is not None and hint.size != 1 and process.aborter is None:
-        process.aborter = Aborter(hint.rank or 0, _abort_outside_job)
+    if process.aborter is None and (rank := launched_rank(os.environ)) is not None:
+        process.aborter = Aborter(rank, _abort_outside_job)
     clean_exit: SystemExit | None = None
     try:
         try:

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
+import math
+import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Union, get_args, get_type_hints
@@ -21,16 +24,35 @@ import numpy.typing as npt
 from hpcps.core import events as schema
 from hpcps.core.events import EVENT_VERSION, Event, RunEvent, StepEvent
 from hpcps.errors import DataError, HpcpsError
-from hpcps.telemetry import events_v2
 from hpcps.telemetry.step_tables import Steps, as_steps, join_steps, read_steps
-from hpcps.telemetry.stored_settings import current_settings
 
-__all__ = ["SILENT_S", "STRETCH_STEPS", "RunEvents", "RunReader", "read_run"]
+__all__ = ["RunEvents", "RunReader", "SILENT_S", "STRETCH_STEPS", "read_run"]
 
 STRETCH_STEPS = 100
 """Length of each block of consecutive steps when a rank's steps are subsampled."""
 SILENT_S = 60.0
 """Time allowed for a network file system to show another host's writes."""
+
+_RENAMED = {
+    "survive": "fault_tolerant",
+    "capacity.follow": "rebalance",
+    "partition.min_share": "min_batch_size",
+    "partition.max_share": "max_batch_size",
+    "routing.move": "migrate",
+    "staleness.patience": "pull_wait_frac",
+    "staleness.patience_s": "pull_wait_s",
+    "comm.sums": "intra_node_reduce",
+    "comm.num_slots": "max_inflight_pushes",
+    "comm.pushes_at_once": "max_inflight_pushes",
+    "comm.silence_s": "heartbeat_timeout_s",
+    "compression.replies": "responses",
+    "data.plan_steps": "lease_steps",
+}
+_PACKED = re.compile(r"(^|=)\s*packed\s*$", re.IGNORECASE)
+
+_VERSION_2 = 2
+
+_HEAD = ("v", "t_s", "rank", "role", "event")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +98,7 @@ class RunEvents:
     @property
     def is_finished(self) -> bool:
         """True if every rank that wrote a file finished normally."""
-        if self.runs and self.runs[0].version == events_v2.VERSION:  # it has no end event; servers write theirs last
+        if self.runs and self.runs[0].version == _VERSION_2:  # it has no end event; servers write theirs last
             return len(self.servers) >= max(1, sum(run.role == "server" for run in self.runs))
         return len(self.ends) == len(self.runs)
 
@@ -170,7 +192,7 @@ class RunReader:
 
 def _is_same_run(first: RunEvent, second: RunEvent) -> bool:
     """In format 2 each rank has its own start time, and only a run with more ranks leaves files behind."""
-    if first.version == second.version == events_v2.VERSION:
+    if first.version == second.version == _VERSION_2:
         return first.world_size == second.world_size
     return first.began_s == second.began_s
 
@@ -235,7 +257,7 @@ class _RankFile:
     def _check_format(self, first: bytes) -> None:
         place = f"{str(self._path)!r} line 1"
         head = _decode(_HEADS.decode, first, place)
-        self._is_v2 = (head.event, head.v) == ("run", events_v2.VERSION)
+        self._is_v2 = (head.event, head.v) == ("run", _VERSION_2)
         if (head.event, head.version) != ("run", EVENT_VERSION) and not self._is_v2:
             raise _format_error(
                 place, f"event {head.event!r} of version {head.version or head.v}", "another hpcps wrote it"
@@ -257,7 +279,7 @@ def _decode_known(line: bytes) -> Event | None:
 
 
 def _decode_v2(line: bytes) -> Event | None:
-    return _to_event(events_v2.upgrade_line(line))
+    return _to_event(_upgrade_line(line))
 
 
 def _to_event(fields: dict[str, Any]) -> Event | None:
@@ -278,3 +300,57 @@ def _format_error(place: str, got: str, why: str) -> DataError:
         f"cannot read events of {place}: got {got}, need one of event format {EVENT_VERSION} ({why}); remove it, or"
         " read it with the hpcps that wrote it"
     )
+
+
+# Translates the settings in a stored ``run`` event, which keep the names of the version that wrote them.
+
+
+def current_settings(stored: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """The stored settings under today's names. Those that no longer exist stay, and the decoder ignores them."""
+    current = {}
+    for name, value in stored.items():
+        name = _RENAMED.get(prefix + name, name)
+        current[name] = current_settings(value, f"{name}.") if isinstance(value, dict) else value
+    if prefix == "compression.":  # the codec packed was lossless, as none is
+        for name in current.keys() & {"rules", "auto_codecs"}:
+            current[name] = list(dict.fromkeys(_PACKED.sub(r"\1none", text) for text in current[name]))
+    if prefix == "routing." and current.get("spare_frac") == 0:
+        current["migrate"] = False
+    return current
+
+
+# Translates lines of event format 2, which version 0.1 wrote at first, into the fields of today's events.
+#
+# That format has no progress, network or end events, and no start time that all ranks share.
+
+
+def _upgrade_line(line: bytes) -> dict[str, Any]:
+    """Parse one line. Fields that today's event lacks stay in the result.
+
+    Raises:
+        ValueError: the line is not an event of format 2.
+    """
+    fields = json.loads(line)  # msgspec would reject the NaN and Infinity that this format allows
+    try:
+        if fields["v"] != _VERSION_2:
+            raise ValueError(f"a line of format {fields['v']} in a file of format {_VERSION_2}")
+        return {**fields, "event": str(fields["event"]), **_new_fields(fields)}
+    except (KeyError, TypeError, AttributeError) as error:
+        raise ValueError(f"a field is missing or has the wrong type: {error}") from error
+
+
+def _new_fields(old: dict[str, Any]) -> dict[str, Any]:
+    match old["event"]:
+        case "run":
+            return {"version": _VERSION_2, "began_s": old["t_s"]}
+        case "summary":
+            values = {name: value for name, value in old.items() if name not in _HEAD}
+            return {"values": {name: value if math.isfinite(value) else None for name, value in values.items()}}
+        case "capacity":
+            unknown = [0.0] * len(old["workers"])
+            return {"per_sample_error_s": unknown, "known_samples": unknown, "most_samples": unknown}
+        case "costs":
+            return {"error_frac": old["error"]}
+        case "stale":
+            return {"num_groups": old["groups"]}
+    return {}

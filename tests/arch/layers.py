@@ -97,8 +97,8 @@ LIBRARIES = {
     "matplotlib": "telemetry.figures",
     "textual": "telemetry.top",
     "rich": "telemetry.top",
-    "tensorboard": "telemetry.tensorboard",
-    "prometheus_client": "telemetry.prometheus",
+    "tensorboard": "telemetry.displays",
+    "prometheus_client": "telemetry.displays",
 }
 """Who may import each library."""
 

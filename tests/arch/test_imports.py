@@ -20,7 +20,6 @@ LOADED_BY_CLI = ("root", "errors", "core", "cli", "demo.__init__")
 LOADED_LATE = (
     "cli.attempts",
     "cli.child",
-    "cli.endpoint_check",
     "cli.hosts",
     "cli.implied_flags",
     "cli.launch_command",

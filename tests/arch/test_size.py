@@ -13,7 +13,7 @@ from layers import PACKAGE
 BUDGETS = {
     ".": 80,
     "checkpoint": 4030,
-    "cli": 2960,
+    "cli": 2925,
     "comm": 480,
     "compression": 380,
     "coordinator": 2060,

@@ -39,8 +39,7 @@ from hpcps.core.settings import Layer, resolve
 from hpcps.errors import DataError
 from hpcps.runtime.job import Job
 from hpcps.telemetry.profile import read_profile
-from hpcps.telemetry.reader import read_run
-from hpcps.telemetry.stored_settings import current_settings
+from hpcps.telemetry.reader import current_settings, read_run
 from hpcps.telemetry.summary import diagnose
 
 HERE = Path(__file__).resolve().parent

@@ -204,11 +204,7 @@ def test_tables_become_plain_embeddings(
 
     rows, weight = run_ranks(worker, config=config_of(tmp_path), num_workers=2, num_servers=2).results[0]
     out = tmp_path / "a.safetensors"
-    monkeypatch.setattr("hpcps.cli.ckpt._LARGE_TABLES_BYTES", 500)
-    capsys.readouterr()
     assert main(["ckpt", "export", str(tmp_path), str(out), *(["--trained-rows"] if trained else [])]) == 0
-    size = f"hpcps ckpt: writing 672 B of embedding tables to {out} (480 B with --trained-rows)\n"
-    assert capsys.readouterr().err == ("" if trained else size)
     found = load_file(out)
     assert found.pop("2.ids").tolist() == [2**50 + each for each in range(5, 17)]
     assert found.pop("2.rows").shape == (12, 2)

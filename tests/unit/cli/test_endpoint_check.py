@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from hpcps.cli import endpoint_check, launch
+from hpcps.cli import launch, launch_command
 from hpcps.cli.implied_flags import read_launch_request
 from hpcps.cli.launch_command import job_command
 from hpcps.cli.main import main
@@ -18,7 +18,7 @@ from hpcps.launch import host_identity
 from hpcps.launch.host_identity import Identity
 from hpcps.launch.mpirun import Launcher
 from hpcps.policy.placement import PlaceRoles
-from hpcps.runtime.endpoints import locate_endpoints
+from hpcps.runtime.start_settings import locate_endpoints
 
 LOOPBACK = ("127.0.0.1", "::1")
 ADDRESSES = {"a": ("192.0.2.1", "2001:db8::1"), "b": ("192.0.2.2", "192.0.2.102", "2001:db8::2"), "c": ("192.0.2.3",)}
@@ -77,7 +77,7 @@ def network(monkeypatch, tmp_path):
     monkeypatch.setattr(host_identity, "name_of", lambda address: {"2001:db8::2": "b.example"}.get(address, ""))
     monkeypatch.setattr(host_identity, "host_addresses", lambda: ADDRESSES[net.here])
     monkeypatch.setattr(host_identity, "_is_own_address", lambda text: text in (*LOOPBACK, *ADDRESSES[net.here]))
-    monkeypatch.setattr(endpoint_check, "ask_hosts", net.ask)
+    monkeypatch.setattr(launch_command, "ask_hosts", net.ask)
     monkeypatch.setattr(
         "hpcps.launch.mpirun.find_launcher", lambda *_, **__: Launcher(kind=net.kind, path="launcher", version="")
     )
@@ -93,7 +93,7 @@ def words(servers, workers, *more):
 
 def command_of(arguments, environ):
     request, _ = read_launch_request(launch.make_parser(), arguments, environ)
-    return job_command(endpoint_check.check_endpoints(request, environ), environ, explains=False)
+    return job_command(launch_command.check_endpoints(request, environ), environ, explains=False)
 
 
 @pytest.mark.parametrize("kind", ["openmpi5", "mpich"])

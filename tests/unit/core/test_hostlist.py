@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from hpcps.core.hostlist import expand_hosts
+from hpcps.core.endpoints import expand_hosts
 from hpcps.errors import ConfigError
 
 

@@ -9,7 +9,7 @@ import pytest
 from hpcps.core import patching
 from hpcps.core.patch_table import PATCHES, Patch, Use
 from hpcps.errors import LaunchError
-from hpcps.launch.patch_targets import missing_targets
+from hpcps.launch.probes import missing_targets
 
 
 def passing_on(original):

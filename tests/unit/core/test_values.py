@@ -12,7 +12,7 @@ from hpcps.core.config import CheckpointConfig, RunConfig
 from hpcps.core.settings import MAX_FILE_BYTES, SETTINGS, Layer, load_toml, nested_layer, resolve, toml_literal
 from hpcps.core.units import parse_bytes, parse_rate, parse_seconds
 from hpcps.errors import ConfigError
-from hpcps.forecast.flags import FLAGS
+from hpcps.forecast.inputs import FLAGS
 
 SIZES = {
     "4096": 4096, "7 B": 7, "2K": 2048, "512m": 512 << 20, "64G": 64 << 30, "1T": 1 << 40, "1P": 1 << 50,

@@ -10,7 +10,7 @@ from made_runs import made_run, recorded, save
 
 from hpcps.cli.main import main
 from hpcps.core.cluster import HostLink
-from hpcps.forecast.flags import FLAGS
+from hpcps.forecast.inputs import FLAGS
 from hpcps.telemetry.profile import Profile, RankProfile, Speed
 from hpcps.telemetry.reader import read_run
 

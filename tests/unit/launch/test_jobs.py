@@ -113,15 +113,6 @@ def test_the_hybrid_job_has_a_task_for_each_of_its_ranks(slurm: Path) -> None:
     assert line.count(f"{flags} train.py --epochs 3") == 3
 
 
-@pytest.mark.parametrize(("first", "warns"), [("n9", False), ("n11", True)])
-def test_components_out_of_order_get_a_warning(slurm, monkeypatch, capsys, first, warns):
-    nodes = {"SLURM_JOB_NODELIST_HET_GROUP_0": first, "SLURM_JOB_NODELIST_HET_GROUP_1": "n[10,12]"}
-    for name, value in {**HET, **nodes, "SLURM_JOB_CPUS_PER_NODE": "4"}.items():
-        monkeypatch.setenv(name, value)
-    assert main(["launch", "--dry-run", "train.py"]) == 0
-    assert (f"{first} is in an earlier component than n10" in capsys.readouterr().err) == warns
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "state", "flags", "requeued", "said"),
@@ -152,22 +143,6 @@ def test_a_job_that_was_saved_is_requeued(
     assert main(["launch", *flags, "--checkpoint-dir", "c", "train.py"]) == int(code)
     assert (slurm / "scontrol.log").exists() is requeued
     assert said in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(("plugin", "replicas", "warns"), [("tmpfs", 1, True), ("none", 1, False), ("tmpfs", 0, False)])
-def test_replicas_in_a_private_shm_get_a_warning(
-    slurm: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-    plugin: str,
-    replicas: int,
-    warns: bool,
-) -> None:
-    (slurm / "scontrol").write_text(f'#!/bin/sh\necho "JobContainerType = job_container/{plugin}"\n')
-    for name, value in PART.items():
-        monkeypatch.setenv(name, value)
-    assert main(["launch", "--requeue", "--checkpoint-dir=c", f"--replicas={replicas}", "train.py"]) == 0
-    assert ("a requeue loses the in-memory checkpoints" in capsys.readouterr().err) is warns
 
 
 def test_a_job_without_progress_is_not_requeued(

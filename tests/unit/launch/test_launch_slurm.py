@@ -10,7 +10,6 @@ from hpcps.launch.slurm import (
     check_step,
     component_of,
     components,
-    has_private_shm,
     job_id,
     requeue,
     seconds_left,
@@ -94,18 +93,3 @@ def test_a_task_of_an_array_asks_for_itself() -> None:
 )
 def test_the_earliest_limit_of_all_components_counts(text: str, seconds: float) -> None:
     assert seconds_left(HET, run=lambda words: text) == seconds
-
-
-@pytest.mark.parametrize(
-    ("line", "expected"),
-    [
-        ("JobContainerType        = job_container/tmpfs", True),
-        ("NamespaceType           = namespace/tmpfs", True),
-        ("NamespaceType           = namespace/linux", True),
-        ("JobContainerType        = job_container/none", False),
-        ("NamespaceType           = (null)", False),
-        ("", False),
-    ],
-)
-def test_a_private_shm_is_read_from_the_configuration(line: str, expected: bool) -> None:
-    assert has_private_shm(lambda words: f"TmpFS = /tmpfs\n{line}\nSelectType = select/linear\n") is expected

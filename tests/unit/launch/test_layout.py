@@ -7,8 +7,8 @@ import pytest
 from hpcps.core.cluster import Cluster, Host, RankPlace
 from hpcps.core.emulation import worker_device
 from hpcps.core.settings import nested_layer, resolve
-from hpcps.launch.allocation import Node, job_nodes
 from hpcps.launch.layout import Layout, gpu_layout, replace_lost
+from hpcps.launch.slurm import Node, job_nodes
 from hpcps.policy.placement import PlaceRoles
 from hpcps.runtime.start_settings import follow_hosts
 
